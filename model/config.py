@@ -13,29 +13,31 @@ ATTENTION_BLOCK, MAX_BLOCKED_TOKENS = 128, 1024
 ones, the attention weights would need too much memory."""
 
 
-def activation_bytes(spec: ModelSpec, num_tokens: int, *, recomputed: bool = False) -> int:
-    """Estimate the bytes kept for the backward pass of one step over `num_tokens` tokens, in fp32.
+def activation_bytes(spec: ModelSpec, num_tokens: int, *, value_bytes: int = 4, recomputed: bool = False) -> int:
+    """Estimate the bytes kept for the backward pass of one step over `num_tokens` tokens, without attention weights.
 
-    Per token and layer: the residual stream and its normed copy twice, queries, keys and values before and after
-    rotation, the attention's output, and four arrays as wide as the feed-forward layer. The norms of the family qwen3
-    need two more copies of queries and keys. In addition, there are two arrays of logits for one chunk of positions.
+    Per token and layer: queries, keys, values, the attention's output, four arrays as wide as the feed-forward layer, and the
+    outputs of two norms. Each norm also keeps its input before and after scaling, always in fp32. In addition, there are
+    the logits of two chunks of positions; in bfloat16 also copies of them.
 
     Args:
+        value_bytes: 4 if matrix products are computed in fp32, 2 in bfloat16.
         recomputed: whether the layers are computed again in the backward pass. Then only their inputs are kept, and
             all activations of one layer at a time.
     """
-    query_width, kv_width = spec.num_heads * spec.head_dim, spec.num_kv_heads * spec.head_dim
-    copies = 5 if spec.family == "qwen3" else 3
-    layer = 4 * spec.hidden_size + copies * (query_width + kv_width) + 4 * spec.intermediate_size
-    layers = layer + spec.num_layers * spec.hidden_size if recomputed else spec.num_layers * layer
-    num_positions = min(num_tokens, CHUNK_POSITIONS)
-    return 4 * (num_tokens * (layers + 2 * spec.hidden_size) + 2 * num_positions * spec.vocab_size)
+    width, heads_width = spec.hidden_size, (spec.num_heads + spec.num_kv_heads) * spec.head_dim
+    normed_width = 2 * width + (heads_width if spec.family == "qwen3" else 0)
+    layer = value_bytes * (2 * heads_width + 4 * spec.intermediate_size + 2 * width) + 8 * normed_width
+    layers = layer + spec.num_layers * 4 * width if recomputed else spec.num_layers * layer
+    logits = min(num_tokens, CHUNK_POSITIONS) * spec.vocab_size * (8 if value_bytes == 4 else 10)
+    return num_tokens * (layers + 12 * width) + logits
 
 
-def attention_bytes(spec: ModelSpec, sequence_tokens: int, device_type: str) -> int:
-    """Bytes of attention weights that one layer keeps for the backward pass of one sequence, in fp32."""
+def attention_bytes(spec: ModelSpec, sequence_tokens: int, device_type: str, *, value_bytes: int = 4) -> int:
+    """Bytes of attention weights that one layer keeps for the backward pass of one sequence."""
     if device_type == "cpu" and sequence_tokens <= MAX_BLOCKED_TOKENS:
-        return 2 * spec.num_heads * sequence_tokens * (sequence_tokens + min(sequence_tokens, ATTENTION_BLOCK))
+        mean_keys = (sequence_tokens + min(sequence_tokens, ATTENTION_BLOCK)) // 2
+        return value_bytes * spec.num_heads * sequence_tokens * mean_keys
     return 4 * spec.num_heads * sequence_tokens**2 if device_type == "mps" else 0
 
 

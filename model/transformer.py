@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from kernels.compiled import compilable
 from model.config import ATTENTION_BLOCK, CHUNK_POSITIONS, MAX_BLOCKED_TOKENS
 from protocol.errors import DataError
 from protocol.manifest import ModelSpec
@@ -85,7 +86,7 @@ class Attention(nn.Module):
     def __init__(self, config: ModelSpec, layer: int) -> None:
         super().__init__()
         self._layer = layer
-        self._head_dim = config.head_dim
+        self._head_dim, self._eps = config.head_dim, config.norm_eps
         width, kv_width = config.hidden_size, config.num_kv_heads * config.head_dim
         query_width, has_bias = config.num_heads * config.head_dim, config.family == "qwen2"
         self.q_proj = nn.Linear(width, query_width, bias=has_bias)
@@ -93,15 +94,16 @@ class Attention(nn.Module):
         self.v_proj = nn.Linear(width, kv_width, bias=has_bias)
         self.o_proj = nn.Linear(query_width, width, bias=False)
         has_norms = config.family == "qwen3"
-        self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else nn.Identity()
-        self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else nn.Identity()
+        self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
+        self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
 
     def forward(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
         """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
         batch, tokens, _ = hidden.shape
         split = (batch, tokens, -1, self._head_dim)
-        queries = _rotate(self.q_norm(self.q_proj(hidden).view(split)), tables).transpose(1, 2)
-        keys = _rotate(self.k_norm(self.k_proj(hidden).view(split)), tables).transpose(1, 2)
+        q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
+        queries = _rotate(self.q_proj(hidden).view(split), tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
+        keys = _rotate(self.k_proj(hidden).view(split), tables.cos, tables.sin, k_weight, self._eps).transpose(1, 2)
         values = self.v_proj(hidden).view(split).transpose(1, 2)
         if cache is not None:
             keys, values = cache.extend(self._layer, keys, values)
@@ -178,10 +180,13 @@ def _as_heads(rows: Tensor, group: int) -> Tensor:
     return torch.unflatten(rows, 2, (-1, group)).transpose(2, 3).flatten(1, 2)
 
 
-def _rotate(x: Tensor, tables: RotaryTables) -> Tensor:
-    """Rotate the pairs of x [B, T, heads, D] by the angles of their positions."""
-    cos, sin = tables.cos.to(x.dtype), tables.sin.to(x.dtype)
-    return torch.addcmul(x * cos, x.roll(x.shape[-1] // 2, dims=-1), sin)
+@compilable
+def _rotate(x: Tensor, cos: Tensor, sin: Tensor, norm_weight: Tensor | None, eps: float) -> Tensor:
+    """Rotate the pairs of x [B, T, heads, D] by the angles of their positions. With a weight [D], normalise x first."""
+    if norm_weight is not None:
+        x = F.rms_norm(x, norm_weight.shape, norm_weight.to(x.dtype), eps).to(x.dtype)
+    first, second = x.chunk(2, dim=-1)
+    return torch.addcmul(x * cos.to(x.dtype), torch.cat((second, first), dim=-1), sin.to(x.dtype))
 
 
 _ROWS_AT_ONCE = 1024
@@ -214,14 +219,14 @@ class _ChunkedLoss(torch.autograd.Function):
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
-        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else torch.float32
+        dtype = _product_dtype(hidden)
         factor = weight if dtype == torch.float32 else weight.to(dtype)
         pieces = torch.split(factor, len(factor) if factor.dtype == dtype else _ROWS_AT_ONCE)
         with torch.autocast(device, enabled=False):  # it would convert the weight again for every chunk
             for start in range(0, num_positions, CHUNK_POSITIONS):
                 chunk = slice(start, start + CHUNK_POSITIONS)
                 rows = hidden[chunk].to(dtype)
-                loss, grad_logits = _loss_and_gradient(rows, pieces, targets[chunk, None])
+                loss, grad_logits = _loss_and_gradient(_logits(rows, pieces), targets[chunk, None])
                 total += loss
                 if grad_hidden is not None:
                     parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
@@ -245,20 +250,29 @@ class _ChunkedLoss(torch.autograd.Function):
         return *(None if each is None else each.mul_(grads[0] / ctx.num_positions) for each in ctx.saved_tensors), None
 
 
-def _loss_and_gradient(rows: Tensor, pieces: Sequence[Tensor], targets: Tensor) -> tuple[Tensor, Tensor]:
-    """The summed loss of hidden states [N, W], and its gradient [N, V] with respect to the logits, in the type of `rows`.
+def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
+    """Logits [N, V] of hidden states [N, W], in their type. `pieces` are consecutive rows of the head's weight."""
+    products = [F.linear(rows, piece.to(rows.dtype)) for piece in pieces]
+    return products[0] if len(products) == 1 else torch.cat(products, dim=1)
 
-    Args:
-        pieces: the rows of the head's weight, in consecutive pieces.
-        targets: int64 [N, 1].
-    """
-    products = [F.linear(rows, piece.to(rows.dtype)).float() for piece in pieces]
-    logits = products[0] if len(products) == 1 else torch.cat(products, dim=1)
-    above_target = logits.amax(dim=-1, keepdim=True) - logits.gather(1, targets)
-    probabilities = torch.softmax(logits, dim=-1, out=logits)
+
+@compilable
+def _loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """The summed loss of logits [N, V] for int64 targets [N, 1], and its gradient, which overwrites the logits."""
+    values = logits.float()
+    above_target = values.amax(dim=-1, keepdim=True) - values.gather(1, targets)
+    probabilities = torch.softmax(values, dim=-1, out=values)
     # The target's probability may underflow, so use log p_target = log p_max − (logit_max − logit_target).
     loss = (above_target - probabilities.amax(dim=-1, keepdim=True).log()).sum()
-    return loss, probabilities.scatter_add_(1, targets, torch.full_like(above_target, -1.0)).to(rows.dtype)
+    of_targets = (probabilities.gather(1, targets) - 1.0).to(logits.dtype)
+    return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets)
+
+
+def _product_dtype(hidden: Tensor) -> torch.dtype:
+    """The type in which matrix products with `hidden` are computed."""
+    device = hidden.device.type
+    is_cast = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+    return torch.get_autocast_dtype(device) if is_cast else hidden.dtype
 
 
 class RMSNorm(nn.Module):
@@ -270,10 +284,18 @@ class RMSNorm(nn.Module):
         self._eps = eps
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """Normalise `hidden` [..., width]."""
-        # torch's fast kernel needs both in the same type. Autocast may return fp32, so the result is converted back.
-        weight = self.weight.to(hidden.dtype)
-        return F.rms_norm(hidden, weight.shape, weight, self._eps).to(hidden.dtype)
+        """Normalise `hidden` [..., width]. The result has the type that the following matrix products need."""
+        return _normalise(hidden, self.weight, self._eps, _product_dtype(hidden))
+
+
+@compilable
+def _normalise(hidden: Tensor, weight: Tensor, eps: float, dtype: torch.dtype) -> Tensor:
+    return F.rms_norm(hidden, weight.shape, weight.to(hidden.dtype), eps).to(dtype)  # the fast kernel needs equal types
+
+
+@compilable
+def _gate(gate: Tensor, up: Tensor) -> Tensor:
+    return F.silu(gate) * up
 
 
 class FeedForward(nn.Module):
@@ -287,7 +309,7 @@ class FeedForward(nn.Module):
 
     def forward(self, hidden: Tensor) -> Tensor:
         """Transform `hidden` [B, T, W]."""
-        out: Tensor = self.down_proj(F.silu(self.gate_proj(hidden)) * self.up_proj(hidden))
+        out: Tensor = self.down_proj(_gate(self.gate_proj(hidden), self.up_proj(hidden)))
         return out
 
 

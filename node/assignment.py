@@ -1,4 +1,4 @@
-"""Decides which part of the model a peer trains, and checks that the machine has enough memory for it.
+"""Decides which part of the model a peer trains.
 
 The manifest says whether the model is split into stages. If so, each peer chooses a stage: that of its own checkpoint,
 or else the one whose peers are slowest in total. Peers that join at the same time would all choose the same stage. So
@@ -14,209 +14,18 @@ found useful at several looks at the directory in a row.
 from __future__ import annotations
 
 import asyncio
-import bisect
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 
-import torch
-
-from model.config import activation_bytes, attention_bytes
-from model.lora import FIXED_WEIGHT_BYTES, is_adapted
-from model.optim import state_bytes_per_parameter
-from model.transformer import Transformer
-from model.weights import trained_parameters
-from node.initial_model import model_shapes
-from node.memory import free_on, has_own_memory
+from node.forecast import Forecast
 from node.session import Session
 from protocol.directory import Directory, PeerRecord, SwarmView
-from protocol.errors import UserError
 from protocol.identity import PeerId
-from protocol.manifest import MAX_PARTNERS, Manifest
+from protocol.manifest import Manifest
 
 Records = Mapping[PeerId, PeerRecord]
-
-# ---- memory
-
-MEMORY_MARGIN = 1.1
-TOKENS_AT_ONCE = 1024
-"""On devices that use main memory, each thread computes about this many tokens at once. More need more memory and are
-slower, because they do not fit into the processor's cache."""
-_COMPRESSION_BYTES = 300 << 20
-"""Memory that bitsandbytes itself uses when it compresses weights to 4 bits."""
-_BASE_BYTES, _PAYLOAD_BYTES = 4, 0.5
-"""Bytes of main memory per parameter that averaging needs: for the weights after the last round, and for the payload of
-each peer that takes part, including our own."""
-_COPY_BYTES = 4
-"""While the weights of another peer are tested, there is a copy of them in main memory. If training uses a graphics card,
-there is also a copy of our own."""
-_CONVERTED_BYTES = 2
-"""On graphics cards, a step also keeps all weights in 16 bits, in which it computes."""
-_HEAD_BYTES = 4
-"""Bytes per weight of the output head, for the fp32 gradient that each thread has during a step. In a pipeline, stage 0
-has one for each microbatch, from its loss until its gradient has returned."""
-_MICROBATCH_GRADIENT_BYTES = 4.0
-_PEAK = 1.5
-"""Peak memory of a training step, relative to the activations that it keeps. The rest is for the gradients of
-activations, and for free pieces of memory that are too small to be used."""
-
-
-def memory_needed(
-    manifest: Manifest,
-    stage: int | None,
-    *,
-    num_sequences: int = 1,
-    saves_memory: bool = False,
-    device: torch.device | str = "cpu",
-) -> float:
-    """Estimated bytes needed on a device to train a stage, or the whole model (`stage` None) with `num_sequences` at
-    once.
-
-    Args:
-        saves_memory: see `initial_model`.
-    """
-    config, inner, spec = manifest.model, manifest.inner, manifest.pipeline
-    part = model_shapes(manifest, stage)
-    num_trained = sum(parameter.numel() for parameter in trained_parameters(part).values())
-    optimizer = "stateless" if saves_memory and not inner.lora_rank else inner.optimizer
-    on_card = has_own_memory(device)
-    has_16_bits = on_card and saves_memory and stage is None and not inner.lora_rank
-    weight_bytes = 2.0 if has_16_bits else 4.0  # the gradient has as many
-    other_bytes = _averaging_bytes(manifest)
-    if on_card:
-        other_bytes = 0 if saves_memory else _CONVERTED_BYTES
-    state_bytes = num_trained * (2 * weight_bytes + state_bytes_per_parameter(part, optimizer) + other_bytes)
-    if stage in (None, 0) and not inner.lora_rank:
-        num_gradients = min(num_sequences, _num_threads(device)) if stage is None else spec.microbatches
-        state_bytes += _HEAD_BYTES * config.vocab_size * config.hidden_size * num_gradients
-    if inner.lora_rank:
-        state_bytes += _COMPRESSION_BYTES if saves_memory else 0
-        for name, parameter in part.named_parameters():
-            if not parameter.requires_grad:
-                is_compressed = saves_memory and is_adapted(name)
-                state_bytes += parameter.numel() * FIXED_WEIGHT_BYTES[4 if is_compressed else 16]
-    sequences = num_sequences if stage is None else spec.microbatch_sequences
-    num_layers = 1 if saves_memory else len(part.model.layers)
-    state_bytes += sequences * num_layers * attention_bytes(config, inner.sequence_tokens, torch.device(device).type)
-    if isinstance(part, Transformer):
-        tokens = num_sequences * inner.sequence_tokens
-        activations = _PEAK * activation_bytes(config, tokens, recomputed=saves_memory)
-        return state_bytes + max(activations, 0 if on_card else _COPY_BYTES * num_trained)
-    tokens = spec.microbatch_sequences * inner.sequence_tokens
-    held = 2 * 4 * tokens * config.hidden_size * spec.slots  # inputs and outputs of the stage
-    vocab_size = config.vocab_size if stage == 0 else 0
-    own_layers = config.model_copy(update={"num_layers": len(part.model.layers), "vocab_size": vocab_size})
-    computing = _PEAK * activation_bytes(own_layers, tokens, recomputed=saves_memory)
-    if not saves_memory:  # each thread computes the gradient of another matrix
-        num_parts = min(spec.microbatch_sequences, _num_threads(device))
-        computing += 4 * num_parts * config.hidden_size * config.intermediate_size
-    return state_bytes + num_trained * _MICROBATCH_GRADIENT_BYTES + held + computing
-
-
-def _num_threads(device: torch.device | str) -> int:
-    """How many sequences are computed in parallel."""
-    return torch.get_num_threads() if torch.device(device).type == "cpu" else 1
-
-
-def _averaging_bytes(manifest: Manifest) -> float:
-    """Bytes of main memory per trained parameter."""
-    partners = manifest.sync.partners
-    return _BASE_BYTES + _PAYLOAD_BYTES * (1 + (MAX_PARTNERS if partners == "all" else partners))
-
-
-def least_memory(manifest: Manifest, stage: int | None, *, device: torch.device | str = "cpu") -> float:
-    """The bytes on a device with which a peer can still train."""
-    return min(memory_needed(manifest, stage, saves_memory=saves, device=device) for saves in (False, True))
-
-
-@dataclass(frozen=True, slots=True)
-class Shortage:
-    """A kind of memory of which this machine has too little. `needed` and `free` are in bytes."""
-
-    kind: str
-    needed: float
-    free: int
-
-
-def shortage(manifest: Manifest, stage: int | None, *, device: torch.device | str, free_bytes: int) -> Shortage | None:
-    """What prevents this machine from training a stage, or the whole model (`stage` None); None if it can.
-
-    Args:
-        free_bytes: free main memory.
-    """
-    kinds = [Shortage("memory", least_memory(manifest, stage, device=device), free_on(device, free_bytes))]
-    if has_own_memory(device):
-        trained = trained_parameters(model_shapes(manifest, stage)).values()
-        main = sum(parameter.numel() for parameter in trained) * (_averaging_bytes(manifest) + 2 * _COPY_BYTES)
-        kinds = [replace(kinds[0], kind="memory on the graphics card"), Shortage("main memory", main, free_bytes)]
-    kinds = [replace(each, needed=each.needed * MEMORY_MARGIN) for each in kinds]
-    return next((each for each in kinds if each.needed > each.free), None)
-
-
-def must_save_memory(
-    manifest: Manifest, stage: int | None, *, free_bytes: int, device: torch.device | str = "cpu"
-) -> bool:
-    """Whether a peer can only train if it saves memory, which makes it slower (see `initial_model`)."""
-    return memory_needed(manifest, stage, device=device) * MEMORY_MARGIN > free_bytes
-
-
-def mean_bytes(manifest: Manifest, *, device: torch.device, free_bytes: int) -> int:
-    """Bytes of main memory that a peer uses for mean weights (see `Recipe`); 0 if it does without.
-
-    Args:
-        free_bytes: free main memory.
-    """
-    if manifest.sync.total_rounds or manifest.pipeline.stages > 1:
-        return 0
-    num_trained = sum(parameter.numel() for parameter in trained_parameters(model_shapes(manifest, None)).values())
-    needed = memory_needed(manifest, None, device=device)
-    if has_own_memory(device):
-        needed = num_trained * (_averaging_bytes(manifest) + 2 * _COPY_BYTES)
-    own_bytes = 4 * num_trained
-    return own_bytes if needed * MEMORY_MARGIN + own_bytes <= free_bytes else 0
-
-
-def sequences_at_once(manifest: Manifest, *, device: torch.device, free_bytes: int, saves_memory: bool = False) -> int:
-    """How many sequences of a step a peer computes at once, at least one. In main memory, further sequences may use
-    at most half of what the first one leaves free."""
-
-    def needed(number: int) -> int:
-        expected = memory_needed(manifest, None, num_sequences=number, saves_memory=saves_memory, device=device)
-        return int(expected * MEMORY_MARGIN)
-
-    most = manifest.inner.step_sequences
-    if not has_own_memory(device):
-        most = min(most, max(1, TOKENS_AT_ONCE // manifest.inner.sequence_tokens) * _num_threads(device))
-        free_bytes = (free_bytes + needed(1)) // 2
-    return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
-
-
-def check_memory(manifest: Manifest, *, device: torch.device | str = "cpu", free_bytes: int) -> None:
-    """Check that this machine has enough memory for a run, before anything is downloaded.
-
-    Args:
-        free_bytes: free main memory.
-
-    Raises:
-        UserError: training needs more memory than is free.
-    """
-    num_stages = manifest.pipeline.stages
-    stages = range(num_stages) if num_stages > 1 else [None]
-    found = [shortage(manifest, stage, device=device, free_bytes=free_bytes) for stage in stages]
-    lacking = [each for each in found if each is not None]
-    if len(lacking) == len(found):
-        least = min(lacking, key=lambda each: each.needed)
-        part = f"a stage of {manifest.name}" if num_stages > 1 else manifest.name
-        raise UserError(
-            f"training {part} needs about {least.needed / 2**30:.2f} GiB of {least.kind} and "
-            f"{least.free / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or use a machine "
-            "with more memory"
-        )
-
-
-# ---- one peer's part
 
 
 class StageView(SwarmView):
@@ -245,24 +54,15 @@ class StageView(SwarmView):
 
 
 class Assignment:
-    """The part of the model that this peer trains.
+    """The part of the model that this peer trains."""
 
-    Args:
-        device: where the model is trained.
-        free_bytes: main memory that training may use.
-    """
-
-    def __init__(self, session: Session, *, device: torch.device | str = "cpu", free_bytes: int) -> None:
+    def __init__(self, session: Session, forecast: Forecast) -> None:
         self._session = session
         self._checkpoints = None if session.folder is None else session.folder / "checkpoints"
         self.stage: int | None = None
         """The peer's stage; None if it trains the whole model."""
         num_stages = session.manifest.pipeline.stages
-        self.fitting = [
-            stage
-            for stage in range(num_stages)
-            if num_stages > 1 and shortage(session.manifest, stage, device=device, free_bytes=free_bytes) is None
-        ]
+        self.fitting = [stage for stage in range(num_stages) if num_stages > 1 and forecast.shortage(stage) is None]
         """Stages that fit into this machine's memory."""
 
     async def choose(self) -> None:

@@ -388,6 +388,9 @@ def join(
     save_memory: Annotated[
         bool, typer.Option("--save-memory", help="Train more slowly with less memory, even if enough is free.")
     ] = False,
+    compiles: Annotated[
+        bool, typer.Option("--compile/--no-compile", help="Compile parts of the model in the background, with g++.")
+    ] = True,
     events: EventsOption = False,
     home: HomeOption = None,
 ) -> None:
@@ -413,6 +416,7 @@ def join(
         precision=precision,
         sequences_at_once=at_once,
         saves_memory=save_memory,
+        compiles=compiles,
         noise=noise,
     )
     terminal.run_join(place, DaemonConfig(runtime_dir=place.runtime, **addresses), options, as_json=events)

@@ -254,8 +254,13 @@ _SENTENCES: dict[str, tuple[Level, str | Callable[[Fields], str]]] = {
     "stage": ("info", "Training stage {stage} of the model, which has {stages} stages, numbered from 0"),
     "training": (
         "info",
-        "Training from round {round} on {device} in {precision}; optimizer: {optimizer}; sequences at once: {at_once}",
+        lambda f: (
+            "Training from round {round} on {device} in {precision}; optimizer: {optimizer}; sequences at once: {at_once}"
+            + ("; layers are computed twice" if f["recomputes"] else "")
+            + ("; compiling in the background" if f["compiles"] else "")
+        ).format(**f),
     ),
+    "compiled": ("detail", "Compiling is done; functions that have become faster: {functions}"),
     "leaving": ("info", "Saving and leaving; Ctrl-C again quits at once"),
     "new_run": ("info", "The organiser has started a new run: {name}. Saving, then joining it"),
     # rounds

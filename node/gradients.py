@@ -1,7 +1,7 @@
 """Computes gradients as fast as this machine can, on all its devices and within its memory.
 
 On a processor, each thread computes the gradient of different sequences, so threads do not wait for each other. The
-fastest number format differs between machines, so the possible formats are compared again and again during training.
+fastest number format differs between machines, so the possible formats are compared on one layer from time to time.
 
 Each device but the first has a process of its own, which only computes gradients. In each step it gets the weights and
 its share of the sequences, and its gradient is added to that of the first device. Weights and gradients travel through
@@ -14,31 +14,30 @@ import contextlib
 import functools
 import itertools
 import logging
+import math
 import os
 import signal
-import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnProcess
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch import distributed as dist
 
 from averaging.replica import FlatParameters
+from kernels.compiled import Compiler
 from kernels.native import in_threads
 from model.optim import fast_dtype
-from model.transformer import Transformer, recompute_layers
+from model.transformer import RotaryTables, Transformer, recompute_layers
 from model.weights import trained_parameters
 from node.compute import end_with_parent, is_out_of_memory
 from protocol.errors import OutOfMemoryError, UserError
@@ -50,10 +49,10 @@ LoadModel = Callable[..., Transformer]
 LONGEST_PART_S = 60.0
 """A part is the sequences that a thread computes at once. Training can pause only between two parts, and by default a round
 lasts a minute. If a part would take a single thread longer than this, all threads share it."""
-NUM_SAMPLES = 5
-"""A number format is judged by this many of its last measurements."""
-SAMPLES_BETWEEN_TRIALS = 256
-"""After this many parts, every format is tried again."""
+MEASURE_S, MEASURE_PASSES = 0.5, 20
+"""Limits of a speed measurement, in seconds and in passes. It takes at least two passes per number format."""
+MEASURING_SHARE = 0.002
+"""Number formats are compared again and again, but only in this share of the time."""
 GROW_S = 3600.0
 """This long after memory has run out, try twice as many sequences at once. Another program may have used it, such as a
 game."""
@@ -71,38 +70,32 @@ class FastestFormat:
     """
 
     def __init__(self, formats: Sequence[str]) -> None:
-        self._formats = formats
-        self.seconds: dict[str, deque[float]] = {name: deque(maxlen=NUM_SAMPLES) for name in formats}
-        """The last measurements. Checkpoints keep them, so that a peer that starts again need not repeat them."""
-        self._counts = dict.fromkeys(formats, 0)
-        self._numbers = itertools.count(len(formats))  # begin after the trials, in case the best format is known
+        self.seconds = dict.fromkeys(formats, math.inf)
+        """The fastest pass so far with each format. Other programs can only delay a pass, so a measurement at a busy time is
+        corrected by the next one at a quiet time."""
 
     @property
-    def best(self) -> str | None:
-        """The fastest format; None until all have been measured."""
-        if len(self._formats) > 1 and any(len(each) < NUM_SAMPLES for each in self.seconds.values()):
-            return None
-        return min(self._formats, key=lambda name: statistics.median(self.seconds[name] or [0.0]))
+    def best(self) -> str:
+        """The fastest format."""
+        return min(self.seconds, key=self.seconds.__getitem__)
 
-    def next(self) -> str:
-        """The format to use next."""
-        number, count, best = next(self._numbers), len(self._formats), self.best
-        return best if best and number % SAMPLES_BETWEEN_TRIALS >= count else self._formats[number % count]
-
-    def count(self, name: str, seconds: float) -> None:
-        """Record how long a fixed amount of training has taken, such as one sequence.
-
-        All formats get equally many measurements, from about the same times. Otherwise a format that was last tried while
-        the machine was busy would seem slow.
-        """
-        if self._counts[name] == min(self._counts.values()):
-            self._counts[name] += 1
-            self.seconds[name].append(seconds)
+    def measure(self, compute: Callable[[str], Tensor]) -> None:
+        """Time a few passes with each format in turn. `compute` runs one pass in the given format."""
+        total_s = 0.0
+        for number, name in enumerate(itertools.islice(itertools.cycle(self.seconds), MEASURE_PASSES)):
+            if number >= 2 * len(self.seconds) and total_s >= MEASURE_S:
+                break
+            started_s = time.perf_counter()
+            compute(name).cpu()  # waits until a graphics card has finished
+            total_s += (seconds := time.perf_counter() - started_s)
+            self.seconds[name] = min(self.seconds[name], seconds)
 
 
-def possible_formats(device: torch.device) -> list[str]:
-    """The number formats worth comparing on a device."""
-    return ["fp32", "bf16"] if fast_dtype(device) == torch.bfloat16 else ["fp32"]
+def possible_formats(device: torch.device | str, wanted: str = "auto") -> list[str]:
+    """The number formats worth comparing on a device, or only the wanted one. The first is expected to be the fastest."""
+    if wanted != "auto":
+        return [wanted]
+    return ["bf16", "fp32"] if fast_dtype(torch.device(device)) == torch.bfloat16 else ["fp32"]
 
 
 def best_device() -> str:
@@ -143,7 +136,7 @@ class Gradients:
         momentum: float = 0.0,
     ) -> None:
         self.sequences_at_once, self._momentum = sequences_at_once, momentum
-        self._most_at_once, self._grows_at_s = sequences_at_once, 0.0
+        self._most_at_once, self._grows_at_s, self._compares_at_s = sequences_at_once, 0.0, 0.0
         self.vector = torch.zeros_like(flat.theta)
         """The gradient [P], of the same type as the weights. The `grad` of each parameter is a view of it."""
         self._model, self._device = model, flat.theta.device
@@ -158,6 +151,25 @@ class Gradients:
     def part_sequences(self) -> int:
         """How many sequences a thread computes at once."""
         return max(1, self.sequences_at_once // (torch.get_num_threads() if self._device.type == "cpu" else 1))
+
+    def compare_formats(self, sequence_tokens: int) -> None:
+        """Measure the forward pass of the first layer in all number formats, if that is due.
+
+        Whole steps would show the speed better, but they would need the memory of the largest format.
+        """
+        if len(self.format.seconds) == 1 or (started_s := time.monotonic()) < self._compares_at_s:
+            return
+        model = self._model
+        hidden = torch.ones(self.part_sequences, sequence_tokens, model.config.hidden_size, device=self._device)
+        tables = RotaryTables(model.cos[:sequence_tokens], model.sin[:sequence_tokens])
+
+        @torch.no_grad()
+        def compute(name: str) -> Tensor:
+            with in_bfloat16(self.vector, always=name == "bf16"):
+                return torch.sum(model.model.layers["0"](hidden, tables, None))
+
+        self.format.measure(compute)
+        self._compares_at_s = started_s + (time.monotonic() - started_s) / MEASURING_SHARE
 
     def compute(self, sequences: Tensor, *, share: float = 1.0) -> float:
         """Compute the gradient of `share` times the mean loss of `sequences`, int64 [B, T + 1].
@@ -197,6 +209,7 @@ class Gradients:
             parts: Sequence[Tensor] = torch.split(sequences, size)
             most = self.sequences_at_once // size if self._part_s < LONGEST_PART_S else 1
             try:
+                self.compare_formats(sequences.shape[1] - 1)
                 while parts:
                     add = functools.partial(
                         self._add, share=share / len(sequences), must_pause=must_pause, started=set[int]()
@@ -238,14 +251,12 @@ class Gradients:
         if must_pause() and threading.get_ident() in started:
             return None
         started.add(threading.get_ident())
-        started_s, name = time.perf_counter(), self.format.next()
-        with in_bfloat16(self.vector, always=name == "bf16"):
+        started_s = time.perf_counter()
+        with in_bfloat16(self.vector, always=self.format.best == "bf16"):
             loss = self._model.loss(part.to(self._device)) * (share * len(part))
         loss.backward()  # type: ignore[no-untyped-call]
         value = float(loss.detach())
-        seconds = time.perf_counter() - started_s
-        self._part_s = seconds * torch.get_num_threads()
-        self.format.count(name, seconds / len(part))
+        self._part_s = (time.perf_counter() - started_s) * torch.get_num_threads()
         return value
 
 
@@ -266,28 +277,37 @@ class SeveralDevices:
         flat: the trained parameters there.
         load_model: makes the model on the device given as `device`; must be picklable.
         others: the other devices.
+        compiler: runs in the process of each other device; None for none.
     """
 
     def __init__(
-        self, first: Gradients, flat: FlatParameters, *, load_model: LoadModel, others: Sequence[torch.device]
+        self,
+        first: Gradients,
+        flat: FlatParameters,
+        *,
+        load_model: LoadModel,
+        others: Sequence[torch.device],
+        compiler: Compiler | None,
     ) -> None:
         self._first, self._theta = first, flat.theta
         self._connections: list[Connection] = []
         self._processes: list[SpawnProcess] = []
         self._folder = tempfile.TemporaryDirectory(prefix="devices-")
-        group = _Group(Path(self._folder.name) / "meeting", len(others) + 1, flat.theta.device.type)
+        group = _Group(Path(self._folder.name) / "meeting", len(others) + 1, 0, flat.theta.device)
         context = get_context("spawn")
-        recipe = {"formats": [*first.format.seconds], "sequences_at_once": first.sequences_at_once}
+        new_gradients = functools.partial(
+            Gradients, formats=[*first.format.seconds], sequences_at_once=first.sequences_at_once
+        )
         try:
             for rank, device in enumerate(others, start=1):
                 ours, theirs = context.Pipe()
-                given = (theirs, group, rank, device, load_model, recipe)
+                given = (theirs, replace(group, rank=rank, device=device), load_model, new_gradients, compiler)
                 self._processes.append(context.Process(target=_compute_for_others, args=given, daemon=True))
                 self._processes[-1].start()
                 theirs.close()
                 self._connections.append(ours)
                 _answer(ours)  # one after another, because each needs main memory for the whole model while it starts
-            group.enter(0)
+            group.enter()
         except BaseException:
             self._end_processes()
             raise
@@ -348,45 +368,46 @@ def _answer(connection: Connection) -> float:
 
 @dataclass(frozen=True)
 class _Group:
-    """The processes of all devices. They find each other through the file `meeting`."""
+    """The processes of all devices, and the number and device of this one. They find each other through the file `meeting`."""
 
     meeting: Path
     size: int
-    device_type: str
+    rank: int
+    device: torch.device
 
-    def enter(self, rank: int) -> None:
+    def enter(self) -> None:
         """Wait until all have entered."""
         if sys.platform == "linux":  # the host name may resolve to an address that this machine does not have
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-        backend = "nccl" if self.device_type == "cuda" else "gloo"
+        backend = "nccl" if self.device.type == "cuda" else "gloo"
         address = f"file://{self.meeting}"
-        dist.init_process_group(backend, init_method=address, rank=rank, world_size=self.size, timeout=_PATIENCE)
+        dist.init_process_group(backend, init_method=address, rank=self.rank, world_size=self.size, timeout=_PATIENCE)
 
 
 def _compute_for_others(
     connection: Connection,
     group: _Group,
-    rank: int,
-    device: torch.device,
     load_model: LoadModel,
-    recipe: Mapping[str, Any],
+    new_gradients: Callable[[Transformer, FlatParameters], Gradients],
+    compiler: Compiler | None,
 ) -> None:
     """Main function of the process of each device but the first."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches this process, but only the peer reacts to it
     end_with_parent()
     try:
-        if device.type == "cuda":
-            torch.cuda.set_device(device)
-        model = load_model(device=device)
+        if group.device.type == "cuda":
+            torch.cuda.set_device(group.device)
+        model = load_model(device=group.device)
         flat = FlatParameters(model)
-        gradients = Gradients(model, flat, **recipe)
+        gradients = new_gradients(model, flat)
         connection.send(0.0)
-        group.enter(rank)
-        while (task := connection.recv()) is not None:
-            sequences, share = task
-            dist.broadcast(flat.theta, 0)
-            connection.send(gradients.compute(torch.from_numpy(sequences), share=share))
-            dist.reduce(gradients.vector, 0)
+        group.enter()
+        with compiler.running() if compiler else contextlib.nullcontext():
+            while (task := connection.recv()) is not None:
+                sequences, share = task
+                dist.broadcast(flat.theta, 0)
+                connection.send(gradients.compute(torch.from_numpy(sequences), share=share))
+                dist.reduce(gradients.vector, 0)
         dist.destroy_process_group()
     except UserError as error:
         connection.send(error)

@@ -16,12 +16,10 @@ from pathlib import Path
 import psutil
 import torch
 
-from node.assignment import check_memory
 from node.compute import ThreadCompute
 from node.events import EventLog
 from node.gradients import best_device
 from node.home import Home, keep_manifest, kept_manifest, read_list
-from node.memory import memory_for_training
 from node.peer import Peer, PeerOptions, Summary, newer_run
 from node.privacy import check_noise
 from node.service import Resources
@@ -77,16 +75,7 @@ async def join(
             events.emit("listening", addresses=await transport.addresses())  # others can join through any peer
             if peer_options.noise:
                 check_noise(signed.manifest, peer_options.noise)
-            device = usable_device(peer_options.device)
-            free_bytes = memory_for_training(peer_options.memory_bytes)
-            may_change = peer_options.device == "auto" and device != "cpu"
-            if (
-                may_change
-                and not _fits(signed.manifest, device, free_bytes)
-                and _fits(signed.manifest, "cpu", free_bytes)
-            ):
-                logger.warning("this run's model is too large for the graphics card, so the processor trains")
-                device = "cpu"
+            device = _device_for(signed.manifest, peer_options)
             store = BlobStore(home.blobs)
             store.remove_leftovers()
             compute = ThreadCompute()
@@ -185,12 +174,15 @@ def _remember_run(home: Home, signed: SignedManifest, via: tuple[str, ...]) -> P
     return folder
 
 
-def _fits(manifest: Manifest, device: str, free_bytes: int) -> bool:
-    try:
-        check_memory(manifest, device=device, free_bytes=free_bytes)
-    except UserError:
-        return False
-    return True
+def _device_for(manifest: Manifest, options: PeerOptions) -> str:
+    """The device that the owner has chosen. For `auto`, a graphics card is only used if the model fits."""
+    device = usable_device(options.device)
+    if options.device == "auto" and device != "cpu":
+        on_card, on_processor = (replace(options, device=each).forecast(manifest) for each in (device, "cpu"))
+        if on_card.problem() and not on_processor.problem():
+            logger.warning("this run's model is too large for the graphics card, so the processor trains")
+            return "cpu"
+    return device
 
 
 def usable_device(wanted: str) -> str:

@@ -25,12 +25,20 @@ The first two are of cgroup v2, the last is of v1."""
 
 LOADED_LATER_BYTES = 150 << 20
 """Size of the program parts that torch loads only when training begins."""
+_COMPILER_BYTES = 3 << 29
+"""The processes that compile need up to 1 GiB for a short time. The rest is a margin."""
 
 
 def memory_for_training(limit_bytes: int = 0) -> int:
     """The free memory without what the program itself still needs, but at most `limit_bytes` unless that is 0."""
     free_bytes = max(0, free_memory_bytes() - LOADED_LATER_BYTES)
     return min(free_bytes, limit_bytes) if limit_bytes else free_bytes
+
+
+def has_memory_to_compile(limit_bytes: int = 0) -> bool:
+    """Whether the compiler fits into the free memory, and together with this process into `limit_bytes` unless that is 0."""
+    left_bytes = limit_bytes - psutil.Process().memory_info().rss if limit_bytes else math.inf
+    return min(free_memory_bytes(), left_bytes) >= _COMPILER_BYTES
 
 
 def has_own_memory(device: torch.device | str) -> bool:

@@ -11,30 +11,25 @@ that it leaves. If its process is killed instead, the training since the last ch
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import gc
 import logging
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
+from kernels.compiled import Compiler
 from model.data import Tokens
-from node.assignment import (
-    Assignment,
-    Balance,
-    check_memory,
-    mean_bytes,
-    memory_needed,
-    must_save_memory,
-    sequences_at_once,
-)
+from node.assignment import Assignment, Balance
 from node.compute import Compute
 from node.data import BatchSource, LocalSource, open_source
+from node.forecast import Forecast
 from node.gradients import all_devices, possible_formats
 from node.initial_model import fetch_initial_files
-from node.memory import free_on, memory_for_training, num_cores
+from node.memory import has_memory_to_compile, memory_for_training, num_cores
 from node.pipeline.recovery import StageArchive, StageRebuilder, hand_over
 from node.pipeline.steps import PipelineSteps
 from node.pipeline.trainer import StageTrainer
@@ -76,6 +71,7 @@ class PeerOptions:
         precision: the number format of matrix products: fp32, bf16, or auto for the faster one.
         sequences_at_once: see `Recipe`; 0 to choose by free memory.
         saves_memory: save memory even if there is enough (see `initial_model`).
+        compiles: compile parts of the model in the background (kernels/compiled.py).
         noise: strength of the noise that protects `local_data`; 0 for none.
         age_s: seconds since the command was started; they are part of the time to the first step.
     """
@@ -90,8 +86,14 @@ class PeerOptions:
     precision: str = "auto"
     sequences_at_once: int = 0
     saves_memory: bool = False
+    compiles: bool = False
     noise: float = 0.0
     age_s: float = 0.0
+
+    def forecast(self, manifest: Manifest) -> Forecast:
+        """The memory that a run needs with these choices, and that is free now."""
+        precision = possible_formats(self.device, self.precision)[0]
+        return Forecast(manifest, memory_for_training(self.memory_bytes), self.device, precision)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,9 +139,10 @@ class Peer:
         service_type = functools.partial(StatusService, http=options.http)
         self.session = Session.create(signed, resources, compute=compute, name=options.name, service_type=service_type)
         self.service, self.progress = self.session.service, self.session.progress
-        self._free_bytes = memory_for_training(options.memory_bytes)
-        check_memory(signed.manifest, device=options.device, free_bytes=self._free_bytes)
-        self._assignment = Assignment(self.session, device=options.device, free_bytes=self._free_bytes)
+        self._forecast = options.forecast(signed.manifest)
+        if problem := self._forecast.problem():
+            raise problem
+        self._assignment = Assignment(self.session, self._forecast)
         self._training: _Training | None = None
         self._source: BatchSource | None = None
         self._is_replaced = False
@@ -172,9 +175,7 @@ class Peer:
             while True:
                 if (stage := self._assignment.stage) is not None:
                     self.session.events.emit("stage", stage=stage, stages=self.manifest.pipeline.stages)
-                training = self._training = _Training(
-                    self.session, self._assignment, self._options, free_bytes=self._free_bytes
-                )
+                training = self._training = _Training(self.session, self._assignment, self._options, self._forecast)
                 try:
                     await training.run(source, heldout)
                 except (TransportError, UserError):
@@ -273,13 +274,18 @@ class _Training:
         session: the objects that all parts of the peer use.
         assignment: what to train.
         options: choices of the owner.
-        free_bytes: memory that training may use.
+        forecast: the memory that is needed, and that was free when the peer started.
     """
 
-    def __init__(self, session: Session, assignment: Assignment, options: PeerOptions, *, free_bytes: int) -> None:
+    def __init__(self, session: Session, assignment: Assignment, options: PeerOptions, forecast: Forecast) -> None:
         self._session, self._assignment, self._options = session, assignment, options
-        self._free_bytes, self._devices = free_bytes, all_devices(options.device)
-        self._formats = possible_formats(self._devices[0]) if options.precision == "auto" else [options.precision]
+        self._devices = all_devices(options.device)
+        self._forecast = replace(forecast, device=self._devices[0])
+        self._compiler: Compiler | None = None
+        if options.compiles and session.folder is not None and self._devices[0].type != "mps":
+            # On Macs, torch crashes if two threads use the card at the same time.
+            has_memory = functools.partial(has_memory_to_compile, options.memory_bytes)
+            self._compiler = Compiler(session.folder / "compiled", has_memory)
         self._checkpoints = Checkpoints(assignment.checkpoints, compute=session.compute, events=session.events)
         self.trainer: TrainingState | None = None
         self.next_stage: int | None = None
@@ -305,14 +311,17 @@ class _Training:
         """
         session, view = self._session, self._assignment.view
         await fetch_initial_files(session.manifest, session.service, self._assignment.stage)
-        trainer = self.trainer = await session.compute.run(self._new_trainer, heldout)
+        recipe = await session.compute.run(self._choose_recipe)
+        trainer = self.trainer = await session.compute.run(self._new_trainer, recipe, heldout)
         trainer.tokens = session.progress.tokens  # counted over all stages that this peer has trained
         state = StateSync(session, trainer=trainer, view=view)
         rebuilder = None
         if isinstance(trainer, StageTrainer):
-            session.progress.forward_s = await session.compute.run(trainer.measure_forward, self._formats)
+            session.progress.forward_s = await session.compute.run(trainer.measure_forward, recipe.formats)
             rebuilder = StageRebuilder(session, trainer)
         cursor = await state.start(self._checkpoints, rebuilder=rebuilder)
+        if isinstance(trainer, Trainer):
+            await session.compute.run(trainer.gradients.compare_formats, session.manifest.inner.sequence_tokens)
         steps = self._new_steps(trainer, heldout)
         watchers: list[Watcher] = [state.keep_copies]
         if isinstance(steps, PipelineSteps):
@@ -322,7 +331,7 @@ class _Training:
             await state.after_round(round)
             await self._save(final=False)
 
-        with session.service.watching(watchers):
+        with session.service.watching(watchers), self._compiling():
             reads_data = not isinstance(steps, PipelineSteps) or steps.reads_data
             self._loop = RoundLoop(
                 session,
@@ -333,7 +342,7 @@ class _Training:
                 after_round=after_round,
             )
             session.progress.state = "training"
-            self._announce(trainer)
+            self._announce(trainer, recipe)
             self._work = asyncio.ensure_future(self._train(self._loop, trainer, state, cursor=cursor))
             try:
                 await self._work
@@ -348,55 +357,70 @@ class _Training:
                 await self._save(final=True)
                 state.delete_snapshots()
 
-    def _new_trainer(self, heldout: Tokens) -> TrainingState:
-        manifest, options, store = self._session.manifest, self._options, self._session.service.store
+    def _choose_recipe(self) -> Recipe:
+        """Choose how to train, from the owner's options and the free memory."""
+        options, forecast, stage = self._options, self._forecast, self._assignment.stage
         torch.set_num_threads(options.threads or num_cores())
-        devices, stage = self._devices, self._assignment.stage
-        if devices[0].type == "cuda":
-            torch.cuda.set_device(devices[0])  # torch chooses some of its kernels for the current card
+        if self._devices[0].type == "cuda":
+            torch.cuda.set_device(self._devices[0])  # torch chooses some of its kernels for the current card
             torch.set_float32_matmul_precision("high")  # many times faster, and precise enough for gradients
-        for_mean = mean_bytes(manifest, device=devices[0], free_bytes=self._free_bytes)
-        free_bytes = free_on(devices[0], self._free_bytes - for_mean)
         saves_memory = options.saves_memory
-        if not saves_memory and must_save_memory(manifest, stage, device=devices[0], free_bytes=free_bytes):
+        if not saves_memory and not forecast.fits(stage):
             saves_memory = True
             logger.warning("there is little free memory, so this peer saves some and trains more slowly")
-        if stage is not None:
-            return StageTrainer(manifest, stage=stage, device=options.device, store=store, saves_memory=saves_memory)
-        at_once = sequences_at_once(manifest, device=devices[0], free_bytes=free_bytes, saves_memory=saves_memory)
-        if options.sequences_at_once:
-            at_once = min(options.sequences_at_once, manifest.inner.step_sequences)
-            needed = memory_needed(manifest, None, num_sequences=at_once, saves_memory=saves_memory, device=devices[0])
-            if needed > free_bytes:
+        at_once = forecast.manifest.pipeline.microbatch_sequences
+        if stage is None and options.sequences_at_once:
+            at_once = min(options.sequences_at_once, forecast.manifest.inner.step_sequences)
+            needed, free = forecast.needed_bytes(at_once=at_once, saves_memory=saves_memory), forecast.bytes_for_steps()
+            if needed > free:
                 raise UserError(
-                    f"--at-once {at_once} needs about {needed / 2**30:.2f} GiB of memory and {free_bytes / 2**30:.2f} GiB "
-                    "are free; choose a smaller number, or leave out this option"
+                    f"--at-once {at_once} needs about {needed / 2**30:.2f} GiB of memory and {free / 2**30:.2f} GiB are "
+                    "free; choose a smaller number, or leave out this option"
                 )
-        recipe = Recipe(
-            devices=devices,
-            formats=self._formats,
+        elif stage is None:
+            at_once = forecast.sequences_at_once(saves_memory=saves_memory)
+        formats = possible_formats(self._devices[0], options.precision)
+        if not replace(forecast, precision=formats[-1]).fits(stage, at_once=at_once, saves_memory=saves_memory):
+            formats = formats[:1]
+        return Recipe(
+            devices=self._devices,
+            formats=formats,
             sequences_at_once=at_once,
             saves_memory=saves_memory,
-            keeps_mean=for_mean > 0,
+            keeps_mean=forecast.mean_bytes() > 0,
             noise=options.noise,
+            compiler=self._compiler,
         )
-        return Trainer(manifest, heldout=heldout, store=store, recipe=recipe)
 
-    def _announce(self, trainer: TrainingState) -> None:
+    def _new_trainer(self, recipe: Recipe, heldout: Tokens) -> TrainingState:
+        manifest, store, stage = self._session.manifest, self._session.service.store, self._assignment.stage
+        if stage is None:
+            return Trainer(manifest, heldout=heldout, store=store, recipe=recipe)
+        device = self._options.device
+        return StageTrainer(manifest, stage=stage, device=device, store=store, saves_memory=recipe.saves_memory)
+
+    def _compiling(self) -> contextlib.AbstractContextManager[None]:
+        if self._compiler is None:
+            return contextlib.nullcontext()
+        return self._compiler.running(lambda number: self._session.events.emit("compiled", functions=number))
+
+    def _announce(self, trainer: TrainingState, recipe: Recipe) -> None:
         """Tell the owner how this machine trains."""
-        device, best = self._options.device, None
         if isinstance(trainer, StageTrainer):
-            best, at_once = trainer.worker.format, self._session.manifest.pipeline.microbatch_sequences
-        elif isinstance(trainer, Trainer):
-            best, at_once = trainer.gradients.format.best, trainer.gradients.sequences_at_once
+            device, precision, at_once = self._options.device, trainer.worker.format, recipe.sequences_at_once
+        else:
+            assert isinstance(trainer, Trainer)
             device = ", ".join(map(str, trainer.devices))
+            precision, at_once = trainer.gradients.format.best, trainer.gradients.sequences_at_once
         self._session.events.emit(
             "training",
             round=trainer.round,
             device=device,
-            precision=best or "the faster of fp32 and bf16",
+            precision=precision,
             optimizer=trainer.optimizer_kind,
             at_once=at_once,
+            recomputes=recipe.saves_memory,
+            compiles=recipe.compiler is not None,
         )
 
     def _new_steps(self, trainer: TrainingState, heldout: Tokens) -> InnerSteps:

@@ -15,7 +15,7 @@ import hashlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -23,6 +23,7 @@ from torch import Tensor
 
 from averaging.admission import Admission
 from averaging.replica import FlatParameters, Outcome, RemoteUpdate, Replica, Update
+from kernels.compiled import Compiler
 from kernels.native import in_threads
 from model.data import RoundBatches, Tokens, heldout_batches
 from model.optim import CLIP_NORM, MUON_MOMENTUM, InnerOptimizer, build_optimizer, learning_rate, set_learning_rate
@@ -267,6 +268,7 @@ class Recipe:
             learning rate never falls, so the weights of a single round are noisy, and their mean has a much lower loss.
         noise: strength of the noise that protects the text (node/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, and uses only the first device.
+        compiler: for the processes of all devices but the first; None for none.
     """
 
     devices: Sequence[torch.device] = (torch.device("cpu"),)
@@ -275,6 +277,7 @@ class Recipe:
     saves_memory: bool = False
     keeps_mean: bool = False
     noise: float = 0.0
+    compiler: Compiler | None = None
 
 
 class Trainer(TrainingState):
@@ -310,8 +313,10 @@ class Trainer(TrainingState):
         self.devices = recipe.devices[: 1 if recipe.noise else manifest.inner.step_sequences]
         """The devices that are used. Each needs at least one sequence per step."""
         if others := self.devices[1:]:
-            self._several = SeveralDevices(self.gradients, self.flat, load_model=load_model, others=others)
-        self._measured_with = f"{recipe}, {torch.get_num_threads()} threads"
+            self._several = SeveralDevices(
+                self.gradients, self.flat, load_model=load_model, others=others, compiler=recipe.compiler
+            )
+        self._measured_with = f"{replace(recipe, compiler=None)}, {torch.get_num_threads()} threads"
         self._heldout = heldout
         self._batches: RoundBatches | None = None
 
@@ -353,16 +358,14 @@ class Trainer(TrainingState):
 
     def checkpoint(self, batches: RoundBatches | None) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors, meta = super().checkpoint(batches)
-        seconds = {name: [*each] for name, each in self.gradients.format.seconds.items()}
-        return tensors, meta | {"seconds": seconds, "measured_with": self._measured_with}
+        seconds = {name: each for name, each in self.gradients.format.seconds.items() if each < math.inf}
+        return tensors, meta | {"fastest_passes": seconds, "measured_with": self._measured_with}
 
     def count_earlier(self, meta: Mapping[str, Any]) -> None:
         """Also take over the measured speed of each number format, if that session trained in the same way."""
         super().count_earlier(meta)
         if meta.get("measured_with") == self._measured_with:
-            for name, seconds in self.gradients.format.seconds.items():
-                seconds.clear()
-                seconds.extend(meta["seconds"].get(name, ()))
+            self.gradients.format.seconds |= meta.get("fastest_passes", {})
 
     def close(self) -> None:
         """End the processes of the other devices."""

@@ -12,7 +12,6 @@ Shapes: B sequences, T tokens, W width.
 
 import contextlib
 import threading
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -22,14 +21,11 @@ from torch import Tensor
 from kernels.native import in_threads
 from model.transformer import Stage
 from model.weights import trained_parameters
-from node.gradients import in_bfloat16
+from node.gradients import FastestFormat, in_bfloat16
 from node.initial_model import initial_model
 from node.trainer import TrainingState
 from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
-
-MEASURE_S, MEASURE_PASSES = 0.5, 20
-"""Limits of the speed measurement, in seconds and in passes. It takes at least two passes per number format."""
 
 
 @dataclass(slots=True)
@@ -235,21 +231,17 @@ class StageTrainer(TrainingState):
         self.worker = StageWorker(model, momentum=self._momentum)
 
     def measure_forward(self, formats: Sequence[str] = ("fp32",)) -> float:
-        """Choose the fastest of these number formats, and return the seconds of one microbatch's forward pass with it.
-
-        The fastest of several passes counts, since other programs may interrupt some.
-        """
-        spec, inner = self.manifest.pipeline, self.manifest.inner
+        """Choose the fastest of these number formats, and return the seconds of one microbatch's forward pass with it."""
+        spec, inner, choice = self.manifest.pipeline, self.manifest.inner, FastestFormat(formats)
         inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
-        passes: list[tuple[float, str]] = []
-        while len(passes) < 2 * len(formats) or (
-            sum(s for s, _ in passes) < MEASURE_S and len(passes) < MEASURE_PASSES
-        ):
-            self.worker.format, started_s = formats[len(passes) % len(formats)], time.perf_counter()
-            self.worker.run_layers(inputs).cpu()  # waits until a graphics card has finished
-            passes.append((time.perf_counter() - started_s, self.worker.format))
-        seconds, self.worker.format = min(passes)
-        return seconds
+
+        def compute(name: str) -> Tensor:
+            self.worker.format = name
+            return self.worker.run_layers(inputs)
+
+        choice.measure(compute)
+        self.worker.format = choice.best
+        return choice.seconds[choice.best]
 
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
         return None  # a stage alone has no loss

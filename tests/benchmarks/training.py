@@ -35,13 +35,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from kernels.compiled import Compiler
 from model.config import PRESETS
 from model.data import RoundBatches, ShardIndex, decode_tokens
 from model.optim import fast_dtype
-from node.assignment import mean_bytes, memory_needed, sequences_at_once
 from node.compute import reuse_freed_memory
 from node.gradients import possible_formats
 from node.memory import LOADED_LATER_BYTES
+from node.peer import PeerOptions
 from node.trainer import Recipe, Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
@@ -52,6 +53,8 @@ from tests.net.process import ROOT, command_line
 Json = dict[str, Any]
 HOPELESS = 1.5
 """If a variant of the rival takes this many times as long as the fastest eager one, it is not compiled. That saves minutes."""
+COMPILING_S = 300.0
+"""How long our training loop may wait for its compiled functions."""
 
 
 def mean_s(run: Callable[[], object], seconds: float) -> float:
@@ -106,15 +109,16 @@ def bare(folder: Path, seconds: float) -> Callable[[], float]:
     assert manifest.data.index is not None
     shard, _ = ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries[0]
     tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)
-    inner, device = manifest.inner, torch.device("cpu")
-    batches = RoundBatches(tokens, seed=0, sequence_tokens=inner.sequence_tokens)
-    recipe = Recipe(
-        formats=possible_formats(device),
-        sequences_at_once=sequences_at_once(manifest, device=device, free_bytes=1 << 40),
+    batches = RoundBatches(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
+    at_once = PeerOptions().forecast(manifest).sequences_at_once()
+    trainer = Trainer(
+        manifest, heldout=tokens, recipe=Recipe(formats=possible_formats("cpu"), sequences_at_once=at_once)
     )
-    trainer = Trainer(manifest, heldout=tokens, recipe=recipe)
-    while trainer.gradients.format.best is None:
-        trainer.gradients.compute(batches.next(trainer.gradients.sequences_at_once))
+    reports: list[int] = []
+    with Compiler(folder / "compiled", has_memory=lambda: True).running(reports.append):
+        until_s = time.monotonic() + COMPILING_S
+        while not reports and time.monotonic() < until_s:
+            trainer.gradients.compute(batches.next(at_once))
     return lambda: mean_s(lambda: [*trainer.step(batches)], seconds)
 
 
@@ -167,7 +171,7 @@ class Join:
         self._peer = _start("join", f"--peer={address}", listen, f"--home={folder / 'peer'}", "--device=cpu")
         _wait_for(self._peer, "listening")
         self.first_bytes = _memory(self._peer, "VmRSS")
-        _wait_for(self._peer, "step")
+        _wait_for(self._peer, "compiled", "log")  # without a compiler, it logs a warning
         self._peer.send_signal(signal.SIGSTOP)
 
     def step_s(self) -> float:
@@ -198,13 +202,13 @@ def _start(*arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(line, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
 
 
-def _wait_for(process: subprocess.Popen[str], name: str) -> Json:
+def _wait_for(process: subprocess.Popen[str], *names: str) -> Json:
     assert process.stdout is not None
     for line in process.stdout:
         event: Json = json.loads(line)
-        if event["event"] == name:
+        if event["event"] in names:
             return event
-    raise SystemExit(f"a node ended before its event {name!r}")
+    raise SystemExit(f"a node ended before its event {names[0]!r}")
 
 
 # ----
@@ -246,9 +250,8 @@ def measure(preset: str, folder: Path, seconds: float, turns: int) -> Json:
             print("  turn:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True)
     medians = {name: statistics.median(turn[name] for turn in times) for name in times[0]}
     best = min(fastest, key=lambda name: medians[name])
-    free: Json = {"device": device, "free_bytes": 1 << 40}
-    needed = memory_needed(manifest, None, num_sequences=sequences_at_once(manifest, **free))
-    needed += mean_bytes(manifest, **free)
+    forecast = PeerOptions().forecast(manifest)
+    needed = forecast.needed_bytes(at_once=forecast.sequences_at_once()) + forecast.mean_bytes()
     return {
         "join_tokens_per_s": round(step_tokens / medians["join"], 1),
         "bare_tokens_per_s": round(step_tokens / medians["bare"], 1),

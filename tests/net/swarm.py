@@ -109,7 +109,7 @@ class RealSwarm:
 
     def join(self, name: str, *arguments: str) -> NodeProcess:
         """Start a trainer. With the name of an earlier one, it continues from that home. It counts for `trainers`."""
-        node = self.start(name, "join", LISTEN, "--threads=1", "--http=127.0.0.1:0", *arguments)
+        node = self.start(name, "join", LISTEN, "--threads=1", "--no-compile", "--http=127.0.0.1:0", *arguments)
         self._trainers.append(node)
         return node
 

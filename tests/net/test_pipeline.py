@@ -17,8 +17,9 @@ import pytest
 import torch
 
 from model.weights import decode_weights
-from node.assignment import MEMORY_MARGIN, memory_needed
+from node.forecast import MEMORY_MARGIN
 from node.initial_model import initial_model
+from node.peer import PeerOptions
 from protocol.identity import Identity
 from protocol.libp2p import Libp2pTransport
 from protocol.libp2p_daemon import DaemonConfig
@@ -87,7 +88,9 @@ def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) 
     }
     with RealSwarm(tmp_path, settings) as swarm:
         manifest = Manifest.from_toml((tmp_path / "run.toml").read_text())
-        needed = [memory_needed(manifest, stage) * MEMORY_MARGIN / 2**30 for stage in (None, 0, 1)]
+        needed = [
+            PeerOptions().forecast(manifest).needed_bytes(stage) * MEMORY_MARGIN / 2**30 for stage in (None, 0, 1)
+        ]
         assert needed[0] > 1.1 * max(needed[1:])
         bootstrap = swarm.bootstrap()
         options = (f"--peer={bootstrap.address}", f"--memory={1.05 * max(needed[1:]):.4f}")

@@ -1,4 +1,4 @@
-"""Which stage a peer trains, whether its memory is enough, and when it moves to another stage."""
+"""Which stage a peer trains, and when it moves to another stage."""
 
 import asyncio
 import os
@@ -6,32 +6,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
-from model.config import PRESETS
 from node.assignment import (
     LOOKS,
     LOOKS_IF_LOST,
     LOOKS_PER_PLACE,
-    MEMORY_MARGIN,
     SETTLING_LOOKS,
     Assignment,
     Balance,
     StageView,
-    check_memory,
     choose_stage,
     lacking_stage,
-    least_memory,
-    mean_bytes,
-    memory_needed,
     possible_moves,
-    sequences_at_once,
     should_choose_again,
 )
+from node.forecast import Forecast
 from protocol.directory import PeerRecord
-from protocol.errors import UserError
 from protocol.identity import PeerId
-from protocol.manifest import Manifest, ModelSpec
 from protocol.memory import run_virtual
 from tests.node.pipeline.stages import FixedView, peer_id, record, staged_manifest
 from tests.node.runs import Run, changed
@@ -40,88 +31,12 @@ from tests.node.swarm import neighbourhood, recording, session_of
 Records = dict[PeerId, PeerRecord]
 
 
-LARGE_VOCABULARY = ModelSpec(
-    vocab_size=151_936, hidden_size=128, intermediate_size=384, num_layers=2, num_heads=2, num_kv_heads=2
-)
-
-
-def manifest_of(config: ModelSpec, **inner: Any) -> Manifest:
-    manifest = staged_manifest(1)
-    changes = {"model": config, "inner": manifest.inner.model_copy(update=inner)}
-    return manifest.model_copy(update=changes)
-
-
 def swarm(*stages: int, **forward_s: float) -> Records:
     """Records of peers, one for each stage given. A forward pass takes 0.1 s; `p2=0.5` changes that of peer 2."""
     return {
         peer_id(number): record(number, stage, forward_s=forward_s.get(f"p{number}", 0.1))
         for number, stage in enumerate(stages)
     }
-
-
-@pytest.mark.parametrize(("num_stages", "part"), [(1, "tiny"), (3, "a stage of tiny")])
-def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int, part: str) -> None:
-    manifest = staged_manifest(num_stages, slots=2, microbatches=1)
-    needed = [least_memory(manifest, stage) for stage in (range(3) if num_stages > 1 else [None])]
-    assert num_stages == 1 or max(needed) < 0.8 * least_memory(manifest, None)
-    check_memory(manifest, free_bytes=1 << 32)
-    with pytest.raises(UserError, match=f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free"):
-        check_memory(manifest, free_bytes=int(min(needed)))
-
-
-@pytest.mark.parametrize(
-    ("config", "optimizer", "saves_memory", "measured"),
-    [
-        (PRESETS["10m"].model_copy(update={"family": "llama"}), "muon", False, 466),
-        (PRESETS["25m"].model_copy(update={"family": "llama"}), "muon", False, 923),
-        (LARGE_VOCABULARY, "adamw", False, 896),
-        (LARGE_VOCABULARY, "adamw", True, 748),
-    ],
-)
-def test_the_expected_memory_is_close_to_measurements(
-    config: ModelSpec, optimizer: str, saves_memory: bool, measured: int
-) -> None:
-    """The largest memory of a training process without the program itself, in MiB, measured on 2026-12-25."""
-    manifest = manifest_of(config, optimizer=optimizer, sequence_tokens=512)
-    needed = memory_needed(manifest, None, num_sequences=2, saves_memory=saves_memory)
-    assert needed / 2**20 == pytest.approx(measured, rel=0.1)
-
-
-@pytest.mark.parametrize("name", ["10m", "1b"])
-def test_the_number_of_sequences_at_once_fits_into_memory(name: str) -> None:
-    manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)
-    cpu, numbers = torch.device("cpu"), set()
-    for saves_memory in (False, True):
-        least = memory_needed(manifest, None, saves_memory=saves_memory) * MEMORY_MARGIN
-        for factor in (0.5, 1.0, 1.1, 1.5, 9.0):
-            free_bytes = int(factor * least) + 1
-            number = sequences_at_once(manifest, device=cpu, free_bytes=free_bytes, saves_memory=saves_memory)
-            needed = memory_needed(manifest, None, num_sequences=number, saves_memory=saves_memory) * MEMORY_MARGIN
-            assert number == 1 or needed <= free_bytes
-            numbers.add(number)
-    assert {1, 8} <= numbers
-
-
-@pytest.mark.parametrize("device", [torch.device("cpu"), torch.device("cuda")])
-def test_mean_weights_are_kept_only_with_enough_memory_and_in_runs_without_end(run: Run, device: torch.device) -> None:
-    endless, ending = changed(run, sync__total_rounds=0)[0].manifest, run[0].manifest
-    sizes = [mean_bytes(endless, device=device, free_bytes=free) for free in (10**5, 1 << 30)]
-    assert sizes == [0, 4 * endless.model.num_parameters]
-    assert mean_bytes(ending, device=device, free_bytes=1 << 30) == 0
-
-
-def test_a_graphics_card_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
-    manifest, on_card = staged_manifest(1), 1 << 30
-    monkeypatch.setattr("node.assignment.free_on", lambda device, main: on_card if device == "cuda" else main)
-    too_little_without_card = int(least_memory(manifest, None))
-    check_memory(manifest, device="cuda", free_bytes=too_little_without_card)
-    with pytest.raises(UserError, match="of memory and"):
-        check_memory(manifest, free_bytes=too_little_without_card)
-    with pytest.raises(UserError, match="of main memory and"):
-        check_memory(manifest, device="cuda", free_bytes=1000)
-    on_card = 1000
-    with pytest.raises(UserError, match="of memory on the graphics card and"):
-        check_memory(manifest, device="cuda", free_bytes=1 << 30)
 
 
 def test_a_returning_peer_trains_the_stage_of_its_newest_checkpoint(run: Run, tmp_path: Path) -> None:
@@ -133,7 +48,8 @@ def test_a_returning_peer_trains_the_stage_of_its_newest_checkpoint(run: Run, tm
 
     async def story() -> int | None:
         async with neighbourhood(tmp_path, 1) as nodes:
-            assignment = Assignment(session_of(signed, nodes[0], recording()[0], folder=tmp_path), free_bytes=1 << 40)
+            session = session_of(signed, nodes[0], recording()[0], folder=tmp_path)
+            assignment = Assignment(session, Forecast(signed.manifest, 1 << 40))
             await assignment.choose()
             return assignment.stage
 

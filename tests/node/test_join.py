@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from node.home import Home
-from node.join import _find_manifest, _fits, _known_addresses, _relays, _remember_run, usable_device
-from node.peer import newer_run
+from node.join import _device_for, _find_manifest, _known_addresses, _relays, _remember_run, usable_device
+from node.peer import PeerOptions, newer_run
 from protocol.errors import UserError
 from protocol.manifest import MANIFEST_PROTOCOL, SignedManifest, publish_manifest
 from protocol.transport import Stream
@@ -150,12 +150,13 @@ async def test_peers_follow_the_organiser_to_a_new_run_unless_it_uses_their_own_
 # ---- the device
 
 
-@pytest.mark.parametrize(("free_bytes", "fits"), [(1 << 40, True), (1 << 10, False)])
+@pytest.mark.parametrize(("free_bytes", "device"), [(1 << 40, "cuda"), (1 << 10, "cpu")])
 def test_a_card_that_is_too_small_is_not_used(
-    run: Run, monkeypatch: pytest.MonkeyPatch, free_bytes: int, fits: bool
+    run: Run, monkeypatch: pytest.MonkeyPatch, free_bytes: int, device: str
 ) -> None:
-    monkeypatch.setattr("node.assignment.free_on", lambda device, main_memory_bytes: free_bytes)
-    assert _fits(run[0].manifest, "cuda", 1 << 40) == fits
+    monkeypatch.setattr("node.forecast.free_on", lambda device, main_memory_bytes: free_bytes)
+    monkeypatch.setattr("node.join.usable_device", lambda wanted: "cuda")
+    assert _device_for(run[0].manifest, PeerOptions(device="auto", precision="bf16")) == device
 
 
 @pytest.mark.parametrize("device", ["", "tpu", "cuda:77", "cpu:"])

@@ -9,6 +9,8 @@ import torch
 
 from model.checkpoint import load_newest, save_checkpoint
 from node.artifacts import load_trained
+from node.forecast import Forecast
+from node.gradients import FastestFormat
 from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError, UserError, first_leaf
 from protocol.manifest import SignedManifest, publish_manifest
@@ -64,16 +66,14 @@ def test_the_owner_can_choose_how_a_peer_trains_and_its_measurements_are_kept(
 ) -> None:
     monkeypatch.setattr("node.gradients.fast_dtype", lambda device: torch.bfloat16)
     swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
-    swarm.train("a", max_rounds=1, precision="auto", sequences_at_once=1, step_s=0.2)
-    swarm.train("a", max_rounds=1, precision="auto", sequences_at_once=1)
-    swarm.train("a", max_rounds=1, precision="auto", sequences_at_once=2)
-    swarm.train("a", max_rounds=1, precision="bf16", saves_memory=True)
-    first, second, changed_recipe, third = (fields for event, fields in swarm.recorded["a"] if event == "training")
-    assert (first["precision"], first["at_once"]) == ("the faster of fp32 and bf16", 1)
-    assert second["precision"] in ("fp32", "bf16")
-    assert changed_recipe["precision"] == first["precision"]
-    assert (third["precision"], third["optimizer"]) == ("bf16", "stateless")
-    monkeypatch.setattr("node.peer.memory_needed", lambda *_, **__: 2**50)
+    for at_once, seconds in ((1, {"bf16": 2.0, "fp32": 1.0}), (1, {}), (2, {})):
+        monkeypatch.setattr(FastestFormat, "measure", lambda self, _, seconds=seconds: self.seconds.update(seconds))
+        swarm.train("a", max_rounds=1, precision="auto", sequences_at_once=at_once)
+    swarm.train("a", max_rounds=1, precision="fp32", saves_memory=True)
+    *told, last = (fields for event, fields in swarm.recorded["a"] if event == "training")
+    assert [(each["precision"], each["at_once"]) for each in told] == [("fp32", 1), ("fp32", 1), ("bf16", 2)]
+    assert (last["precision"], last["optimizer"], last["recomputes"]) == ("fp32", "stateless", True)
+    monkeypatch.setattr(Forecast, "needed_bytes", lambda _, stage=None, at_once=1, **__: 2**50 * (at_once - 1))
     with pytest.raises(BaseExceptionGroup) as raised:
         swarm.train("a", sequences_at_once=3)
     assert raised.group_contains(

@@ -14,7 +14,7 @@ from model.huggingface import read_chat_template
 from model.optim import InnerOptimizer
 from model.tokenizer import train_tokenizer
 from node.artifacts import load_trained
-from node.assignment import MEMORY_MARGIN, check_memory, memory_needed, must_save_memory
+from node.forecast import MEMORY_MARGIN, Forecast
 from node.home import Home, keep_manifest
 from node.initial_model import max_weights_bytes
 from node.pipeline.trainer import StageTrainer
@@ -168,15 +168,15 @@ def test_a_model_on_the_hub_is_checked_before_its_weights_are_downloaded(
 
 def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path, inner__sequence_tokens=64, inner__step_sequences=8)
-    needed = memory_needed(signed.manifest, None) * MEMORY_MARGIN
-    assert not must_save_memory(signed.manifest, None, free_bytes=int(needed) + 1)
-    assert must_save_memory(signed.manifest, None, free_bytes=int(needed) - 1)
-    check_memory(signed.manifest, free_bytes=int(needed) - 1)
+    needed = int(Forecast(signed.manifest).needed_bytes() * MEMORY_MARGIN)
+    assert Forecast(signed.manifest, needed + 1).fits()
+    assert not Forecast(signed.manifest, needed - 1).fits()
+    assert Forecast(signed.manifest, needed - 1).problem() is None
 
 
 def test_saving_memory_helps_on_graphics_cards_too(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path)
-    normal, saving = (memory_needed(signed.manifest, None, saves_memory=s, device="cuda") for s in (False, True))
+    normal, saving = (Forecast(signed.manifest, device="cuda").needed_bytes(saves_memory=s) for s in (False, True))
     assert saving < 0.5 * normal
 
 

@@ -1,0 +1,108 @@
+"""Compiling in the background gives the same results, and training goes on whatever happens to the compiler."""
+
+import queue
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from kernels import compiled
+from kernels.compiled import Compiler, compilable
+from model.config import PRESETS
+from tests.model.shapes import small_model
+
+pytestmark = [pytest.mark.net, pytest.mark.filterwarnings("ignore::DeprecationWarning")]  # of torch's compiler
+plain_calls: list[None] = []
+
+
+@compilable
+def increased(x: torch.Tensor) -> torch.Tensor:
+    """Does useless work unless it is compiled, so the compiled version is the faster one on any machine."""
+    if not torch.compiler.is_compiling():
+        plain_calls.append(None)
+        torch.rand(10**6).sort()
+    return x + 1.0
+
+
+@pytest.fixture(autouse=True)
+def _nothing_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compiled, "LOOK_S", 0.0)
+    monkeypatch.setattr(compiled, "_compiled", {})
+    for name in ("TORCHINDUCTOR_CACHE_DIR", "TORCHINDUCTOR_COMPILE_THREADS"):
+        monkeypatch.setenv(name, "1")  # so that it is restored afterwards
+    compiled._counts.clear()
+
+
+def compile_now(folder: Path, monkeypatch: pytest.MonkeyPatch) -> object:
+    """Compile the calls so far. Returns the number of compiled functions, or the text of the warning."""
+    results: queue.Queue[object] = queue.Queue()
+    monkeypatch.setattr(compiled.logger, "handle", lambda record: results.put(record.getMessage()))
+    with Compiler(folder, has_memory=lambda: True).running(results.put):
+        return results.get()
+
+
+def test_frequent_calls_are_compiled_and_others_stay_plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for size in (3, 3, 3, 3, 3, 4):
+        increased(torch.zeros(size))
+    assert compile_now(tmp_path, monkeypatch) == 1
+    for size, num_plain_calls in ((3, 0), (4, 1)):
+        plain_calls.clear()
+        assert increased(torch.ones(size)).tolist() == [2.0] * size
+        assert len(plain_calls) == num_plain_calls
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_bfloat16", [False, True])
+def test_a_compiled_model_has_the_same_gradient(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_bfloat16: bool
+) -> None:
+    model = small_model(PRESETS["1m"])
+
+    def gradient() -> torch.Tensor:
+        with torch.autocast("cpu", dtype=torch.bfloat16, enabled=in_bfloat16):
+            loss = model.loss(torch.arange(4 * 257).view(4, 257) % 1000)
+        return torch.cat([each.flatten() for each in torch.autograd.grad(loss, [*model.parameters()])])
+
+    before = gradient()
+    assert compile_now(tmp_path, monkeypatch) in range(6)
+    assert (gradient() - before).norm() < (0.03 if in_bfloat16 else 1e-5) * before.norm()
+
+
+def test_without_a_compiler_there_is_one_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CXX", str(tmp_path / "missing"))
+    increased(torch.zeros(3))
+    line = str(compile_now(tmp_path / "compiled", monkeypatch))
+    assert all(part in line for part in ("No working C++ compiler", "--no-compile"))
+    assert "\n" not in line
+    assert not (tmp_path / "compiled").exists()
+
+
+@pytest.mark.parametrize("wrong", [lambda x: x + 1.1, lambda x: x.detach() + 1.0 + 0.0 * x, lambda x: x * torch.nan])
+def test_other_results_or_gradients_are_noticed(wrong: Callable[[torch.Tensor], torch.Tensor]) -> None:
+    increased(torch.zeros(30, requires_grad=True))
+    with pytest.raises(ArithmeticError, match="increased has other results"):
+        compiled._is_faster(wrong, *compiled._counts)
+
+
+def test_compiling_waits_for_memory_and_ends_when_the_peer_leaves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: queue.Queue[subprocess.Popen[bytes]] = queue.Queue()
+    start, answers = subprocess.Popen, [False, False, True]
+
+    def has_memory() -> bool:
+        increased(torch.zeros(3))
+        return answers.pop(0)
+
+    def start_and_tell(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
+        started.put(process := start(*arguments, **options))
+        return process
+
+    monkeypatch.setattr(subprocess, "Popen", start_and_tell)
+    increased(torch.zeros(3))
+    with Compiler(tmp_path, has_memory).running():
+        process = started.get()
+    assert (answers, process.returncode, [*tmp_path.iterdir()]) == ([], -9, [])
