@@ -9,13 +9,13 @@ one and is faster on this machine. Calls with other shapes stay plain, so traini
 """
 
 import contextlib
+import fcntl
 import functools
 import logging
 import os
 import pickle
 import shutil
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -23,6 +23,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import DEVNULL, PIPE, Popen
 from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 
 import torch
@@ -37,6 +38,8 @@ LOOK_S = 60.0
 """How often to look for frequent calls that have not been compiled yet."""
 _TOLERANCE = 0.02
 """Largest relative difference between compiled and plain results. In bfloat16, rounding alone causes up to 0.005."""
+_TORCH_SETTINGS = {"TORCHINDUCTOR_COMPILE_THREADS": "1", "TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS": "0"}
+"""Otherwise torch starts a process for each core, and even loading compiles C++ headers into a file of 150 MB."""
 
 
 class _Layout(NamedTuple):
@@ -48,7 +51,7 @@ class _Layout(NamedTuple):
 
 
 class _Call(NamedTuple):
-    """Everything on which compiled code depends. In `arguments`, each tensor is replaced by its `_Layout`."""
+    """Identifies a compiled version of a function. In `arguments`, each tensor is replaced by its `_Layout`."""
 
     function: Any
     arguments: tuple[object, ...]
@@ -60,8 +63,12 @@ _compiled: dict[_Call, Callable[..., Any]] = {}
 
 
 def compilable(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]:
-    """Let `Compiler` replace this function. It must be defined at the top level of a module, return tensors that depend
-    only on its arguments, and accept random ones. Arguments that are not tensors must be hashable."""
+    """Let `Compiler` replace this function.
+
+    It must be defined at the top level of a module, and return a tensor or a tuple of tensors. These may depend only on its
+    arguments, not on autocast. It may overwrite its arguments, and must accept random ones. Arguments that are not tensors
+    must be hashable.
+    """
 
     @functools.wraps(function)
     def run(*arguments: *Arguments) -> T:
@@ -85,11 +92,12 @@ class Compiler:
 
     Args:
         folder: keeps the compiled code, so that a later start needs less time. It is deleted if compiling fails.
-        has_memory: tells whether there is enough free memory for compiling now.
+            If several processes have the same folder, only one compiles at a time.
+        has_memory: tells whether there is enough free memory now to compile for a device.
     """
 
     folder: Path
-    has_memory: Callable[[], bool]
+    has_memory: Callable[[torch.device], bool]
 
     @contextlib.contextmanager
     def running(self, report: Callable[[int], object] = int) -> Iterator[None]:
@@ -110,13 +118,17 @@ class Compiler:
     def _work(self, stopped: threading.Event, report: Callable[[int], object]) -> None:
         tried = set(_compiled)
         while not stopped.wait(LOOK_S):
-            calls = [call for call in _frequent_calls() if call not in tried]
-            if not calls or not self.has_memory():
+            if not (calls := [call for call in _frequent_calls() if call not in tried]):
                 continue
-            tried.update(calls)
+            device = next(each.device for each in calls[0].arguments if isinstance(each, _Layout))
             try:
-                if self._compile(calls, stopped):
-                    report(len(_compiled))
+                with self.folder.with_suffix(".lock").open("w") as lock:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    if self.has_memory(device) and self._compile(calls, stopped):
+                        tried.update(calls)
+                        report(len(_compiled))
+            except BlockingIOError:  # another process is compiling
+                continue
             except Exception as error:  # torch's compiler raises many kinds, and training can do without it
                 shutil.rmtree(self.folder, ignore_errors=True)  # damaged files may be the cause
                 logger.warning(
@@ -126,39 +138,32 @@ class Compiler:
 
     def _compile(self, calls: Sequence[_Call], stopped: threading.Event) -> bool:
         """Compile in another process, and load the results; returns False if this was stopped."""
-        # Loading reads these variables, too. Without the second, torch starts a process for each core.
-        os.environ.update(TORCHINDUCTOR_CACHE_DIR=str(self.folder), TORCHINDUCTOR_COMPILE_THREADS="1")
-        job = self.folder / f"job-{os.getpid()}"
-        job.mkdir(parents=True, exist_ok=True)
+        os.environ.update(_TORCH_SETTINGS, TORCHINDUCTOR_CACHE_DIR=str(self.folder))  # loading reads them, too
+        job = self.folder / "job"
+        shutil.rmtree(job, ignore_errors=True)
+        job.mkdir(parents=True)
         (job / "calls").write_bytes(pickle.dumps(calls))
         command = [sys.executable, "-P", "-c", f"from {__name__} import _main; _main()", str(job)]
         variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "TMPDIR": str(job)}
-        try:
-            nowhere = subprocess.DEVNULL
-            process = subprocess.Popen(
-                command, env=variables, stdin=nowhere, stdout=nowhere, stderr=nowhere, process_group=0
-            )
+        with Popen(command, env=variables, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, process_group=0) as process:
             while process.poll() is None:
                 if stopped.wait(0.1):
                     os.killpg(process.pid, signal.SIGKILL)  # also ends the C++ compiler
-                    process.wait()
                     return False
-            if process.returncode:
-                reason = job / "error"
-                raise ChildProcessError(reason.read_text() if reason.exists() else f"exit code {process.returncode}")
-            for path in job.glob("*.compiled"):
-                _compiled[calls[int(path.stem)]] = _load(path)
-        finally:
-            shutil.rmtree(job, ignore_errors=True)
+        if process.returncode:
+            reason = job / "error"
+            raise ChildProcessError(reason.read_text() if reason.exists() else f"exit code {process.returncode}")
+        for path in job.glob("*.compiled"):
+            _compiled[calls[int(path.stem)]] = _load(path)
         return True
 
 
 def _frequent_calls() -> list[_Call]:
-    """The calls since the last look that were at least a quarter as frequent as the most frequent one of their function."""
+    """The calls since the last look, without those that are four times rarer than another call of the same function."""
     counts = dict(_counts)
     _counts.clear()
     most = {call.function: count for call, count in sorted(counts.items(), key=lambda each: each[1])}
-    return [call for call, count in counts.items() if 4 * count >= most[call.function]]
+    return [call for call, count in counts.items() if 4 * count > most[call.function]]
 
 
 def _load(path: Path) -> Callable[..., Any]:
@@ -173,6 +178,12 @@ def _load(path: Path) -> Callable[..., Any]:
 
 def _main() -> None:
     """Compile the calls in the given folder. Write a file for each one that has become faster, or the reason of a failure."""
+
+    def end_with_parent() -> None:
+        os.read(0, 1)  # returns when the parent has ended, even if it was killed
+        os.killpg(0, signal.SIGKILL)
+
+    threading.Thread(target=end_with_parent, daemon=True).start()
     job = Path(sys.argv[1])
     os.nice(10)
     try:
@@ -195,7 +206,9 @@ def _is_faster(compiled: Callable[..., Any], call: _Call) -> bool:
         if not (found - expected).norm() <= _TOLERANCE * expected.norm():
             raise ArithmeticError(f"{plain.__name__} has other results when it is compiled")
     seconds = [(_try(compiled, call)[0], _try(plain, call)[0]) for _ in range(9)]
-    return min(each[0] for each in seconds) < min(each[1] for each in seconds)  # other programs interrupt some
+    return min(each[0] for each in seconds) < min(
+        each[1] for each in seconds
+    )  # other programs may delay the slower passes
 
 
 def _try(function: Callable[..., Any], call: _Call) -> tuple[float, list[Tensor]]:
@@ -212,11 +225,12 @@ def _try(function: Callable[..., Any], call: _Call) -> tuple[float, list[Tensor]
 
 
 def _random_arguments(call: _Call) -> tuple[object, ...]:
-    """Arguments that fit the call, the same ones every time. Integer tensors contain 0 and 1."""
+    """Arguments that fit the call, the same ones every time. Integer tensors contain 0 and 1. The values
+    of the others are large enough that a softmax has clear peaks."""
 
     def make(layout: _Layout) -> Tensor:
         x = torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype, device=layout.device)
-        return (x.normal_() if x.is_floating_point() else x.random_(2)).requires_grad_(layout.requires_grad)
+        return (x.normal_(std=4.0) if x.is_floating_point() else x.random_(2)).requires_grad_(layout.requires_grad)
 
     torch.manual_seed(0)
     return tuple(make(each) if isinstance(each, _Layout) else each for each in call.arguments)

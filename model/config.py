@@ -14,11 +14,10 @@ ones, the attention weights would need too much memory."""
 
 
 def activation_bytes(spec: ModelSpec, num_tokens: int, *, value_bytes: int = 4, recomputed: bool = False) -> int:
-    """Estimate the bytes kept for the backward pass of one step over `num_tokens` tokens, without attention weights.
+    """Estimate the bytes kept for the backward pass of one step over `num_tokens` tokens, without attention weights and logits.
 
     Per token and layer: queries, keys, values, the attention's output, four arrays as wide as the feed-forward layer, and the
-    outputs of two norms. Each norm also keeps its input before and after scaling, always in fp32. In addition, there are
-    the logits of two chunks of positions; in bfloat16 also copies of them.
+    outputs of two norms. Each norm also keeps its input before and after scaling, always in fp32.
 
     Args:
         value_bytes: 4 if matrix products are computed in fp32, 2 in bfloat16.
@@ -29,8 +28,7 @@ def activation_bytes(spec: ModelSpec, num_tokens: int, *, value_bytes: int = 4, 
     normed_width = 2 * width + (heads_width if spec.family == "qwen3" else 0)
     layer = value_bytes * (2 * heads_width + 4 * spec.intermediate_size + 2 * width) + 8 * normed_width
     layers = layer + spec.num_layers * 4 * width if recomputed else spec.num_layers * layer
-    logits = min(num_tokens, CHUNK_POSITIONS) * spec.vocab_size * (8 if value_bytes == 4 else 10)
-    return num_tokens * (layers + 12 * width) + logits
+    return num_tokens * (layers + 12 * width)
 
 
 def attention_bytes(spec: ModelSpec, sequence_tokens: int, device_type: str, *, value_bytes: int = 4) -> int:

@@ -136,7 +136,9 @@ class EventText:
 
 def describe(event: str, fields: Fields) -> EventText | None:
     """The event as a sentence; None if only programs need it."""
-    if event == "log" and (fields["level"] in ("error", "critical") or fields["source"].startswith("node.")):
+    if event == "log" and (
+        fields["level"] in ("error", "critical") or fields["source"].startswith(("node.", "kernels."))
+    ):
         return EventText(printable(fields["text"]), "warning")
     if event not in _SENTENCES:
         return None

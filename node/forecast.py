@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import torch
 
-from model.config import activation_bytes, attention_bytes
+from model.config import CHUNK_POSITIONS, activation_bytes, attention_bytes
 from model.lora import FIXED_WEIGHT_BYTES, is_adapted
 from model.optim import state_bytes_per_parameter
-from model.transformer import Stage
+from model.transformer import Stage, Transformer
 from model.weights import trained_parameters
 from node.initial_model import model_shapes
 from node.memory import free_on, has_own_memory
@@ -28,9 +28,11 @@ each peer that takes part, including our own."""
 _COPY_BYTES = 4
 """While the weights of another peer are tested, there is a copy of them in main memory. If training uses a graphics card,
 there is also a copy of our own."""
-_PEAK = 1.25
-"""Peak memory of a training step, relative to what it keeps for the backward pass. The rest is for the gradients of
-activations, and for free pieces of memory that are too small to be used."""
+_LOGIT_BYTES = {4: 8, 2: 10}
+"""Bytes per logit of a chunk, in fp32 and in bfloat16. The previous chunk still exists, and bfloat16 needs copies in fp32."""
+_PEAK, _PEAK_IF_RECOMPUTED = 1.25, 1.75
+"""Peak memory of a training step, relative to what it keeps for the backward pass. The rest is for the gradients of one
+layer's activations, and for free pieces of memory that are too small to be used."""
 
 
 class Shortage(NamedTuple):
@@ -49,12 +51,16 @@ class Forecast:
     Args:
         free_bytes: main memory that training may use.
         precision: the number format of matrix products, fp32 or bf16.
+        num_threads: the threads for training on a processor.
+        has_noise: whether noise protects the text, which needs a second gradient (node/privacy.py).
     """
 
     manifest: Manifest
     free_bytes: int = 0
     device: torch.device | str = "cpu"
     precision: str = "fp32"
+    num_threads: int = 1
+    has_noise: bool = False
 
     def needed_bytes(self, stage: int | None = None, *, at_once: int = 1, saves_memory: bool = False) -> float:
         """The estimated memory on the device. `at_once` is the number of sequences; stages compute whole microbatches."""
@@ -63,7 +69,7 @@ class Forecast:
         num_trained = _num_trained(part)
         optimizer = "stateless" if saves_memory and not inner.lora_rank else inner.optimizer
         weight_bytes = 2 if on_card and stage is None and optimizer == "stateless" else 4  # the gradient has as many
-        per_parameter = 2 * weight_bytes + state_bytes_per_parameter(part, optimizer)
+        per_parameter = 2 * weight_bytes + state_bytes_per_parameter(part, optimizer) + (4 if self.has_noise else 0)
         total = num_trained * (per_parameter + (0 if on_card else self._averaging_bytes))
         if inner.lora_rank:
             total += _COMPRESSION_BYTES if saves_memory else 0
@@ -73,37 +79,40 @@ class Forecast:
         if stage is None:
             step = self._step_bytes(part, at_once, saves_memory=saves_memory)
             copy = 0 if on_card else _COPY_BYTES * num_trained
-            # The copy is one large array. It fits into the memory that a step has freed only if that is much larger.
+            # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
             return total + max(step, copy + min(step, copy))
         # A stage keeps the inputs and outputs of its microbatches, and the gradient of the one that it computes. Stage 0
         # keeps the gradient of the head for each microbatch, from its loss until its gradient has returned.
         total += 2 * 4 * spec.slots * spec.microbatch_sequences * inner.sequence_tokens * config.hidden_size
         if stage == 0 and not inner.lora_rank:
-            total += 4 * config.vocab_size * config.hidden_size * (spec.microbatches - 1)
+            total += 4 * config.vocab_size * config.hidden_size * spec.microbatches
         return total + 4 * num_trained + self._step_bytes(part, spec.microbatch_sequences, saves_memory=saves_memory)
 
     def _step_bytes(self, part: Stage, at_once: int, *, saves_memory: bool) -> float:
         """The memory that computing a gradient needs for a short time."""
-        config, inner = self.manifest.model, self.manifest.inner
-        own = config.model_copy(
-            update={"num_layers": len(part.model.layers), "vocab_size": 0 if part.number else config.vocab_size}
-        )
+        config, inner, is_whole = self.manifest.model, self.manifest.inner, isinstance(part, Transformer)
         value_bytes, device_type = (2 if self.precision == "bf16" else 4), torch.device(self.device).type
-        num_parts, num_kept_layers = min(at_once, self._num_threads), 1 if saves_memory else own.num_layers
-        tokens = at_once * inner.sequence_tokens // num_parts
+        num_layers, tokens = len(part.model.layers), at_once * inner.sequence_tokens
+        num_parts = min(at_once, self._num_threads) if is_whole or not saves_memory else 1
+        num_kept = 1 if saves_memory else num_layers
+        own = config.model_copy(update={"num_layers": num_layers})
         kept = activation_bytes(own, tokens, value_bytes=value_bytes, recomputed=saves_memory)
-        weights = attention_bytes(own, inner.sequence_tokens, device_type, value_bytes=value_bytes)
-        kept += num_kept_layers * weights * at_once // num_parts
-        # Each thread has its own gradient of the head and of one more matrix. In bfloat16, it also has converted weights.
-        head = 0 if inner.lora_rank else own.vocab_size * own.hidden_size
-        converted = head + num_kept_layers * _num_trained(part.model.layers) // own.num_layers
-        copies = 4 * head + 4 * own.hidden_size * own.intermediate_size + (2 * converted if value_bytes == 2 else 0)
-        return num_parts * (_PEAK * kept + copies)
+        kept += at_once * num_kept * attention_bytes(own, inner.sequence_tokens, device_type, value_bytes=value_bytes)
+        # Each thread has its own gradient of the matrix that it has reached. In bfloat16, it also converts the weights.
+        converted_bytes = 2 if value_bytes == 2 else 0
+        copies = converted_bytes * num_kept * _num_trained(part.model.layers) // num_layers
+        copies += 4 * config.hidden_size * config.intermediate_size
+        layers = (_PEAK_IF_RECOMPUTED if saves_memory else _PEAK) * kept + num_parts * copies
+        head = _PEAK * _LOGIT_BYTES[value_bytes] * min(tokens // num_parts, CHUNK_POSITIONS) * config.vocab_size
+        head += (0 if inner.lora_rank else 4 + converted_bytes) * config.vocab_size * config.hidden_size
+        if is_whole:
+            return layers + num_parts * head
+        return layers if part.number else max(layers, head)  # stage 0 computes the loss in a pass of its own
 
     @property
     def _num_threads(self) -> int:
         """How many parts of a step are computed in parallel."""
-        return torch.get_num_threads() if torch.device(self.device).type == "cpu" else 1
+        return self.num_threads if torch.device(self.device).type == "cpu" else 1
 
     @property
     def _averaging_bytes(self) -> float:
@@ -140,7 +149,7 @@ class Forecast:
         )
 
     def mean_bytes(self) -> int:
-        """The main memory that a peer uses for mean weights (see `Recipe`); 0 if it does without."""
+        """The main memory that a peer uses for mean weights (see `Recipe`); 0 if it keeps none."""
         if self.manifest.sync.total_rounds or self.manifest.pipeline.stages > 1:
             return 0
         needed = self._bytes_beside_card(None) if has_own_memory(self.device) else self.needed_bytes()
@@ -148,7 +157,7 @@ class Forecast:
         return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
 
     def bytes_for_steps(self) -> int:
-        """The free memory on the device, without that for mean weights."""
+        """The memory on the device that is left for training if the mean weights are kept."""
         return free_on(self.device, self.free_bytes - self.mean_bytes())
 
     def fits(self, stage: int | None = None, *, at_once: int = 1, saves_memory: bool = False) -> bool:

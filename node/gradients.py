@@ -50,9 +50,9 @@ LONGEST_PART_S = 60.0
 """A part is the sequences that a thread computes at once. Training can pause only between two parts, and by default a round
 lasts a minute. If a part would take a single thread longer than this, all threads share it."""
 MEASURE_S, MEASURE_PASSES = 0.5, 20
-"""Limits of a speed measurement, in seconds and in passes. It takes at least two passes per number format."""
+"""A speed measurement takes two passes per number format, and then goes on until one of these limits is reached."""
 MEASURING_SHARE = 0.002
-"""Number formats are compared again and again, but only in this share of the time."""
+"""Number formats are compared repeatedly, so seldom that this takes 0.2 % of the time."""
 GROW_S = 3600.0
 """This long after memory has run out, try twice as many sequences at once. Another program may have used it, such as a
 game."""

@@ -2,7 +2,7 @@
 
     <home>/identity.key            the peer's Ed25519 key, 0600 (see `llm-node identity`)
     <home>/blobs/                  data of all runs, named by hash: tokenizers, shards, snapshots
-    <home>/runs/<run id>/          manifest.bin, checkpoints/, peers.json, events.jsonl, status.db
+    <home>/runs/<run id>/          manifest.bin, checkpoints/, compiled/, peers.json, events.jsonl, status.db
 
 The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node. Sockets are in another private folder with a short path,
 because the path of a Unix socket may not exceed 107 bytes.

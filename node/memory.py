@@ -35,10 +35,13 @@ def memory_for_training(limit_bytes: int = 0) -> int:
     return min(free_bytes, limit_bytes) if limit_bytes else free_bytes
 
 
-def has_memory_to_compile(limit_bytes: int = 0) -> bool:
-    """Whether the compiler fits into the free memory, and together with this process into `limit_bytes` unless that is 0."""
-    left_bytes = limit_bytes - psutil.Process().memory_info().rss if limit_bytes else math.inf
-    return min(free_memory_bytes(), left_bytes) >= _COMPILER_BYTES
+def has_memory_to_compile(device: torch.device, *, limit_bytes: int = 0) -> bool:
+    """Whether the compiler fits into the free memory, also that of a graphics card. Together with this process, it must also
+    fit into `limit_bytes` unless that is 0."""
+    free = [free_memory_bytes(), limit_bytes - psutil.Process().memory_info().rss if limit_bytes else math.inf]
+    if has_own_memory(device):
+        free.append(torch.cuda.mem_get_info(device)[0])
+    return min(free) >= _COMPILER_BYTES
 
 
 def has_own_memory(device: torch.device | str) -> bool:

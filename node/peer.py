@@ -92,8 +92,14 @@ class PeerOptions:
 
     def forecast(self, manifest: Manifest) -> Forecast:
         """The memory that a run needs with these choices, and that is free now."""
-        precision = possible_formats(self.device, self.precision)[0]
-        return Forecast(manifest, memory_for_training(self.memory_bytes), self.device, precision)
+        return Forecast(
+            manifest,
+            memory_for_training(self.memory_bytes),
+            self.device,
+            precision=possible_formats(self.device, self.precision)[0],
+            num_threads=self.threads or num_cores(),
+            has_noise=self.noise > 0,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -274,18 +280,13 @@ class _Training:
         session: the objects that all parts of the peer use.
         assignment: what to train.
         options: choices of the owner.
-        forecast: the memory that is needed, and that was free when the peer started.
+        forecast: the memory that is needed and free.
     """
 
     def __init__(self, session: Session, assignment: Assignment, options: PeerOptions, forecast: Forecast) -> None:
         self._session, self._assignment, self._options = session, assignment, options
         self._devices = all_devices(options.device)
         self._forecast = replace(forecast, device=self._devices[0])
-        self._compiler: Compiler | None = None
-        if options.compiles and session.folder is not None and self._devices[0].type != "mps":
-            # On Macs, torch crashes if two threads use the card at the same time.
-            has_memory = functools.partial(has_memory_to_compile, options.memory_bytes)
-            self._compiler = Compiler(session.folder / "compiled", has_memory)
         self._checkpoints = Checkpoints(assignment.checkpoints, compute=session.compute, events=session.events)
         self.trainer: TrainingState | None = None
         self.next_stage: int | None = None
@@ -331,7 +332,11 @@ class _Training:
             await state.after_round(round)
             await self._save(final=False)
 
-        with session.service.watching(watchers), self._compiling():
+        def report(number: int) -> None:
+            session.events.emit("compiled", functions=number)
+
+        compiling = recipe.compiler.running(report) if recipe.compiler else contextlib.nullcontext()
+        with session.service.watching(watchers), compiling:
             reads_data = not isinstance(steps, PipelineSteps) or steps.reads_data
             self._loop = RoundLoop(
                 session,
@@ -360,7 +365,7 @@ class _Training:
     def _choose_recipe(self) -> Recipe:
         """Choose how to train, from the owner's options and the free memory."""
         options, forecast, stage = self._options, self._forecast, self._assignment.stage
-        torch.set_num_threads(options.threads or num_cores())
+        torch.set_num_threads(forecast.num_threads)
         if self._devices[0].type == "cuda":
             torch.cuda.set_device(self._devices[0])  # torch chooses some of its kernels for the current card
             torch.set_float32_matmul_precision("high")  # many times faster, and precise enough for gradients
@@ -369,7 +374,9 @@ class _Training:
             saves_memory = True
             logger.warning("there is little free memory, so this peer saves some and trains more slowly")
         at_once = forecast.manifest.pipeline.microbatch_sequences
-        if stage is None and options.sequences_at_once:
+        if options.noise:
+            at_once = 1
+        elif stage is None and options.sequences_at_once:
             at_once = min(options.sequences_at_once, forecast.manifest.inner.step_sequences)
             needed, free = forecast.needed_bytes(at_once=at_once, saves_memory=saves_memory), forecast.bytes_for_steps()
             if needed > free:
@@ -382,6 +389,10 @@ class _Training:
         formats = possible_formats(self._devices[0], options.precision)
         if not replace(forecast, precision=formats[-1]).fits(stage, at_once=at_once, saves_memory=saves_memory):
             formats = formats[:1]
+        compiler, folder = None, self._session.folder
+        if options.compiles and folder and self._devices[0].type != "mps":  # there, torch crashes with a second thread
+            has_memory = functools.partial(has_memory_to_compile, limit_bytes=options.memory_bytes)
+            compiler = Compiler(folder / "compiled", has_memory)
         return Recipe(
             devices=self._devices,
             formats=formats,
@@ -389,7 +400,7 @@ class _Training:
             saves_memory=saves_memory,
             keeps_mean=forecast.mean_bytes() > 0,
             noise=options.noise,
-            compiler=self._compiler,
+            compiler=compiler,
         )
 
     def _new_trainer(self, recipe: Recipe, heldout: Tokens) -> TrainingState:
@@ -399,26 +410,20 @@ class _Training:
         device = self._options.device
         return StageTrainer(manifest, stage=stage, device=device, store=store, saves_memory=recipe.saves_memory)
 
-    def _compiling(self) -> contextlib.AbstractContextManager[None]:
-        if self._compiler is None:
-            return contextlib.nullcontext()
-        return self._compiler.running(lambda number: self._session.events.emit("compiled", functions=number))
-
     def _announce(self, trainer: TrainingState, recipe: Recipe) -> None:
         """Tell the owner how this machine trains."""
         if isinstance(trainer, StageTrainer):
-            device, precision, at_once = self._options.device, trainer.worker.format, recipe.sequences_at_once
+            device, precision = self._options.device, trainer.worker.format
         else:
             assert isinstance(trainer, Trainer)
-            device = ", ".join(map(str, trainer.devices))
-            precision, at_once = trainer.gradients.format.best, trainer.gradients.sequences_at_once
+            device, precision = ", ".join(map(str, trainer.devices)), trainer.gradients.format.best
         self._session.events.emit(
             "training",
             round=trainer.round,
             device=device,
             precision=precision,
             optimizer=trainer.optimizer_kind,
-            at_once=at_once,
+            at_once=recipe.sequences_at_once,
             recomputes=recipe.saves_memory,
             compiles=recipe.compiler is not None,
         )

@@ -13,6 +13,7 @@ import contextlib
 import functools
 import hashlib
 import math
+import platform
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -268,7 +269,8 @@ class Recipe:
             learning rate never falls, so the weights of a single round are noisy, and their mean has a much lower loss.
         noise: strength of the noise that protects the text (node/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, and uses only the first device.
-        compiler: for the processes of all devices but the first; None for none.
+        compiler: None if nothing is compiled. `Trainer` runs it only in the processes of further devices. Its caller runs it
+            in this process.
     """
 
     devices: Sequence[torch.device] = (torch.device("cpu"),)
@@ -316,7 +318,8 @@ class Trainer(TrainingState):
             self._several = SeveralDevices(
                 self.gradients, self.flat, load_model=load_model, others=others, compiler=recipe.compiler
             )
-        self._measured_with = f"{replace(recipe, compiler=None)}, {torch.get_num_threads()} threads"
+        machine = platform.node(), platform.machine(), torch.__version__
+        self._measured_with = f"{replace(recipe, compiler=None)}, {torch.get_num_threads()} threads, {machine}"
         self._heldout = heldout
         self._batches: RoundBatches | None = None
 
@@ -362,7 +365,7 @@ class Trainer(TrainingState):
         return tensors, meta | {"fastest_passes": seconds, "measured_with": self._measured_with}
 
     def count_earlier(self, meta: Mapping[str, Any]) -> None:
-        """Also take over the measured speed of each number format, if that session trained in the same way."""
+        """Also take over the measured speed of each number format, if that session trained here and in the same way."""
         super().count_earlier(meta)
         if meta.get("measured_with") == self._measured_with:
             self.gradients.format.seconds |= meta.get("fastest_passes", {})

@@ -115,7 +115,7 @@ def bare(folder: Path, seconds: float) -> Callable[[], float]:
         manifest, heldout=tokens, recipe=Recipe(formats=possible_formats("cpu"), sequences_at_once=at_once)
     )
     reports: list[int] = []
-    with Compiler(folder / "compiled", has_memory=lambda: True).running(reports.append):
+    with Compiler(folder / "compiled", has_memory=lambda _: True).running(reports.append):
         until_s = time.monotonic() + COMPILING_S
         while not reports and time.monotonic() < until_s:
             trainer.gradients.compute(batches.next(at_once))

@@ -1,7 +1,9 @@
 """Compiling in the background gives the same results, and training goes on whatever happens to the compiler."""
 
+import os
 import queue
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ import torch
 from kernels import compiled
 from kernels.compiled import Compiler, compilable
 from model.config import PRESETS
+from node.events import describe
 from tests.model.shapes import small_model
 
 pytestmark = [pytest.mark.net, pytest.mark.filterwarnings("ignore::DeprecationWarning")]  # of torch's compiler
@@ -31,7 +34,7 @@ def increased(x: torch.Tensor) -> torch.Tensor:
 def _nothing_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compiled, "LOOK_S", 0.0)
     monkeypatch.setattr(compiled, "_compiled", {})
-    for name in ("TORCHINDUCTOR_CACHE_DIR", "TORCHINDUCTOR_COMPILE_THREADS"):
+    for name in ("TORCHINDUCTOR_CACHE_DIR", *compiled._TORCH_SETTINGS):
         monkeypatch.setenv(name, "1")  # so that it is restored afterwards
     compiled._counts.clear()
 
@@ -40,14 +43,14 @@ def compile_now(folder: Path, monkeypatch: pytest.MonkeyPatch) -> object:
     """Compile the calls so far. Returns the number of compiled functions, or the text of the warning."""
     results: queue.Queue[object] = queue.Queue()
     monkeypatch.setattr(compiled.logger, "handle", lambda record: results.put(record.getMessage()))
-    with Compiler(folder, has_memory=lambda: True).running(results.put):
+    with Compiler(folder, has_memory=lambda _: True).running(results.put):
         return results.get()
 
 
 def test_frequent_calls_are_compiled_and_others_stay_plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for size in (3, 3, 3, 3, 3, 4):
         increased(torch.zeros(size))
-    assert compile_now(tmp_path, monkeypatch) == 1
+    assert compile_now(tmp_path / "compiled", monkeypatch) == 1
     for size, num_plain_calls in ((3, 0), (4, 1)):
         plain_calls.clear()
         assert increased(torch.ones(size)).tolist() == [2.0] * size
@@ -67,7 +70,7 @@ def test_a_compiled_model_has_the_same_gradient(
         return torch.cat([each.flatten() for each in torch.autograd.grad(loss, [*model.parameters()])])
 
     before = gradient()
-    assert compile_now(tmp_path, monkeypatch) in range(6)
+    assert compile_now(tmp_path / "compiled", monkeypatch) in range(1, 6)
     assert (gradient() - before).norm() < (0.03 if in_bfloat16 else 1e-5) * before.norm()
 
 
@@ -75,8 +78,9 @@ def test_without_a_compiler_there_is_one_warning(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("CXX", str(tmp_path / "missing"))
     increased(torch.zeros(3))
     line = str(compile_now(tmp_path / "compiled", monkeypatch))
-    assert all(part in line for part in ("No working C++ compiler", "--no-compile"))
-    assert "\n" not in line
+    shown = describe("log", {"level": "warning", "source": compiled.logger.name, "text": line})
+    assert shown is not None
+    assert all(part in shown.text for part in ("No working C++ compiler", "--no-compile"))
     assert not (tmp_path / "compiled").exists()
 
 
@@ -93,7 +97,7 @@ def test_compiling_waits_for_memory_and_ends_when_the_peer_leaves(
     started: queue.Queue[subprocess.Popen[bytes]] = queue.Queue()
     start, answers = subprocess.Popen, [False, False, True]
 
-    def has_memory() -> bool:
+    def has_memory(device: torch.device) -> bool:
         increased(torch.zeros(3))
         return answers.pop(0)
 
@@ -101,8 +105,14 @@ def test_compiling_waits_for_memory_and_ends_when_the_peer_leaves(
         started.put(process := start(*arguments, **options))
         return process
 
-    monkeypatch.setattr(subprocess, "Popen", start_and_tell)
+    monkeypatch.setattr(compiled, "Popen", start_and_tell)
     increased(torch.zeros(3))
-    with Compiler(tmp_path, has_memory).running():
+    with Compiler(tmp_path / "compiled", has_memory).running():
         process = started.get()
-    assert (answers, process.returncode, [*tmp_path.iterdir()]) == ([], -9, [])
+    assert (answers, process.returncode) == ([], -9)
+
+
+def test_the_compiling_process_ends_if_the_peer_is_killed(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "calls")  # reading it never ends
+    command = [sys.executable, "-c", "from kernels.compiled import _main; _main()", str(tmp_path)]
+    assert subprocess.run(command, input=b"", process_group=0, check=False).returncode == -9

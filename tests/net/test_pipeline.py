@@ -89,7 +89,8 @@ def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) 
     with RealSwarm(tmp_path, settings) as swarm:
         manifest = Manifest.from_toml((tmp_path / "run.toml").read_text())
         needed = [
-            PeerOptions().forecast(manifest).needed_bytes(stage) * MEMORY_MARGIN / 2**30 for stage in (None, 0, 1)
+            PeerOptions(threads=1).forecast(manifest).needed_bytes(stage) * MEMORY_MARGIN / 2**30
+            for stage in (None, 0, 1)
         ]
         assert needed[0] > 1.1 * max(needed[1:])
         bootstrap = swarm.bootstrap()

@@ -33,20 +33,24 @@ def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int,
 
 
 @pytest.mark.parametrize(
-    ("config", "precision", "tokens", "saves_memory", "measured"),
+    ("config", "precision", "tokens", "threads", "saves_memory", "measured"),
     [
-        (PRESETS["10m"], "bf16", 1024, False, 428),
-        (PRESETS["50m"], "bf16", 1024, True, 1041),
-        (PRESETS["50m"], "bf16", 2048, False, 1811),
-        (LARGE_VOCABULARY, "fp32", 1024, False, 894),
+        (PRESETS["10m"], "bf16", 1024, 1, False, 428),
+        (PRESETS["10m"], "fp32", 1024, 2, False, 908),
+        (PRESETS["25m"], "bf16", 1024, 4, False, 2209),
+        (PRESETS["50m"], "bf16", 1024, 1, True, 1041),
+        (PRESETS["50m"], "bf16", 2048, 1, False, 1811),
+        (PRESETS["100m"], "bf16", 1024, 2, False, 4005),
+        (LARGE_VOCABULARY, "fp32", 1024, 1, False, 894),
     ],
 )
 def test_the_expected_memory_is_close_to_measurements(
-    config: ModelSpec, precision: str, tokens: int, saves_memory: bool, measured: int
+    config: ModelSpec, precision: str, tokens: int, threads: int, saves_memory: bool, measured: int
 ) -> None:
     """The largest memory of a training process without the program itself, in MiB, measured on 2026-12-25."""
-    forecast = Forecast(manifest_of(config, optimizer="muon", sequence_tokens=tokens), precision=precision)
-    assert forecast.needed_bytes(saves_memory=saves_memory) / 2**20 == pytest.approx(measured, rel=0.1)
+    manifest = manifest_of(config, optimizer="muon", sequence_tokens=tokens)
+    forecast = Forecast(manifest, precision=precision, num_threads=threads)
+    assert forecast.needed_bytes(at_once=threads, saves_memory=saves_memory) / 2**20 == pytest.approx(measured, rel=0.1)
 
 
 @pytest.mark.parametrize("name", ["10m", "1b"])

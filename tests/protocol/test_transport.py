@@ -5,13 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from protocol.errors import (
-    DeadlineError,
-    PeerUnreachableError,
-    ProtocolError,
-    StreamClosedError,
-    TransportError,
-)
+from protocol.errors import DeadlineError, PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
 from protocol.identity import PeerId
 from protocol.transport import MAX_STREAMS_PER_PEER, Handler, Stream, Transport
 from tests.protocol.conftest import Transports
