@@ -1,11 +1,11 @@
 """How fast does a peer train? A real `llm-node join`, our training loop alone, and transformers' Llama with AdamW.
 
-    python -m tests.benchmarks.training [--json] [--presets 10m 50m 100m] [--seconds 15]
+    python -m tests.benchmarks.training [--json] [--presets 10m 50m 100m] [--seconds 120]
 
 All train a model of the same size with the same number of tokens per step, on all cores of an otherwise idle machine.
 Only ours has norms for queries and keys. The rival may use fp32 or bfloat16, eager or compiled code, and one or four
-sequences at once. Since the speed of a shared machine can change within a minute, its two fastest variants, our loop and
-`join` take turns. The ratio is the median over all turns.
+sequences at once. The speed of a shared machine changes by a third within a minute. So the rival's two fastest variants, our
+loop and `join` take turns, each for about one step, and the mean over all turns counts. All have finished compiling by then.
 
 The last line is one JSON object with `rows`. For each preset it has
 
@@ -25,6 +25,7 @@ import signal
 import statistics
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from multiprocessing import get_context
@@ -35,7 +36,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from kernels.compiled import Compiler
+from kernels import compiled
 from model.config import PRESETS
 from model.data import RoundBatches, ShardIndex, decode_tokens
 from model.optim import fast_dtype
@@ -53,8 +54,10 @@ from tests.net.process import ROOT, command_line
 Json = dict[str, Any]
 HOPELESS = 1.5
 """If a variant of the rival takes this many times as long as the fastest eager one, it is not compiled. That saves minutes."""
-COMPILING_S = 300.0
-"""How long our training loop may wait for its compiled functions."""
+TRIAL_S = 10.0
+"""How long each variant of the rival is measured to find the fastest two."""
+ROUND_S = 4 * 60.0
+"""`join` runs a quarter of the time. With this length, it has one round per minute of its own time, as it does by default."""
 
 
 def mean_s(run: Callable[[], object], seconds: float) -> float:
@@ -70,19 +73,20 @@ class Loop:
     """A training loop in a process of its own, which only computes when it is asked.
 
     Args:
-        prepare: called in the new process with `arguments`; returns a function that measures the seconds of a step.
+        prepare: called in the new process with `arguments`; returns a function that computes for a given time and
+            returns the seconds of a step.
     """
 
-    def __init__(self, prepare: Callable[..., Callable[[], float]], *arguments: Any) -> None:
+    def __init__(self, prepare: Callable[..., Callable[[float], float]], *arguments: Any) -> None:
         context = get_context("spawn")
         self._connection, theirs = context.Pipe()
         self._process = context.Process(target=_serve, args=(theirs, prepare, arguments), daemon=True)
         self._process.start()
         self._connection.recv()  # it is ready
 
-    def step_s(self) -> float:
-        """Seconds per step."""
-        self._connection.send(None)
+    def step_s(self, seconds: float) -> float:
+        """Compute for at least `seconds`, and return the seconds per step."""
+        self._connection.send(seconds)
         return float(self._connection.recv())
 
     def close(self) -> None:
@@ -91,19 +95,20 @@ class Loop:
         self._process.join()
 
 
-def _serve(connection: Connection, prepare: Callable[..., Callable[[], float]], arguments: tuple[Any, ...]) -> None:
+def _serve(
+    connection: Connection, prepare: Callable[..., Callable[[float], float]], arguments: tuple[Any, ...]
+) -> None:
     reuse_freed_memory()  # as in a peer; the rival gains from it, too
     measure = prepare(*arguments)
     connection.send(None)
     while True:
-        connection.recv()
-        connection.send(measure())
+        connection.send(measure(connection.recv()))
 
 
 # ---- our training loop
 
 
-def bare(folder: Path, seconds: float) -> Callable[[], float]:
+def bare(folder: Path) -> Callable[[float], float]:
     """The trainer that `join` uses, with the settings that it chooses."""
     manifest, store = Manifest.from_toml((folder / "run.toml").read_text()), BlobStore(folder / "home" / "blobs")
     assert manifest.data.index is not None
@@ -114,18 +119,17 @@ def bare(folder: Path, seconds: float) -> Callable[[], float]:
     trainer = Trainer(
         manifest, heldout=tokens, recipe=Recipe(formats=possible_formats("cpu"), sequences_at_once=at_once)
     )
-    reports: list[int] = []
-    with Compiler(folder / "compiled", has_memory=lambda _: True).running(reports.append):
-        until_s = time.monotonic() + COMPILING_S
-        while not reports and time.monotonic() < until_s:
-            trainer.gradients.compute(batches.next(at_once))
-    return lambda: mean_s(lambda: [*trainer.step(batches)], seconds)
+    [*trainer.step(batches)]
+    compiled.LOOK_S, done = 0.0, threading.Event()
+    with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda _: True).running(lambda _: done.set()):
+        done.wait(timeout=600.0)  # compiling may fail
+    return lambda seconds: mean_s(lambda: [*trainer.step(batches)], seconds)
 
 
 # ---- the rival
 
 
-def plain(config: ModelSpec, inner: InnerSpec, variant: Json, seconds: float) -> Callable[[], float]:
+def plain(config: ModelSpec, inner: InnerSpec, variant: Json) -> Callable[[float], float]:
     """A plain loop with transformers' Llama."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -150,11 +154,11 @@ def plain(config: ModelSpec, inner: InnerSpec, variant: Json, seconds: float) ->
             loss = computed(input_ids=tokens, labels=tokens).loss
         loss.backward()
 
-    def step_s() -> float:
+    def step_s(seconds: float) -> float:
         gradient_s = mean_s(gradient, seconds) / count
-        return inner.step_sequences * gradient_s + mean_s(optimizer.step, 1.0)
+        return inner.step_sequences * gradient_s + mean_s(optimizer.step, 0.0)
 
-    gradient()
+    step_s(0.0)
     return step_s
 
 
@@ -171,14 +175,13 @@ class Join:
         self._peer = _start("join", f"--peer={address}", listen, f"--home={folder / 'peer'}", "--device=cpu")
         _wait_for(self._peer, "listening")
         self.first_bytes = _memory(self._peer, "VmRSS")
-        _wait_for(self._peer, "compiled", "log")  # without a compiler, it logs a warning
-        self._peer.send_signal(signal.SIGSTOP)
+        print("  join:", _wait_for(self._peer, "compiled", "log"), flush=True)  # without a compiler, it logs a warning
+        self.step_s()
 
     def step_s(self) -> float:
-        """Mean seconds per step over at least a round, so that the work at the end of a round has its usual share."""
+        """The seconds until the next step has ended, including all other work, such as that at the end of a round."""
         self._peer.send_signal(signal.SIGCONT)
-        _wait_for(self._peer, "step")  # the round that ended during the pause is closed before this step ends
-        found = mean_s(lambda: _wait_for(self._peer, "step"), 60.0)
+        found = mean_s(lambda: _wait_for(self._peer, "step"), 0.0)
         self._peer.send_signal(signal.SIGSTOP)
         return found
 
@@ -214,10 +217,11 @@ def _wait_for(process: subprocess.Popen[str], *names: str) -> Json:
 # ----
 
 
-def measure(preset: str, folder: Path, seconds: float, turns: int) -> Json:
+def measure(preset: str, folder: Path, seconds: float) -> Json:
     """All measurements of one preset."""
     init = ("init", str(folder / "run.toml"), f"--model={preset}", "--data=stdlib", f"--home={folder / 'home'}")
-    subprocess.run(command_line(*init, "--set=sync.partners=0"), cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
+    settings = "--set=sync.partners=0", f"--set=sync.round_s={ROUND_S}"
+    subprocess.run(command_line(*init, *settings), cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
     manifest = Manifest.from_toml((folder / "run.toml").read_text())
     inner, device = manifest.inner, torch.device("cpu")
     step_tokens = inner.step_sequences * inner.sequence_tokens
@@ -225,39 +229,39 @@ def measure(preset: str, folder: Path, seconds: float, turns: int) -> Json:
     found: dict[str, float] = {}
     variants: dict[str, Json] = {}
     dtypes = [torch.float32] if fast_dtype(device) == torch.float32 else [torch.float32, torch.bfloat16]
-    for compiled, dtype, at_once in itertools.product((False, True), dtypes, (1, 4)):
+    for compiles, dtype, at_once in itertools.product((False, True), dtypes, (1, 4)):
         eager = f"{str(dtype).removeprefix('torch.')}, {at_once} at once"
-        if compiled and found[eager] > HOPELESS * min(s for name, s in found.items() if "compiled" not in name):
+        if compiles and found[eager] > HOPELESS * min(s for name, s in found.items() if "compiled" not in name):
             continue
-        name = eager + ", compiled" * compiled
-        variants[name] = {"dtype": dtype, "compiled": compiled, "at_once": at_once}
-        loop = Loop(plain, PRESETS[preset], inner, variants[name], seconds)
-        found[name] = loop.step_s()
+        name = eager + ", compiled" * compiles
+        variants[name] = {"dtype": dtype, "compiled": compiles, "at_once": at_once}
+        loop = Loop(plain, PRESETS[preset], inner, variants[name])
+        found[name] = loop.step_s(TRIAL_S)
         loop.close()
         print(f"  plain, {name}: {step_tokens / found[name]:.0f} tokens/s", flush=True)
     fastest = sorted(found, key=lambda name: found[name])[:2]
 
     with contextlib.ExitStack() as stack:
         joined = stack.enter_context(contextlib.closing(Join(folder)))
-        loops: dict[str, Join | Loop] = {"join": joined}
+        loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder)))}
         for name in fastest:
-            loops[name] = Loop(plain, PRESETS[preset], inner, variants[name], seconds)
-            stack.callback(loops[name].close)
-        loops["bare"] = stack.enter_context(contextlib.closing(Loop(bare, folder, seconds)))
-        times = []
-        for _ in range(turns):
-            times.append({name: loop.step_s() for name, loop in loops.items()})
+            loops[name] = stack.enter_context(contextlib.closing(Loop(plain, PRESETS[preset], inner, variants[name])))
+        joined.step_s()  # it catches up with the rounds that it has missed meanwhile
+        times: list[dict[str, float]] = []
+        while sum(turn["join"] for turn in times) < seconds:
+            join_s = joined.step_s()
+            times.append({"join": join_s} | {name: loop.step_s(0.7 * join_s) for name, loop in loops.items()})
             print("  turn:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True)
-    medians = {name: statistics.median(turn[name] for turn in times) for name in times[0]}
-    best = min(fastest, key=lambda name: medians[name])
+    means = {name: statistics.mean(turn[name] for turn in times) for name in times[0]}
+    best = min(fastest, key=lambda name: means[name])
     forecast = PeerOptions().forecast(manifest)
     needed = forecast.needed_bytes(at_once=forecast.sequences_at_once()) + forecast.mean_bytes()
     return {
-        "join_tokens_per_s": round(step_tokens / medians["join"], 1),
-        "bare_tokens_per_s": round(step_tokens / medians["bare"], 1),
-        "plain_tokens_per_s": round(step_tokens / medians[best], 1),
+        "join_tokens_per_s": round(step_tokens / means["join"], 1),
+        "bare_tokens_per_s": round(step_tokens / means["bare"], 1),
+        "plain_tokens_per_s": round(step_tokens / means[best], 1),
         "plain_variant": best,
-        "join_over_plain": round(statistics.median(turn[best] / turn["join"] for turn in times), 3),
+        "join_over_plain": round(means[best] / means["join"], 3),
         "peak_bytes": joined.peak_bytes,
         "forecast_bytes": round(joined.first_bytes + LOADED_LATER_BYTES + needed),
         "bytes_per_parameter": round(joined.peak_bytes / manifest.model.num_parameters, 1),
@@ -268,13 +272,12 @@ def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
     parser.add_argument("--presets", nargs="+", default=["10m", "50m", "100m"], choices=list(PRESETS))
-    parser.add_argument("--seconds", type=float, default=15.0, help="least time to measure each loop")
-    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=120.0, help="how long to measure each of them")
     arguments = parser.parse_args()
     rows: dict[str, Json] = {}
     for preset in arguments.presets:
         with tempfile.TemporaryDirectory(prefix="training-") as place:
-            rows[preset] = row = measure(preset, Path(place), arguments.seconds, arguments.turns)
+            rows[preset] = row = measure(preset, Path(place), arguments.seconds)
         print(
             f"{preset}: join {row['join_tokens_per_s']:.0f} tokens/s, loop alone {row['bare_tokens_per_s']:.0f}, "
             f"transformers {row['plain_tokens_per_s']:.0f}; memory {row['peak_bytes'] / 2**30:.2f} GiB, "
