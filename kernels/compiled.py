@@ -159,9 +159,8 @@ class Compiler:
 
 
 def _frequent_calls() -> list[_Call]:
-    """The calls since the last look, without those that are four times rarer than another call of the same function."""
+    """The calls so far, without those that are four times rarer than another call of the same function."""
     counts = dict(_counts)
-    _counts.clear()
     most = {call.function: count for call, count in sorted(counts.items(), key=lambda each: each[1])}
     return [call for call, count in counts.items() if 4 * count > most[call.function]]
 

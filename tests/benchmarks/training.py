@@ -4,8 +4,8 @@
 
 All train a model of the same size with the same number of tokens per step, on all cores of an otherwise idle machine.
 Only ours has norms for queries and keys. The rival may use fp32 or bfloat16, eager or compiled code, and one or four
-sequences at once. The speed of a shared machine changes by a third within a minute. So the rival's two fastest variants, our
-loop and `join` take turns, each for about one step, and the mean over all turns counts. All have finished compiling by then.
+sequences at once. The speed of a shared machine changes by a third within a minute, so all comparisons are made in short
+turns: first between the rival's variants, then between the fastest of them, our loop and `join`. Compiling is not measured.
 
 The last line is one JSON object with `rows`. For each preset it has
 
@@ -39,7 +39,6 @@ from torch import Tensor
 from kernels import compiled
 from model.config import PRESETS
 from model.data import RoundBatches, ShardIndex, decode_tokens
-from model.optim import fast_dtype
 from node.compute import reuse_freed_memory
 from node.gradients import possible_formats
 from node.memory import LOADED_LATER_BYTES
@@ -53,11 +52,11 @@ from tests.net.process import ROOT, command_line
 
 Json = dict[str, Any]
 HOPELESS = 1.5
-"""If a variant of the rival takes this many times as long as the fastest eager one, it is not compiled. That saves minutes."""
-TRIAL_S = 10.0
-"""How long each variant of the rival is measured to find the fastest two."""
-ROUND_S = 4 * 60.0
-"""`join` runs a quarter of the time. With this length, it has one round per minute of its own time, as it does by default."""
+"""A variant of the rival that takes this many times as long as the best one is not measured further, and is not compiled."""
+TURN_S, COMPARISON_S = 2.0, 40.0
+"""Two variants of the rival take turns of at least the first length, until the second time has passed."""
+ROUND_S = 3 * 60.0
+"""`join` runs a third of the time. With this length, it has one round per minute of its own time, as it does by default."""
 
 
 def mean_s(run: Callable[[], object], seconds: float) -> float:
@@ -150,7 +149,7 @@ def plain(config: ModelSpec, inner: InnerSpec, variant: Json) -> Callable[[float
     tokens: Tensor = torch.randint(config.vocab_size, (count, inner.sequence_tokens))
 
     def gradient() -> None:
-        with torch.autocast("cpu", dtype=torch.bfloat16, enabled=variant["dtype"] == torch.bfloat16):
+        with torch.autocast("cpu", dtype=torch.bfloat16, enabled=variant["precision"] == "bf16"):
             loss = computed(input_ids=tokens, labels=tokens).loss
         loss.backward()
 
@@ -160,6 +159,30 @@ def plain(config: ModelSpec, inner: InnerSpec, variant: Json) -> Callable[[float
 
     step_s(0.0)
     return step_s
+
+
+def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
+    """The name and the loop of the rival's fastest variant. Each variant is compared with the fastest one so far."""
+    best: tuple[str, Loop] | None = None
+    hopeless = set()
+    for compiles, precision, at_once in itertools.product((False, True), possible_formats("cpu"), (1, 4)):
+        if (precision, at_once) in hopeless:
+            continue
+        variant = {"precision": precision, "compiled": compiles, "at_once": at_once}
+        new = f"{precision}, {at_once} at once" + ", compiled" * compiles, Loop(plain, config, inner, variant)
+        if best is None:
+            best = new
+            continue
+        until_s, best_s, new_s = time.monotonic() + COMPARISON_S, 0.0, 0.0
+        while time.monotonic() < until_s and new_s <= HOPELESS * best_s:
+            best_s, new_s = best_s + best[1].step_s(TURN_S), new_s + new[1].step_s(TURN_S)
+        print(f"  plain, {new[0]}: {best_s / new_s:.2f} times as fast as {best[0]}", flush=True)
+        if new_s > HOPELESS * best_s:
+            hopeless.add((precision, at_once))
+        best, slower = (new, best) if new_s < best_s else (best, new)
+        slower[1].close()
+    assert best is not None
+    return best
 
 
 # ---- join
@@ -221,31 +244,16 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
     """All measurements of one preset."""
     init = ("init", str(folder / "run.toml"), f"--model={preset}", "--data=stdlib", f"--home={folder / 'home'}")
     settings = "--set=sync.partners=0", f"--set=sync.round_s={ROUND_S}"
-    subprocess.run(command_line(*init, *settings), cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
+    # `join` may use 2 % of all time to measure its loss. A short text keeps this near 2 % of its own time.
+    heldout = f"--heldout-tokens={min(max(2**36 // PRESETS[preset].num_parameters, 2048), 8192)}"
+    subprocess.run(command_line(*init, *settings, heldout), cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
     manifest = Manifest.from_toml((folder / "run.toml").read_text())
-    inner, device = manifest.inner, torch.device("cpu")
-    step_tokens = inner.step_sequences * inner.sequence_tokens
-
-    found: dict[str, float] = {}
-    variants: dict[str, Json] = {}
-    dtypes = [torch.float32] if fast_dtype(device) == torch.float32 else [torch.float32, torch.bfloat16]
-    for compiles, dtype, at_once in itertools.product((False, True), dtypes, (1, 4)):
-        eager = f"{str(dtype).removeprefix('torch.')}, {at_once} at once"
-        if compiles and found[eager] > HOPELESS * min(s for name, s in found.items() if "compiled" not in name):
-            continue
-        name = eager + ", compiled" * compiles
-        variants[name] = {"dtype": dtype, "compiled": compiles, "at_once": at_once}
-        loop = Loop(plain, PRESETS[preset], inner, variants[name])
-        found[name] = loop.step_s(TRIAL_S)
-        loop.close()
-        print(f"  plain, {name}: {step_tokens / found[name]:.0f} tokens/s", flush=True)
-    fastest = sorted(found, key=lambda name: found[name])[:2]
-
+    step_tokens = manifest.inner.step_sequences * manifest.inner.sequence_tokens
     with contextlib.ExitStack() as stack:
+        best, rival = fastest_plain(manifest.model, manifest.inner)
+        stack.callback(rival.close)
         joined = stack.enter_context(contextlib.closing(Join(folder)))
-        loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder)))}
-        for name in fastest:
-            loops[name] = stack.enter_context(contextlib.closing(Loop(plain, PRESETS[preset], inner, variants[name])))
+        loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder))), "plain": rival}
         joined.step_s()  # it catches up with the rounds that it has missed meanwhile
         times: list[dict[str, float]] = []
         while sum(turn["join"] for turn in times) < seconds:
@@ -253,15 +261,14 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
             times.append({"join": join_s} | {name: loop.step_s(0.7 * join_s) for name, loop in loops.items()})
             print("  turn:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True)
     means = {name: statistics.mean(turn[name] for turn in times) for name in times[0]}
-    best = min(fastest, key=lambda name: means[name])
     forecast = PeerOptions().forecast(manifest)
     needed = forecast.needed_bytes(at_once=forecast.sequences_at_once()) + forecast.mean_bytes()
     return {
         "join_tokens_per_s": round(step_tokens / means["join"], 1),
         "bare_tokens_per_s": round(step_tokens / means["bare"], 1),
-        "plain_tokens_per_s": round(step_tokens / means[best], 1),
+        "plain_tokens_per_s": round(step_tokens / means["plain"], 1),
         "plain_variant": best,
-        "join_over_plain": round(means[best] / means["join"], 3),
+        "join_over_plain": round(means["plain"] / means["join"], 3),
         "peak_bytes": joined.peak_bytes,
         "forecast_bytes": round(joined.first_bytes + LOADED_LATER_BYTES + needed),
         "bytes_per_parameter": round(joined.peak_bytes / manifest.model.num_parameters, 1),
