@@ -81,6 +81,7 @@ class Loop:
         self._connection, theirs = context.Pipe()
         self._process = context.Process(target=_serve, args=(theirs, prepare, arguments), daemon=True)
         self._process.start()
+        theirs.close()
         self._connection.recv()  # it is ready
 
     def step_s(self, seconds: float) -> float:
@@ -90,7 +91,7 @@ class Loop:
 
     def close(self) -> None:
         """End the process."""
-        self._process.kill()
+        self._connection.send(None)
         self._process.join()
 
 
@@ -100,8 +101,8 @@ def _serve(
     reuse_freed_memory()  # as in a peer; the rival gains from it, too
     measure = prepare(*arguments)
     connection.send(None)
-    while True:
-        connection.send(measure(connection.recv()))
+    while (seconds := connection.recv()) is not None:
+        connection.send(measure(seconds))
 
 
 # ---- our training loop
