@@ -165,11 +165,11 @@ def _frequent_calls() -> list[_Call]:
     return [call for call, count in counts.items() if 4 * count > most[call.function]]
 
 
-def _load(path: Path) -> Callable[..., Any]:
+def _load(path: Path) -> Any:
     with path.open("rb") as file:
         function: Any = torch.compiler.load_compiled_function(file)
     function.disable_guard_check()  # `_Call` has already compared the arguments
-    return function  # type: ignore[no-any-return]
+    return function
 
 
 # ---- the process that compiles
@@ -193,8 +193,8 @@ def _main() -> None:
             compiler.aot_compile((_random_arguments(call), {})).save_compiled_function(str(path))
             if not _is_faster(_load(path), call):
                 path.unlink()
-    except Exception as error:
-        (job / "error").write_text(str(error).strip().partition("\n")[0])
+    except Exception as error:  # `Compiler` shows it to the owner
+        (job / "error").write_text(str(error).strip().partition("\n")[0] or type(error).__name__)
         sys.exit(1)
 
 
@@ -204,10 +204,9 @@ def _is_faster(compiled: Callable[..., Any], call: _Call) -> bool:
     for found, expected in zip(_try(compiled, call)[1], _try(plain, call)[1], strict=True):
         if not (found - expected).norm() <= _TOLERANCE * expected.norm():
             raise ArithmeticError(f"{plain.__name__} has other results when it is compiled")
-    seconds = [(_try(compiled, call)[0], _try(plain, call)[0]) for _ in range(9)]
-    return min(each[0] for each in seconds) < min(
-        each[1] for each in seconds
-    )  # other programs may delay the slower passes
+    # The fastest pass counts, because other programs may delay some.
+    compiled_s, plain_s = zip(*((_try(compiled, call)[0], _try(plain, call)[0]) for _ in range(9)), strict=True)
+    return bool(min(compiled_s) < min(plain_s))
 
 
 def _try(function: Callable[..., Any], call: _Call) -> tuple[float, list[Tensor]]:

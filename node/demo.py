@@ -96,15 +96,8 @@ class _Demo:
             self._command("init", *files, "--name=demo", *sizes, *settings, f"--set=sync.total_rounds={rounds}")
             address = self._start_bootstrap()
             joined_s = time.monotonic()
-            join = (
-                "join",
-                "--peer",
-                address,
-                "--device=cpu",
-                "--threads=1",
-                "--no-compile",
-                "--listen=/ip4/127.0.0.1/tcp/0",
-            )
+            options = "--device=cpu", "--threads=1", "--no-compile", "--listen=/ip4/127.0.0.1/tcp/0"
+            join = "join", "--peer", address, *options
             children = [self._start(f"peer-{number}", *join) for number in range(1, peers + 1)]
             self._watch(children, planned_s=rounds * float(SETTINGS["sync.round_s"]))
             result = _result(children) | {"seconds": round(time.monotonic() - joined_s, 1)}

@@ -307,7 +307,7 @@ class Trainer(TrainingState):
         if recipe.noise:
             trained = [*trained_parameters(self.model).values()]
             self._noisy, momentum = NoisyGradient(trained, noise=recipe.noise, momentum=momentum), 0.0
-        at_once = 1 if recipe.noise else recipe.sequences_at_once or manifest.inner.step_sequences
+        at_once = recipe.sequences_at_once or manifest.inner.step_sequences
         self.gradients = Gradients(
             self.model, self.flat, formats=recipe.formats, sequences_at_once=at_once, momentum=momentum
         )

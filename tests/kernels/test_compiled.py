@@ -2,6 +2,7 @@
 
 import os
 import queue
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from node.events import describe
 from tests.model.shapes import small_model
 
 pytestmark = [pytest.mark.net, pytest.mark.filterwarnings("ignore::DeprecationWarning")]  # of torch's compiler
+needs_compiler = pytest.mark.skipif(not shutil.which("g++"), reason="install g++ to test compiling")
 plain_calls: list[None] = []
 
 
@@ -47,6 +49,7 @@ def compile_now(folder: Path, monkeypatch: pytest.MonkeyPatch) -> object:
         return results.get()
 
 
+@needs_compiler
 def test_frequent_calls_are_compiled_and_others_stay_plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for size in (3, 3, 3, 3, 3, 4):
         increased(torch.zeros(size))
@@ -57,6 +60,7 @@ def test_frequent_calls_are_compiled_and_others_stay_plain(tmp_path: Path, monke
         assert len(plain_calls) == num_plain_calls
 
 
+@needs_compiler
 @pytest.mark.slow
 @pytest.mark.parametrize("in_bfloat16", [False, True])
 def test_a_compiled_model_has_the_same_gradient(

@@ -66,6 +66,13 @@ def test_the_number_of_sequences_at_once_fits_into_memory(name: str) -> None:
     assert (min(numbers), max(numbers)) == (1, 8), "a thread computes at most 1,024 tokens at once"
 
 
+def test_further_sequences_use_at_most_half_of_the_main_memory_that_is_left(run: Run) -> None:
+    manifest = changed(run, inner__sequence_tokens=64, inner__step_sequences=100)[0].manifest
+    for_one, for_three = (Forecast(manifest).needed_bytes(at_once=number) * MEMORY_MARGIN for number in (1, 3))
+    enough = int(2 * for_three - for_one) + 2
+    assert [Forecast(manifest, free).sequences_at_once() for free in (0, enough - 4, enough, 1 << 40)] == [1, 2, 3, 16]
+
+
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_mean_weights_are_kept_only_with_enough_memory_and_in_runs_without_end(run: Run, device: str) -> None:
     endless, ending = changed(run, sync__total_rounds=0)[0].manifest, run[0].manifest
