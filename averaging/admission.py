@@ -1,10 +1,10 @@
 """Limits on how far the update of another peer may move our weights.
 
-With one partner per round there is no majority to compare with, so the limits come from this peer's own history. Let d
+With so few partners per round there is no majority to compare with, so the limits come from this peer's own history. Let d
 be the distance to a partner (L2 norm of its weights minus ours), and s the distance that our own training moves our
-weights in a round:
+weights in a round. s includes the outer momentum step, so the limits grow with the steps of a larger swarm.
 
-    limit     median of the last accepted distances, but at least s and at most CLIP_FACTOR · s
+    limit     HEADROOM · median of the last accepted distances, but at least s and at most CLIP_FACTOR · s
     accepted  if d > limit, the update is scaled down to the limit; updates of new partners have a lower weight
     refused   if d > REFUSE_FACTOR · limit while most other partners are near, or if the payload is unreadable
 
@@ -30,6 +30,8 @@ from protocol.identity import PeerId
 
 HISTORY = 16
 """Number of accepted exchanges whose distances are remembered."""
+HEADROOM = 1.25
+"""Honest partners are up to this many times as far away as the median, mainly while the swarm's steps grow."""
 CLIP_FACTOR = 3.0
 REFUSE_FACTOR = 3.0
 NEAR_MAJORITY = 2 / 3
@@ -98,7 +100,7 @@ class Admission:
             own: distance that our own training moved our weights in this round.
         """
         motion = max(own, _median(self._motions))
-        return min(max(_median(self._distances), motion), CLIP_FACTOR * motion)
+        return min(max(HEADROOM * _median(self._distances), motion), CLIP_FACTOR * motion)
 
     def judge(self, peer: PeerId, distance: float, *, own: float, proven: float = 0.0) -> Verdict:
         """Decide about one update, and remember it.
@@ -199,9 +201,12 @@ class Admission:
         return [*others.values()].count(False) > NEAR_MAJORITY * len(others)
 
     def _trust(self, peer: PeerId) -> float:
-        """How much we trust a partner: 1 if we know it well, and less if it is new, unless most recent partners were new
-        too, as at the beginning of a run."""
-        return max(1.0 - self._newness_of(peer), statistics.fmean(self._newness))
+        """How much we trust a partner: 1 if we know it as well as our recent partners, and less if it is newer, unless
+        most recent partners were new too, as at the beginning of a run."""
+        usual_newness = statistics.fmean(self._newness)
+        if (newness := self._newness_of(peer)) <= usual_newness:
+            return 1.0
+        return max((1.0 - newness) / (1.0 - usual_newness), usual_newness)
 
     def _newness_of(self, peer: PeerId) -> float:
         return 1.0 - min(1.0, self._num_accepted.get(peer, 0) / NEWCOMER_EXCHANGES)

@@ -1,18 +1,19 @@
 """Exchanging weights with partners: finds partners among the candidates, and returns their updates.
 
-A round is divided into *turns*, in each of which a peer can have one partner. In each turn, all peers that still need a
-partner form pairs (averaging/pairing.py), and each pair exchanges its weights (averaging/exchange.py).
+A round is divided into *turns*, in each of which a peer can find one partner. In each turn, all peers that still need a
+partner form pairs (averaging/pairing.py), and each pair starts to exchange its weights (averaging/exchange.py). The next
+turn begins at once, while the weights are still on their way. So a partner with a slow link delays no other exchange.
 
-If a partner crashes, stalls or breaks the protocol, no exception is raised: the result says how the turn ended. If this
-happens before both Offers have arrived, the search for a partner continues. If it happens later, the turn ends, at the
-latest at the deadline.
+If a partner crashes, stalls or breaks the protocol, no exception is raised: the result says how the exchange ended. If
+this happens before both Offers have arrived, the search for a partner continues. If it happens later, this peer has one
+partner fewer in this round.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal, Self
@@ -29,7 +30,8 @@ from averaging.exchange import (
     Terms,
     payload_hash,
 )
-from averaging.pairing import Accept, Action, CallPeer, Matcher, Reject, StayAlone, Withdraw
+from averaging.link_capacity import LinkCapacity
+from averaging.pairing import Accept, Action, CallPeer, Matcher, Reject, StayAlone, Withdraw, speed_gap
 from averaging.replica import RemoteUpdate, Update
 from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
@@ -40,11 +42,13 @@ OFFER_TIMEOUT_S = 10.0
 """Time from the acceptance of a proposal until both Offers have arrived."""
 ANSWER_SHARE = 0.25
 """A candidate that does not answer our proposal within this share of the time to the deadline is tried last."""
+SEARCH_SHARE = 0.5
+"""A peer that has a partner stops looking for further ones after this share of the time to the deadline."""
 _HASH_INLINE_BYTES = 1 << 20
 """Up to this size, hashing takes less time than starting a thread for it."""
 
 Ending = Literal["averaged", "alone", "timeout", "lost"]
-"""How a turn ended.
+"""How an exchange ended.
 averaged: both peers have both updates. alone: no partner was free. timeout: the deadline passed, or the partner
 stalled. lost: the stream broke, or the partner broke the protocol."""
 MAX_HELD = 64
@@ -55,10 +59,11 @@ _MESSAGE_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeResult:
-    """The result of one turn.
+    """The result of one exchange, or of a search that found no partner.
 
     Args:
         remote: the partner's update if averaged, else None. Its payload is valid until the next `exchange`.
+        seconds: time since the search for this partner began.
     """
 
     outcome: Ending
@@ -73,17 +78,27 @@ class Averager:
     Args:
         transport: the network; its peer id must be the identity's.
         run: the run. Its id also determines the random priorities of the pairs.
-        partners: number of partners per round, at least 1; the same for all peers of the run.
+        partners: number of partners per round, at least 1; the same for all peers of the run. A peer takes fewer if its
+            link is too slow.
+        num_optional: see `LinkCapacity`.
     """
 
     def __init__(
-        self, *, transport: Transport, identity: Identity, run: RunId, payload_bytes: int, partners: int = 1
+        self,
+        *,
+        transport: Transport,
+        identity: Identity,
+        run: RunId,
+        payload_bytes: int,
+        partners: int = 1,
+        num_optional: int = 0,
     ) -> None:
         assert transport.peer_id == identity.peer_id
         self.transport, self.identity = transport, identity
-        self.partners = partners
-        self._turns = 1 if partners == 1 else 2 * partners
-        """Turns per round. With several partners there are more turns than partners, because some turns find none."""
+        self._turns = 2 * partners - 1
+        """Turns per round. There are more turns than partners, because some turns find none. The number is odd, so that
+        the first turn prefers partners of similar speed in every other round."""
+        self._capacity = LinkCapacity(most=partners, num_optional=num_optional)
         self.terms = Terms(run=run, payload_bytes=payload_bytes, max_lag=self._turns)  # at most one round
         self._proposals = Proposals(terms=self.terms, identity=identity)
         self._buffers: list[memoryview] = []
@@ -97,63 +112,93 @@ class Averager:
         self._proposals.close()
 
     async def exchange(
-        self, update: Update, *, candidates: Iterable[PeerId], deadline_s: float
+        self,
+        update: Update,
+        *,
+        candidates: Iterable[PeerId],
+        deadline_s: float,
+        speeds: Mapping[PeerId, float] | None = None,
     ) -> list[ExchangeResult]:
-        """Exchange weights with some of the candidates, one after another.
+        """Exchange weights with some of the candidates.
 
-        If this is cancelled, all streams are closed, and for the partner the exchange is lost.
+        If this is cancelled, all streams are closed, and for the partners the exchanges are lost.
 
         Args:
             update: our update. Its payload must not change until this returns.
             deadline_s: loop time at which this returns the results so far.
+            speeds: tokens per second of this peer and of the candidates, as far as they are known.
 
         Returns:
-            One result per partner, including partners that were lost. If there was none, the result of the last turn.
+            One result per partner, including partners that were lost. If there was none, the result of the search.
         """
         assert update.payload.nbytes == self.terms.payload_bytes
-        digest = await _digest(update.payload)
-        left, results, num_averaged = set(candidates) - {self.transport.peer_id}, list[ExchangeResult](), 0
-        first = update.round * self._turns
+        loop, me, speeds = asyncio.get_running_loop(), self.transport.peer_id, speeds or {}
+        gaps = {peer: speed_gap(speeds.get(me, 0.0), speeds.get(peer, 0.0)) for peer in candidates if peer != me}
+        started_s = loop.time()
+        transfers: list[_Transfer] = []
+        ending: Ending = "timeout"
         try:
-            for turn in range(first, first + self._turns):
-                contribution = Contribution(turn=turn, tokens=update.tokens, digest=digest)
-                search = _Search(self, contribution, left, deadline_s=deadline_s)
-                result = await self._take_turn(search, update.payload, self._buffer(num_averaged))
-                left -= search.unreachable
-                if result.partner is not None:
-                    results.append(result)
-                    left.discard(result.partner)
-                    num_averaged += result.remote is not None
-                if num_averaged == self.partners or not left or asyncio.get_running_loop().time() >= deadline_s:
-                    break
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline_s), asyncio.TaskGroup() as tasks:
+
+                    def start(pairing: _Pairing, search_s: float) -> None:
+                        transfers.append(_Transfer(pairing, self._buffer(len(transfers)), search_s=search_s))
+                        tasks.create_task(transfers[-1].run(update.payload))
+
+                    await self._find_partners(update, gaps=gaps, deadline_s=deadline_s, on_partner=start)
+                    ending = "alone"
         finally:
-            self._proposals.detach(next_turn=first + self._turns)
-        return results or [result]
+            for transfer in transfers:  # a task that is cancelled before it starts cannot close its stream
+                await transfer.pairing.close()
+        if not transfers:
+            return [ExchangeResult(outcome=ending, partner=None, remote=None, seconds=loop.time() - started_s)]
+        self._capacity.measure(
+            [each.ended_s - transfers[0].started_s for each in transfers if each.ending == "averaged"],
+            has_timeouts=any(each.ending == "timeout" for each in transfers),
+            available_s=deadline_s - started_s,
+        )
+        return [each.result(turns_per_round=self._turns) for each in transfers]
 
     def pause(self, *, next_round: int) -> None:
         """Reject all proposals for rounds before `next_round`."""
         self._proposals.detach(next_turn=next_round * self._turns)
 
-    async def _take_turn(self, search: _Search, payload: memoryview, buffer: memoryview) -> ExchangeResult:
-        started_s = asyncio.get_running_loop().time()
-        turn = search.contribution.turn
+    async def _find_partners(
+        self,
+        update: Update,
+        *,
+        gaps: Mapping[PeerId, int],
+        deadline_s: float,
+        on_partner: Callable[[_Pairing, float], None],
+    ) -> None:
+        """Take the turns of a round, until there are enough partners or no candidate is left.
+
+        Args:
+            gaps: the candidates, each with its `speed_gap` to us.
+            on_partner: see `_Search.run`.
+        """
+        now_s = asyncio.get_running_loop().time()
+        num_missing = self._capacity.num_partners(update.round)
+        first = update.round * self._turns
         try:
+            digest = await _digest(update.payload)
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(search.deadline_s):
-                    self._proposals.attach(search, candidates=search.candidates)
-                    await search.run(payload, buffer)
+                async with asyncio.timeout(None) as time_limit:
+                    for turn in range(first, first + self._turns):
+                        contribution = Contribution(turn=turn, tokens=update.tokens, digest=digest)
+                        search = _Search(self, contribution, gaps, deadline_s=time_limit.when() or deadline_s)
+                        self._proposals.attach(search, candidates=gaps)
+                        await search.run(on_partner)
+                        self._proposals.detach(next_turn=turn + 1)
+                        done = {*search.unreachable, search.partner}
+                        gaps = {peer: gap for peer, gap in gaps.items() if peer not in done}
+                        if search.partner is not None:
+                            num_missing -= 1
+                            time_limit.reschedule(now_s + SEARCH_SHARE * (deadline_s - now_s))
+                        if not num_missing or not gaps:
+                            break
         finally:
-            self._proposals.detach(next_turn=turn + 1)
-        remote = None
-        if (exchange := search.committed) is not None:
-            remote = RemoteUpdate(
-                peer=exchange.partner,
-                round=exchange.partner_turn // self._turns,
-                tokens=exchange.partner_tokens,
-                payload=buffer,
-            )
-        seconds = asyncio.get_running_loop().time() - started_s
-        return ExchangeResult(outcome=search.ending, partner=search.partner, remote=remote, seconds=seconds)
+            self.pause(next_round=update.round + 1)
 
     def _buffer(self, number: int) -> memoryview:
         if number == len(self._buffers):
@@ -183,27 +228,74 @@ class _Pairing:
             await self.stream.close()
 
 
-class _Search:
-    """One turn: finds a partner and exchanges weights with it. `Matcher` decides, and this class sends and receives.
+class _Transfer:
+    """Exchanges the payloads with one partner, after both Offers have arrived.
 
     Args:
+        buffer: receives the partner's payload.
+        search_s: how long the search for this partner took.
+    """
+
+    def __init__(self, pairing: _Pairing, buffer: memoryview, *, search_s: float) -> None:
+        self.pairing = pairing
+        self.ending: Ending = "timeout"
+        self.started_s = self.ended_s = asyncio.get_running_loop().time()
+        self._buffer, self._search_s = buffer, search_s
+
+    async def run(self, payload: memoryview) -> None:
+        """Send our payload while receiving the partner's, then exchange Acks. Afterwards the stream is closed."""
+        stream, exchange, received = self.pairing.stream, self.pairing.exchange, payload_hash()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(write_bulk(stream, payload))
+                tasks.create_task(read_bulk_into(stream, self._buffer, take_chunk=received.update))
+            exchange.receive_payload(received.digest())
+            await write_message(stream, exchange.ack())
+            exchange.receive_ack(await read_message(stream, Ack))
+            self.ending = "averaged"  # before the clean-up, in which the deadline may pass
+        except* DeadlineError:
+            self.ending = "timeout"
+        except* LlmNodeError as group:
+            self.ending = "lost"
+            for error in group.exceptions:
+                log_violation(error, exchange.partner, PROTOCOL)
+        finally:
+            self.ended_s = asyncio.get_running_loop().time()
+            await self.pairing.close()
+
+    def result(self, *, turns_per_round: int) -> ExchangeResult:
+        """How the exchange ended. This is also valid if `run` was cancelled."""
+        exchange, remote = self.pairing.exchange, None
+        if self.ending == "averaged":
+            remote = RemoteUpdate(
+                peer=exchange.partner,
+                round=exchange.partner_turn // turns_per_round,
+                tokens=exchange.partner_tokens,
+                payload=self._buffer,
+            )
+        seconds = self._search_s + self.ended_s - self.started_s
+        return ExchangeResult(outcome=self.ending, partner=exchange.partner, remote=remote, seconds=seconds)
+
+
+class _Search:
+    """One turn: finds a partner and exchanges Offers with it. `Matcher` decides, and this class sends and receives.
+
+    Args:
+        candidates: see `Matcher`.
         deadline_s: loop time at which the caller cancels `run`.
     """
 
     def __init__(
-        self, averager: Averager, contribution: Contribution, candidates: Iterable[PeerId], *, deadline_s: float
+        self, averager: Averager, contribution: Contribution, candidates: Mapping[PeerId, int], *, deadline_s: float
     ) -> None:
-        self.contribution, self.candidates, self.deadline_s = contribution, sorted(candidates), deadline_s
-        self.ending: Ending = "timeout"
-        self.committed: Exchange | None = None
-        """The exchange whose payload may be used."""
+        self.contribution = contribution
         self.unreachable: set[PeerId] = set()
         """Candidates to which no stream could be opened."""
         self._averager = averager
         self._matcher = Matcher(
             me=averager.identity.peer_id,
             turn=contribution.turn,
-            candidates=self.candidates,
+            candidates=candidates,
             seed=averager.terms.run.encode(),
             max_lag=averager.terms.max_lag,
         )
@@ -222,23 +314,31 @@ class _Search:
         """See `Matcher.partner`."""
         return self._matcher.partner
 
-    async def run(self, payload: memoryview, buffer: memoryview) -> None:
-        """Find a partner, send it `payload`, and receive its payload into `buffer`.
+    async def run(self, on_partner: Callable[[_Pairing, float], None]) -> None:
+        """Find a partner, if one is free.
 
-        Afterwards `ending` and `committed` contain the result, also if this was cancelled. All our streams are then
-        closed, and all proposals that we held are rejected.
+        Afterwards all our other streams are closed, and all proposals that we held are rejected, also if this was
+        cancelled.
+
+        Args:
+            on_partner: called with the partner's pairing and the seconds that the search took. The caller must close
+                the pairing later.
         """
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
         async with asyncio.TaskGroup() as self._tasks:
             self._perform(self._matcher.start())
             try:
                 while (pairing := await self._pairings.get()) is not None:
+                    is_final = False
                     try:
-                        if await self._exchange_offers(pairing):
-                            await self._exchange_payloads(pairing, payload, buffer)
-                            return
+                        is_final = await self._exchange_offers(pairing)
                     finally:
-                        await pairing.close()
-                self.ending = "alone"
+                        if not is_final:
+                            await pairing.close()
+                    if is_final:
+                        on_partner(pairing, loop.time() - started_s)
+                        return
             finally:
                 self._perform(self._matcher.close())
                 self._stop_proposing()
@@ -251,7 +351,7 @@ class _Search:
     def arrived(self, proposal: Proposal) -> None:
         """A proposal has arrived. It may be accepted or rejected now or later."""
         self._received[proposal.peer] = proposal
-        self._perform(self._matcher.proposed(proposal.peer, proposal.turn, proposal.expected_turn))
+        self._perform(self._matcher.proposed(proposal.peer, proposal.turn, proposal.expected_turn, proposal.speed_gap))
 
     def departed(self, proposal: Proposal) -> None:
         """A proposal that had arrived has ended."""
@@ -264,9 +364,9 @@ class _Search:
     def _perform(self, actions: Sequence[Action]) -> None:
         for action in actions:
             match action:
-                case CallPeer(peer, expected_turn):
+                case CallPeer():
                     assert self._tasks is not None
-                    self._proposing = self._tasks.create_task(self._propose(peer, expected_turn))
+                    self._proposing = self._tasks.create_task(self._propose(action))
                     self._answer_timer = asyncio.get_running_loop().call_later(
                         self._answer_timeout_s, lambda: self._perform(self._matcher.unanswered())
                     )
@@ -291,15 +391,18 @@ class _Search:
             self._answer_timer.cancel()
         self._proposing = self._answer_timer = None
 
-    async def _propose(self, peer: PeerId, expected_turn: int) -> None:
-        """Propose to `peer`, and pass the answer to the matcher. The stream stays open only if `peer` accepts."""
+    async def _propose(self, call: CallPeer) -> None:
+        """Send a proposal, and pass the answer to the matcher. The stream stays open only if the peer accepts."""
+        peer = call.peer
         exchange = Exchange(terms=self._averager.terms, identity=self._averager.identity, partner=peer)
         stream: Stream | None = None
         is_accepted = False
         try:
             stream = await self._averager.transport.open(peer, PROTOCOL)
             self._matcher.sent()
-            await write_message(stream, exchange.propose(self.contribution, expected_turn))
+            await write_message(
+                stream, exchange.propose(self.contribution, call.expected_turn, speed_gap=call.speed_gap)
+            )
             answer = await read_message(stream, Answer)
             is_accepted = exchange.receive_answer(answer)
         except LlmNodeError as error:
@@ -345,24 +448,6 @@ class _Search:
         self._perform(self._matcher.confirmed())
         return True
 
-    async def _exchange_payloads(self, pairing: _Pairing, payload: memoryview, buffer: memoryview) -> None:
-        """Send our payload while receiving the partner's, then exchange Acks."""
-        stream, exchange, received = pairing.stream, pairing.exchange, payload_hash()
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(write_bulk(stream, payload))
-                tasks.create_task(read_bulk_into(stream, buffer, take_chunk=received.update))
-            exchange.receive_payload(received.digest())
-            await write_message(stream, exchange.ack())
-            exchange.receive_ack(await read_message(stream, Ack))
-            self.ending, self.committed = "averaged", exchange  # before the clean-up, in which the deadline may pass
-        except* DeadlineError:
-            self.ending = "timeout"
-        except* LlmNodeError as group:
-            self.ending = "lost"
-            for error in group.exceptions:
-                log_violation(error, exchange.partner, PROTOCOL)
-
 
 async def _digest(data: memoryview) -> bytes:
     if data.nbytes <= _HASH_INLINE_BYTES:
@@ -385,6 +470,7 @@ class Proposal:
         self.stream = stream
         self.turn = message.turn
         self.expected_turn = message.expected_turn
+        self.speed_gap = message.speed_gap
         self.exchange = exchange
         self.is_accepted = False
         """Whether the search has accepted the proposal. If so, the search must call `finish` later."""

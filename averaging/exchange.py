@@ -30,7 +30,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import Identity, PeerId, RunId, verify
 from protocol.wire import Count, Hash, Message, PeerIdText, pack
 
-PROTOCOL = "/llm-node/exchange/2"
+PROTOCOL = "/llm-node/exchange/3"
 NONCE_BYTES = 16
 _OFFER_DOMAIN = "exchange-offer"
 _ACK_DOMAIN = "exchange-ack"
@@ -62,6 +62,8 @@ class Propose(Message):
     """The proposer's turn."""
     expected_turn: Count
     """The turn in which the proposer expects the other peer to be (see averaging/pairing.py)."""
+    speed_gap: Count
+    """How much the speeds of the two peers differ, as far as the proposer knows (see `pairing.speed_gap`)."""
     nonce: Nonce
 
 
@@ -220,11 +222,17 @@ class Exchange:
 
     # ---- becoming a pair
 
-    def propose(self, contribution: Contribution, expected_turn: int) -> Propose:
-        """Start as the proposer. `expected_turn` is the turn in which we expect the partner to be."""
+    def propose(self, contribution: Contribution, expected_turn: int, *, speed_gap: int = 0) -> Propose:
+        """Start as the proposer. `expected_turn` and `speed_gap` are the fields of `Propose`."""
         self._step(Event.SEND_PROPOSE)
         self._contribution, self._expected_turn = contribution, expected_turn
-        return Propose(run=self._terms.run, turn=contribution.turn, expected_turn=expected_turn, nonce=self._nonce)
+        return Propose(
+            run=self._terms.run,
+            turn=contribution.turn,
+            expected_turn=expected_turn,
+            speed_gap=speed_gap,
+            nonce=self._nonce,
+        )
 
     def receive_propose(self, message: Propose) -> None:
         """Process the partner's proposal. The answer may follow later.

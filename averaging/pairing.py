@@ -7,10 +7,15 @@ proposals, so that their senders can try the next candidate. Among the peers wit
 priority always find each other. So the search always ends. If the number of peers is odd, one stays alone.
 
 A peer can have one partner per turn (averaging/averager.py). Peers are not exactly synchronised, so a candidate may be
-in another turn than we are. Candidates in our own turn are preferred. If two peers are in different turns, both compute
-their priority for the later turn. For this, both need the same two numbers. So a proposal contains our turn and the
-supposed turn of the candidate. If this is wrong, the candidate rejects the proposal and names its turn. Between two
-exchanges, a peer holds proposals for its next turn. So faster peers wait for slower ones.
+in another turn than we are. Candidates in our own round are preferred, and among them those in another turn. Otherwise
+a peer that was left over in one turn would fall behind, and find no partner in the others either. If two peers are in
+different turns, both compute their priority for the later turn. So a proposal contains our turn and the supposed turn
+of the candidate. If this is wrong, the candidate rejects the proposal and names its turn. Between two rounds, a peer
+holds proposals for its next turn. So faster peers wait for slower ones.
+
+In odd turns, candidates of similar speed come first, and the random priority only breaks ties. Otherwise a few fast
+peers among many slow ones would seldom meet. Two peers may have different records of each other's speed. Then peers
+could wait for each other in a cycle. So a proposal contains the proposer's speed gap, and the smaller gap counts.
 
 Some candidates are tried only if no others are left: those that must finish a turn first, those that have not answered
 for a long time, and those with which a pairing has failed. After a proposal from such a candidate, it is a normal one.
@@ -19,7 +24,8 @@ for a long time, and those with which a pairing has failed. After a proposal fro
 """
 
 import hashlib
-from collections.abc import Iterable
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 
@@ -28,6 +34,13 @@ from protocol.identity import PeerId
 
 _MAX_FAILURES = 2
 """Failed pairings after which a candidate is not tried again in this turn."""
+_UNKNOWN_GAP = 64
+"""Speed gap to a peer that has not measured its speed yet. It is larger than all real gaps."""
+
+
+def speed_gap(a: float, b: float) -> int:
+    """By how many factors of two the speeds `a` and `b` differ, rounded. A speed of 0 means unknown."""
+    return round(abs(math.log2(a) - math.log2(b))) if min(a, b) > 0.0 else _UNKNOWN_GAP
 
 
 def priority(seed: bytes, turn: int, a: PeerId, b: PeerId) -> int:
@@ -53,6 +66,7 @@ class CallPeer:
 
     peer: PeerId
     expected_turn: int
+    speed_gap: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +103,7 @@ Action = CallPeer | Withdraw | Accept | Reject | StayAlone
 @dataclass(slots=True)
 class _Candidate:
     turn: int
+    speed_gap: int
     is_out: bool = False
     """The candidate has rejected us finally, is unreachable, or is too many turns away. It is not tried again unless it
     proposes to us."""
@@ -112,12 +127,12 @@ class Matcher:
     """The search for the partner of one turn.
 
     Args:
-        candidates: the peers that we may pair with; proposals from others are rejected.
+        candidates: the peers that we may pair with, each with its `speed_gap` to us. Proposals from others are rejected.
         seed: determines the priorities; the same for all peers of a run.
-        max_lag: largest allowed difference between the turns of two partners.
+        max_lag: the number of turns in a round. The turns of two partners may differ by at most this.
     """
 
-    def __init__(self, *, me: PeerId, turn: int, candidates: Iterable[PeerId], seed: bytes, max_lag: int) -> None:
+    def __init__(self, *, me: PeerId, turn: int, candidates: Mapping[PeerId, int], seed: bytes, max_lag: int) -> None:
         self.me = me
         self.turn = turn
         self.phase = Phase.COLLECTING
@@ -125,7 +140,7 @@ class Matcher:
         """None until a proposal is accepted, and again if the pairing fails."""
         self._seed = seed
         self._max_lag = max_lag
-        self._candidates = {peer: _Candidate(turn) for peer in candidates if peer != me}
+        self._candidates = {peer: _Candidate(turn, gap) for peer, gap in candidates.items() if peer != me}
         self._proposers: set[PeerId] = set()
         """Candidates whose proposals we hold."""
         self._sent: _Sent | None = None
@@ -170,8 +185,8 @@ class Matcher:
 
     # ---- proposals from others
 
-    def proposed(self, peer: PeerId, turn: int, expected_turn: int) -> list[Action]:
-        """`peer` proposes to us. It is in `turn`, and expects us to be in `expected_turn`.
+    def proposed(self, peer: PeerId, turn: int, expected_turn: int, speed_gap: int = 0) -> list[Action]:
+        """`peer` proposes to us. It is in `turn`, expects us to be in `expected_turn`, and has computed `speed_gap`.
 
         Returns:
             The actions to perform. If none of them accepts or rejects this proposal, the caller must hold it.
@@ -182,6 +197,7 @@ class Matcher:
         if abs(turn - self.turn) > self._max_lag:
             return [Reject(peer, "too-far", self.turn)]
         candidate.turn, candidate.is_last_resort, candidate.is_out = turn, False, False
+        candidate.speed_gap = min(candidate.speed_gap, speed_gap)
         if self.phase in (Phase.MATCHED, Phase.OVER):
             waits_for_next_turn = turn > self.turn and expected_turn == self.turn + 1
             reason: RejectReason = "matched" if self.phase is Phase.MATCHED else "busy"
@@ -243,7 +259,7 @@ class Matcher:
         candidate = self._candidates[best]
         candidate.num_proposals += 1
         self._sent = _Sent(best, candidate.turn)
-        return [*actions, CallPeer(best, candidate.turn)]
+        return [*actions, CallPeer(best, candidate.turn, candidate.speed_gap)]
 
     def _take_sent(self) -> _Sent:
         assert self._sent is not None
@@ -258,10 +274,13 @@ class Matcher:
         ]
         return max(possible, key=self._rank, default=None)
 
-    def _rank(self, peer: PeerId) -> tuple[bool, bool, int]:
+    def _rank(self, peer: PeerId) -> tuple[bool, bool, bool, int, int]:
         candidate = self._candidates[peer]
         later = max(self.turn, candidate.turn)
-        return not candidate.is_last_resort, candidate.turn == self.turn, priority(self._seed, later, self.me, peer)
+        similarity = -candidate.speed_gap if later % 2 else 0
+        drawn = priority(self._seed, later, self.me, peer)
+        is_same_round = candidate.turn // self._max_lag == self.turn // self._max_lag
+        return not candidate.is_last_resort, is_same_round, candidate.turn != self.turn, similarity, drawn
 
     def _reject_all(self, reason: RejectReason) -> list[Action]:
         peers, self._proposers = sorted(self._proposers), set()

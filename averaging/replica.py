@@ -1,23 +1,22 @@
 """The averaging rule, and the state that one peer keeps for it.
 
-    at the end of a round:      base ← θ                 (the training of θ continues during the exchange)
-    when the exchange is done:  m ← mean of the partners' weights and `base`
+    at the end of a round:      v ← μ·v + (θ − base)     (outer momentum, of this peer's own progress)
+                                θ ← θ + b·v              (b follows the size of the swarm, see swarm_size.py)
+                                base ← θ                 (the training of θ continues during the exchange)
+    when the exchange is done:  m ← mean of the partners' weights and `base`, weighted by tokens
                                 θ ← θ + (m − base)       (so the steps taken during the exchange are kept)
                                 base ← m
 
-With one partner per round this is gossip averaging as in NoLoCo (arXiv 2506.10911), with all peers as partners it is
-local SGD. `base` is an fp32 vector in main memory. Outer momentum is left out, because it raises the loss if
-some peers are much faster than others (docs/decisions.md).
+With a few partners per round, this is gossip with outer momentum, as in NoLoCo (arXiv 2506.10911). With all peers as
+partners, it is DiLoCo (arXiv 2311.08105), because the mean of all v is the momentum of the mean progress.
 
-The mean is weighted by tokens. A slow peer counts little in the mean and also takes few steps, so it would contribute
-almost nothing. Therefore it trains with a higher learning rate (`Replica.learning_rate_factor`).
+The pull towards the partners, m − base, is left out of v. It is large between peers of unequal speed, and momentum would
+make them overshoot. `base` (fp32) and v (bf16) are in main memory.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
-from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -25,10 +24,14 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from averaging.admission import HISTORY, Admission, Verdict
+from averaging.admission import Admission, Verdict
+from averaging.swarm_size import SwarmSize
 from kernels import lattice, outer_step
 from kernels.native import in_huge_pages
 from protocol.identity import PeerId
+
+OUTER_MOMENTUM = 0.85
+"""μ: the share of the outer momentum that is kept from one round to the next."""
 
 _LAG_WEIGHT = 0.5
 """Weight of a partner whose round is one before or after ours."""
@@ -37,14 +40,12 @@ _MANY_TOKENS = 2.0
 """A partner that reports more than this many times our tokens is tested on text (see `Replica._proven`)."""
 
 _NOISE = 0.03
-"""In that test, the loss may rise by this share, because the loss on a short text is noisy."""
+"""In that test, the loss may rise by this share, because the loss on a short text is noisy. It is multiplied by
+the swarm's factor for the learning rate, because larger steps make the weights of honest partners noisier, too."""
 
 _MAX_DISTANCE = 8.0
 """Partners that are farther away than this many times the norm of our weights are not tested. In the first rounds, the
 weights of a fast peer become several times as large as those of a slow one."""
-
-_MAX_SLOWNESS = 16.0
-"""A peer that is even slower than this, compared with its partners, does not raise its learning rate any further."""
 
 # The 4-bit format needs the expected distance to a partner.
 _HEADROOM = 1.7
@@ -53,8 +54,8 @@ _MAX_FALL, _MAX_RISE = 0.8, 2.0
 """Limits of the factor by which one exchange changes the expected distance. If a malicious partner doubles it, three
 honest ones undo that."""
 
-_PIECE = 1 << 22
-"""Number of weights that are corrected at once on a graphics card."""
+_PIECE = 1 << 20
+"""Number of weights that torch changes at once. All at once would need memory for copies of the model."""
 
 
 class FlatParameters:
@@ -173,6 +174,9 @@ class Replica:
         self.theta, self.admission, self._loss = theta, admission, loss
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """θ at the end of the last round, until `apply` replaces it by the mean; fp32 [N], in main memory."""
+        self.swarm_size = SwarmSize()
+        self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
+        """The outer momentum v, bf16 [N], in main memory."""
         self._distance = torch.zeros(lattice.num_blocks(theta.numel()))
         """Expected distance to a partner's weights in each block, fp32 [B] (see kernels/outer_step.py)."""
         self._payload = in_huge_pages(torch.empty(lattice.payload_bytes(theta.numel()), dtype=torch.uint8)).zero_()
@@ -180,22 +184,32 @@ class Replica:
         """1 after a round without a partner, else 0."""
         self._packed: Update | None = None
         self._motion = 0.0
-        self._slowness: deque[float] = deque(maxlen=HISTORY)
-        """For each of the last rounds: the most tokens that a tested partner reported, divided by ours; at least 1."""
-
-    @property
-    def learning_rate_factor(self) -> float:
-        """Factor for this peer's learning rate: √n if its partners are usually n times as fast, between 1 and 4.
-
-        Random steps add up to a distance that grows with the square root of their number. So with this factor, a slow
-        peer moves about as far in a round as a fast one. Peers that cannot test partners on text always have the factor 1.
-        """
-        return math.sqrt(statistics.geometric_mean(self._slowness or [1.0]))
 
     @property
     def payload_bytes(self) -> int:
         """Exact number of bytes that a peer sends to each partner."""
         return self._payload.numel()
+
+    def take_momentum_step(self) -> None:
+        """Add the progress of this round to the outer momentum, and move θ along it. Call this before `pack`.
+
+        A peer that trains alone takes no such step, and keeps no momentum.
+        """
+        step = self.swarm_size.gains.momentum_step
+        if not step:
+            self._momentum.zero_()
+            return
+        vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, self._momentum))
+        for theta, base, momentum in zip(*vectors, strict=True):
+            weights = theta.cpu().float()
+            velocity = (weights - base).add_(momentum, alpha=OUTER_MOMENTUM)
+            momentum.copy_(velocity)
+            outer_step.write_rounded(theta, velocity.mul_(step).add_(weights))
+
+    def undo_round(self) -> None:
+        """Set θ back to `base`, and discard the outer momentum. Call this if θ is no longer finite."""
+        self.theta.copy_(self.base)
+        self._momentum.zero_()
 
     def pack(self, *, round: int, tokens: int) -> Update:
         """Copy θ to `base`, and encode it for the partners.
@@ -205,7 +219,7 @@ class Replica:
             tokens: training tokens of this round.
 
         Raises:
-            FloatingPointError: θ is not finite. `base` is unchanged, and the caller should restore θ from it.
+            FloatingPointError: θ is not finite. `base` is unchanged, and the caller should call `undo_round`.
         """
         if not math.isfinite(float(torch.linalg.vector_norm(self.theta))):
             raise FloatingPointError("the weights are not finite after this round")
@@ -231,12 +245,12 @@ class Replica:
             for each in measured
         }
         accepted = [each for each in measured if verdicts[each.peer].kind != "refused"]
+        shares = self._shares(own, accepted, proven=proven)
+        shares = {peer: share * verdicts[peer].weight for peer, share in shares.items()}
         if accepted:
-            shares = self._shares(own, accepted, proven=proven)
-            self._average([(each.payload, shares[each.peer] * verdicts[each.peer].weight) for each in accepted])
-        if own.tokens:  # as for the shares, a partner's tokens count only if it has passed the test on text
-            most = max([own.tokens, *(each.update.tokens for each in accepted if each.peer in proven)])
-            self._slowness.append(min(most / own.tokens, _MAX_SLOWNESS))
+            self._average([(each.payload, shares[each.peer]) for each in accepted])
+        own_share = 1.0 - sum(shares.values())
+        self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
         for each in accepted:
             self._adapt_distance(each, is_proven=proven.get(each.peer, 0.0) >= each.distance > 0.0)
         self._drift.fill_(float(not accepted))
@@ -248,8 +262,8 @@ class Replica:
         )
 
     def state_dict(self) -> dict[str, Tensor]:
-        """The tensors of the averaging state themselves, not copies, without θ and the state of `admission`."""
-        return {"base": self.base, "distance": self._distance, "drift": self._drift}
+        """The tensors of the averaging state themselves, not copies, without θ, `admission` and `swarm_size`."""
+        return {"base": self.base, "momentum": self._momentum, "distance": self._distance, "drift": self._drift}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Restore a state from `state_dict`. The last `pack` is forgotten.
@@ -266,9 +280,10 @@ class Replica:
         self._packed = None
 
     def start_from(self, weights: Tensor) -> None:
-        """Replace our weights by those of another peer, fp32 [N], and forget all distances."""
+        """Replace our weights by those of another peer, fp32 [N], and forget the momentum and all distances."""
         self.base.copy_(weights)
         self.theta.copy_(weights)
+        self._momentum.zero_()
         self._distance.zero_()
         self._drift.zero_()
         self.admission.forget_distances()
@@ -288,7 +303,8 @@ class Replica:
     def _proven(self, own: Update, partners: Sequence[_Measured]) -> dict[PeerId, float]:
         """Test the partners that are beyond the limit or report many more tokens than we do.
 
-        A partner passes if the mean of its weights and ours does not have a higher loss on a short text than ours.
+        Partners pass if the mean of their weights and ours does not have a higher loss on a short text than ours. They
+        are tested together first, because that is quicker and less noisy. If that fails, each is tested alone.
 
         Returns:
             For each partner that has passed, the distance by which it may move our weights.
@@ -303,13 +319,19 @@ class Replica:
         if (before := self._loss(self.base)) is None:
             return {} if limit else {each.peer: each.distance for each in tested}
         most = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
-        proven = {}
-        for each in tested:
-            share = self._shares(own, [each], proven={each.peer})[each.peer] * min(1.0, most / each.distance)
-            after = self._loss(self._mean_with([(each.payload, share)]))
-            if after is not None and after < (1.0 + _NOISE) * before:
-                proven[each.peer] = min(each.distance, most)
-        return proven
+        highest_loss = (1.0 + _NOISE * self.swarm_size.gains.learning_rate) * before
+
+        def pass_together(group: Sequence[_Measured]) -> bool:
+            shares = self._shares(own, group, proven={each.peer for each in group})
+            mean = self._mean_with(
+                [(each.payload, shares[each.peer] * min(1.0, most / each.distance)) for each in group]
+            )
+            after = self._loss(mean)
+            return after is not None and after < highest_loss
+
+        if not pass_together(tested):
+            tested = [each for each in tested if len(tested) > 1 and pass_together([each])]
+        return {each.peer: min(each.distance, most) for each in tested}
 
     def _shares(self, own: Update, partners: Sequence[_Measured], *, proven: Collection[PeerId]) -> dict[PeerId, float]:
         """Each partner's share of the mean: in proportion to its tokens, and less if it is in another round."""

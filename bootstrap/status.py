@@ -251,7 +251,7 @@ def _run(manifest: Manifest) -> RunStatus:
         id=manifest.run_id,
         name=manifest.name,
         organiser=manifest.organiser,
-        partners=str(manifest.sync.partners),
+        partners="all" if manifest.sync.partners == "all" else str(manifest.num_partners),
         data=manifest.data.kind,
         parameters=manifest.model.num_parameters,
         total_rounds=manifest.sync.total_rounds,

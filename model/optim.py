@@ -244,6 +244,13 @@ def learning_rate(position: float, peak: float, *, warmup: float, total: float =
     return peak * rise * (_FINAL_SHARE + (1.0 - _FINAL_SHARE) * left)
 
 
+def set_weight_decay(optimizer: InnerOptimizer, weight_decay: float) -> None:
+    """Give this weight decay to every parameter group that has one. Norms keep none."""
+    for group in optimizer.param_groups:
+        if group.get("weight_decay"):
+            group["weight_decay"] = weight_decay
+
+
 def set_learning_rate(optimizer: InnerOptimizer, lr: float) -> None:
     """Give every parameter group this learning rate."""
     for group in optimizer.param_groups:

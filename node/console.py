@@ -53,18 +53,28 @@ def run_lines(manifest: Manifest) -> list[str]:
     rounds = f"{sync.total_rounds} rounds of" if sync.total_rounds else "No fixed end, rounds of"
     layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
-    partners = averaging.get(sync.partners, f"each peer averages with {sync.partners} others")
+    partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
     stages = f"Split into {pipeline.stages} stages; a peer trains one, a microbatch visits {pipeline.path_length}"
-    daily_bytes = 0.0
-    if isinstance(sync.partners, int):  # half a byte per weight
-        daily_bytes = manifest.num_trained / pipeline.stages / 2 * sync.partners * 86_400 / sync.round_s
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
         f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}",
         *([stages] if pipeline.stages > 1 else []),
         f"{rounds} {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
-        *([f"Averaging sends about {size(daily_bytes)} a day, and receives as much."] if daily_bytes else []),
+        *_traffic_lines(manifest),
     ]
+
+
+def _traffic_lines(manifest: Manifest) -> list[str]:
+    """What a peer sends and receives in a day."""
+    sync, num_stages = manifest.sync, manifest.pipeline.stages
+    rounds_per_day = 86_400 / sync.round_s
+    per_partner = manifest.payload_bytes * rounds_per_day
+    # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers take turns to send it.
+    snapshots = 4 * manifest.num_trained / num_stages * rounds_per_day / sync.snapshot_rounds
+    total = size(manifest.num_partners * per_partner + snapshots)
+    parts = f"{size(per_partner)} per partner, {size(snapshots)} snapshots" if sync.partners else "snapshots"
+    lines = [f"Traffic: up to {total} a day each way ({parts})"]
+    return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole link"]
 
 
 def summary_lines(summary: Summary) -> list[str]:

@@ -30,7 +30,6 @@ from protocol.errors import UserError
 SETTINGS = {
     "inner.sequence_tokens": 128,
     "inner.step_sequences": 16,
-    "sync.partners": 2,  # with one, the third peer would be alone in every round
     "sync.round_s": 6.0,
     "sync.snapshot_rounds": 2,
 }

@@ -14,7 +14,7 @@ from model.weights import trained_parameters
 from node.initial_model import model_shapes
 from node.memory import free_on, has_own_memory
 from protocol.errors import UserError
-from protocol.manifest import MAX_PARTNERS, Manifest
+from protocol.manifest import Manifest
 
 MEMORY_MARGIN = 1.1
 TOKENS_AT_ONCE = 1024
@@ -22,9 +22,9 @@ TOKENS_AT_ONCE = 1024
 slower, because they do not fit into the processor's cache."""
 _COMPRESSION_BYTES = 300 << 20
 """Memory that bitsandbytes itself uses when it compresses weights to 4 bits."""
-_BASE_BYTES, _PAYLOAD_BYTES = 4, 0.5
-"""Bytes of main memory per parameter that averaging needs: for the weights after the last round, and for the payload of
-each peer that takes part, including our own."""
+_BASE_BYTES, _MOMENTUM_BYTES, _PAYLOAD_BYTES = 4, 2, 0.5
+"""Bytes of main memory per parameter that averaging needs: for the weights after the last round, for the outer momentum,
+and for the payload of each peer that takes part, including our own."""
 _COPY_BYTES = 4
 """While the weights of another peer are tested, there is a copy of them in main memory. If training uses a graphics card,
 there is also a copy of our own."""
@@ -117,8 +117,7 @@ class Forecast:
     @property
     def _averaging_bytes(self) -> float:
         """Bytes of main memory per trained parameter."""
-        partners = self.manifest.sync.partners
-        return _BASE_BYTES + _PAYLOAD_BYTES * (1 + (MAX_PARTNERS if partners == "all" else partners))
+        return _BASE_BYTES + _MOMENTUM_BYTES + _PAYLOAD_BYTES * (1 + self.manifest.num_partners)
 
     def _bytes_beside_card(self, stage: int | None) -> float:
         """The main memory that is needed if a graphics card trains."""

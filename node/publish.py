@@ -15,7 +15,6 @@ from typing import Any, Literal
 
 from pydantic import ValidationError
 
-from kernels import lattice
 from model.config import PRESETS
 from model.corpus import TextReport, iter_files, iter_stdlib, sample_texts
 from model.data import ShardIndex, build_dataset, token_dtype
@@ -26,8 +25,9 @@ from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import PeerId
 from protocol.manifest import (
-    MAX_PARTNERS,
+    MIN_AUTO_PARTNERS,
     UPLINK_BYTES_PER_S,
+    UPLINK_SHARE,
     DataSpec,
     InitialStateSpec,
     InnerSpec,
@@ -181,11 +181,11 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
 
 def _sync_defaults(draft: Manifest) -> dict[str, float]:
     """How long a round lasts, and how often there are snapshots, so that a home connection can send everything. A round lasts
-    twice as long as it takes to send the weights, but at least a minute. The manifest limits both."""
+    twice as long as it takes to send the weights to the partners, but at least a minute. The manifest limits both."""
     sync, is_set = draft.sync, "round_s" in draft.sync.model_fields_set
-    payload_s = lattice.payload_bytes(draft.num_trained // draft.pipeline.stages) / UPLINK_BYTES_PER_S
-    exchange_s = payload_s * (MAX_PARTNERS if sync.partners == "all" else max(sync.partners, 1))
-    round_s = sync.round_s if is_set else min(60.0 * max(1, math.ceil(2 * exchange_s / 60.0)), 86_400.0)
+    payload_s = draft.payload_bytes / UPLINK_BYTES_PER_S
+    exchange_s = payload_s * (MIN_AUTO_PARTNERS if sync.partners == "auto" else max(draft.num_partners, 1))
+    round_s = sync.round_s if is_set else min(60.0 * max(1, math.ceil(exchange_s / UPLINK_SHARE / 60.0)), 86_400.0)
     # A snapshot is 8 times as large as what a peer sends to a partner. Sending it to three new peers may take a quarter of the
     # time between two snapshots.
     snapshot_rounds = min(max(4, math.ceil(4 * 3 * 8 * payload_s / round_s)), 1000)

@@ -29,7 +29,7 @@ from node.trainer import StepStats, Trainer, TrainingState
 from protocol.directory import GONE_AFTER_S, ExchangeNote, SwarmView, bucket_to_visit
 from protocol.errors import OutOfMemoryError, UserError
 from protocol.identity import PeerId
-from protocol.manifest import MAX_PARTNERS
+from protocol.manifest import MIN_AUTO_PARTNERS
 
 logger = logging.getLogger(__name__)
 
@@ -277,8 +277,7 @@ class RoundLoop:
                 if self._num_timeouts >= MANY_TIMEOUTS:
                     self._next_exchange_round = (update.round // TIMEOUT_PAUSE + 1) * TIMEOUT_PAUSE
             if self._num_timeouts == MANY_TIMEOUTS and note.outcome == "timeout":
-                num_partners = max(1, min(self._averager.partners, len(self._view.trainers)))
-                bits_per_s = 8 * num_partners * trainer.replica.payload_bytes / session.manifest.sync.round_s
+                bits_per_s = 8 * trainer.replica.payload_bytes / session.manifest.sync.round_s
                 session.events.emit("connection_slow", mbit_per_s=round_to(bits_per_s / 1e6, 2))
         await self._evaluate(update.round + 1)
         await self._after_round(update.round)
@@ -291,7 +290,11 @@ class RoundLoop:
             return []
         own, run = self._session.identity.peer_id, self._session.manifest.run_id
         await self._view.refresh(extra=bucket_to_visit(run, update.round, own))
-        return await self._averager.exchange(update, candidates=self._view.trainers, deadline_s=deadline_s)
+        progress, similar = self._session.progress, self._session.service.speed_groups.trainers
+        candidates = {peer: record for peer, record in similar.items() if record.stage == progress.stage}
+        candidates |= self._view.trainers
+        speeds = {peer: record.tokens_per_s for peer, record in candidates.items()} | {own: progress.tokens_per_s}
+        return await self._averager.exchange(update, candidates=candidates, speeds=speeds, deadline_s=deadline_s)
 
     async def _evaluate(self, round: int) -> None:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
@@ -319,13 +322,14 @@ class RoundLoop:
 
 def new_averager(session: Session, trainer: TrainingState) -> Averager:
     """Create the averager that exchanges the trainer's weights with the run's number of partners per round."""
-    partners = session.manifest.sync.partners
+    partners = max(session.manifest.num_partners, 1)
     return Averager(
         transport=session.service.transport,
         identity=session.identity,
         run=session.manifest.run_id,
         payload_bytes=trainer.replica.payload_bytes,
-        partners=MAX_PARTNERS if partners == "all" else max(partners, 1),
+        partners=partners,
+        num_optional=partners - MIN_AUTO_PARTNERS if session.manifest.sync.partners == "auto" else 0,
     )
 
 

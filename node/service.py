@@ -29,6 +29,7 @@ from protocol.directory import Directory, PeerRecord
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.manifest import SignedManifest, publish_manifest
+from protocol.speed_groups import SpeedGroups
 from protocol.transport import Transport
 
 logger = logging.getLogger(__name__)
@@ -137,7 +138,8 @@ class Service:
         self.transport, self.store, self.events = resources.transport, resources.store, resources.events
         self._signed, self._record, self._folder = signed, record, resources.folder
         self.directory = Directory(dht=self.transport.dht, identity=resources.identity, run=signed.manifest.run_id)
-        self._watchers: dict[Watcher, asyncio.Task[None] | None] = {}
+        self.speed_groups = SpeedGroups(self.directory, dht=self.transport.dht, identity=resources.identity)
+        self._watchers: dict[Watcher, asyncio.Task[None] | None] = {self._update_speed_groups: None}
         self._cached: list[str] = []
         has_met = self._folder is not None and (self._folder / "peers.json").exists()  # in an earlier session
         self._contact = Contact(self.events, has_met=has_met)
@@ -219,6 +221,11 @@ class Service:
 
     async def _read_directory(self) -> None:
         await self.directory.refresh()
+
+    async def _update_speed_groups(self) -> None:
+        if await self.speed_groups.update():
+            for peer, record in self.speed_groups.trainers.items():
+                await self.transport.learn(peer, record.addresses)
 
     async def _heartbeat(self, tasks: asyncio.TaskGroup) -> None:
         while True:

@@ -27,7 +27,15 @@ from averaging.replica import FlatParameters, Outcome, RemoteUpdate, Replica, Up
 from kernels.compiled import Compiler
 from kernels.native import in_threads
 from model.data import RoundBatches, Tokens, heldout_batches
-from model.optim import CLIP_NORM, MUON_MOMENTUM, InnerOptimizer, build_optimizer, learning_rate, set_learning_rate
+from model.optim import (
+    CLIP_NORM,
+    MUON_MOMENTUM,
+    InnerOptimizer,
+    build_optimizer,
+    learning_rate,
+    set_learning_rate,
+    set_weight_decay,
+)
 from model.transformer import Stage
 from model.weights import decode_weights, encode_weights, trained_parameters
 from node.compute import is_out_of_memory
@@ -120,7 +128,9 @@ class TrainingState(ABC):
         """Take a step of the inner optimizer with the current gradients, which were computed from `tokens` tokens."""
         sync, inner = self.manifest.sync, self.manifest.inner
         rate = learning_rate(self.position, inner.lr, warmup=inner.warmup_rounds, total=sync.total_rounds)
-        set_learning_rate(self.optimizer, rate * self.replica.learning_rate_factor)
+        gains = self.replica.swarm_size.gains
+        set_learning_rate(self.optimizer, rate * gains.learning_rate)
+        set_weight_decay(self.optimizer, inner.weight_decay * gains.weight_decay)
         max_norm = CLIP_NORM / (1.0 - self._momentum)  # with momentum, this is the sum of many gradients of CLIP_NORM
         torch.nn.utils.clip_grad_norm_(self._module.parameters(), max_norm)
         self.optimizer.step()
@@ -129,17 +139,18 @@ class TrainingState(ABC):
         self.tokens += tokens
 
     def end_round(self, next_round: int) -> Update:
-        """End the round and pack the weights to send. The next step belongs to `next_round`.
+        """End the round: take the outer momentum step, and pack the weights to send. The next step belongs to `next_round`.
 
         The update gets the number `next_round - 1`. After missed rounds, this is the round for which the other peers
         exchange now. If the weights are not finite, the training of this round is discarded, and the weights from
         before it are packed.
         """
+        self.replica.take_momentum_step()
         try:
             update = self.replica.pack(round=next_round - 1, tokens=self.tokens_in_round)
         except FloatingPointError:
             self.num_divergences += 1
-            self.flat.theta.copy_(self.replica.base)
+            self.replica.undo_round()
             self._reset_optimizer()
             update = self.replica.pack(round=next_round - 1, tokens=0)
         self.round = next_round
@@ -203,6 +214,7 @@ class TrainingState(ABC):
             # Before the first step of a round, `batches` may still belong to the previous round.
             "cursor": batches.cursor if batches is not None and self.steps_in_round else None,
             "admission": self.replica.admission.state_dict(),
+            "swarm_size": self.replica.swarm_size.state_dict(),
         }
         return tensors, meta
 
@@ -235,6 +247,7 @@ class TrainingState(ABC):
             {key.removeprefix("replica."): value for key, value in tensors.items() if key.startswith("replica.")}
         )
         self.replica.admission.load_state_dict(meta["admission"])
+        self.replica.swarm_size.load_state_dict(meta["swarm_size"])
         self.flat.theta.copy_(tensors["theta"])
         if self._mean is not None:
             self._mean.copy_(tensors.get("mean", self.replica.base))  # older checkpoints have none

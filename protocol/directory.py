@@ -61,7 +61,9 @@ _MAX_SIGHTINGS = 2048
 """Maximum number of peers in memory. To make room, the peer that has been gone the longest is forgotten, but never a
 live one."""
 _DOMAIN = "record"
-_KEY = re.compile(r"([0-9a-f]{64})/peers/(0|[1-9][0-9]?)/(0|[1-9][0-9]{0,5})")
+_ALL_PEERS = "peers"
+"""Name of the group that contains all peers of a run. For the other groups, see protocol/speed_groups.py."""
+_KEY = re.compile(r"([0-9a-f]{64})/([a-z0-9]{1,8})/(0|[1-9][0-9]?)/(0|[1-9][0-9]{0,5})")
 
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
 Loss = Annotated[float, Field(ge=0.0, le=1e6)]
@@ -196,9 +198,17 @@ def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
     return record
 
 
-def bucket_key(run: RunId, level: int, digest: bytes) -> str:
+def speed_groups_of(record: PeerRecord) -> list[str]:
+    """The names of the two speed groups in which a record may be published; none if it has no speed."""
+    if record.tokens_per_s <= 0.0:
+        return []
+    number = math.floor(math.log2(max(record.tokens_per_s, 1.0)))
+    return [f"speed{number}", f"speed{number + 1}"]
+
+
+def bucket_key(run: RunId, level: int, digest: bytes, *, group: str = _ALL_PEERS) -> str:
     """The DHT key of the bucket whose number is the first `level` bits of `digest`."""
-    return f"{run}/peers/{level}/{int.from_bytes(digest[:8]) >> (64 - level)}"
+    return f"{run}/{group}/{level}/{int.from_bytes(digest[:8]) >> (64 - level)}"
 
 
 def bucket_to_visit(run: RunId, round: int, peer: PeerId) -> bytes:
@@ -222,14 +232,15 @@ def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> 
     place = _KEY.fullmatch(key)
     if place is None:
         return False
-    run, level = RunId(place[1]), int(place[2])
-    if level > _MAX_LEVEL + 1 or key != bucket_key(run, level, _digest(subkey)):
+    run, group, level = RunId(place[1]), place[2], int(place[3])
+    if level > _MAX_LEVEL + 1 or key != bucket_key(run, level, _digest(subkey), group=group):
         return False
     try:
         record = unpack_record(value, run=run)
     except ProtocolError:
         return False
-    return record.peer == subkey and expires_at_s <= record.sent_at_s + MAX_LIFE_S
+    is_member = group == _ALL_PEERS or group in speed_groups_of(record)
+    return is_member and record.peer == subkey and expires_at_s <= record.sent_at_s + MAX_LIFE_S
 
 
 def _digest(peer: str) -> bytes:
@@ -273,15 +284,16 @@ class _Sighting:
 
 
 class Directory(SwarmView):
-    """One peer's view of the swarm."""
+    """One peer's view of the swarm, or of one `group` of its peers."""
 
-    def __init__(self, *, dht: Dht, identity: Identity, run: RunId) -> None:
+    def __init__(self, *, dht: Dht, identity: Identity, run: RunId, group: str = _ALL_PEERS) -> None:
         self.level = 0
         self.num_failed_reads = 0
         """Reads that failed because of the network. The records found before are kept."""
         self.is_shared_identity = False
         """Whether another machine publishes records with our identity."""
         self._dht, self._identity, self._run = dht, identity, run
+        self._key = functools.partial(bucket_key, run, group=group)
         self._own: dict[PeerId, PeerRecord] = {}
         """Our own last record; empty before the first `publish`."""
         self._own_digest = _digest(identity.peer_id)
@@ -342,11 +354,9 @@ class Directory(SwarmView):
         cancelled, `peers` stays as it was."""
         reads_all_levels = not self._sees_others or self._num_refreshes % _FULL_READ_EVERY == 0
         levels = range(_MAX_LEVEL + 1) if reads_all_levels else range(self.level, self.level + 2)
-        own = {level: bucket_key(self._run, level, self._own_digest) for level in levels}
+        own = {level: self._key(level, self._own_digest) for level in levels}
         keys = set(own.values())
-        visited = (
-            [] if extra is None else [bucket_key(self._run, level, extra) for level in (self.level, self.level + 1)]
-        )
+        visited = [] if extra is None else [self._key(level, extra) for level in (self.level, self.level + 1)]
         keys.update(visited)
         async with asyncio.TaskGroup() as group:
             reads = {key: group.create_task(self._read(key)) for key in keys}
@@ -382,7 +392,7 @@ class Directory(SwarmView):
         for _ in range(min(math.ceil(num_buckets / _SURVEY_CALLS), _MAX_SURVEYED)):
             self._next_surveyed = (self._next_surveyed + 1) % num_buckets
             start = (self._next_surveyed << (63 - self.level)).to_bytes(8)
-            keys |= {bucket_key(self._run, level, start) for level in (self.level, self.level + 1)}
+            keys |= {self._key(level, start) for level in (self.level, self.level + 1)}
         async with asyncio.TaskGroup() as group:
             reads = [group.create_task(self._read(key)) for key in keys]
         records = []
@@ -393,7 +403,7 @@ class Directory(SwarmView):
         return records
 
     async def _store(self, level: int, value: bytes) -> bool:
-        key = bucket_key(self._run, level, self._own_digest)
+        key = self._key(level, self._own_digest)
         try:
             return await self._dht.store(key, self._identity.peer_id, value, ttl_s=GONE_AFTER_S + _CLOCK_SKEW_S)
         except TransportError as error:

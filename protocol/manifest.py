@@ -24,11 +24,20 @@ from protocol.identity import SIGNATURE_BYTES, BlobId, Identity, PeerId, RunId, 
 from protocol.transport import Stream, Transport
 from protocol.wire import MAX_MESSAGE_BYTES, Hash, PeerIdText, read_frame, write_frame
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
 UPLINK_BYTES_PER_S = 2.5e6
 """Upload speed of a typical home connection."""
+UPLINK_SHARE = 0.5
+"""The default round is so long that averaging takes at most this share of it on such a connection."""
+MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
+"""Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
+OPTIONAL_PARTNERS_SHARE = 0.25
+"""With "auto", a peer takes more than two partners only if all transfers fit into this share of a round. An average that
+arrives later loses more than the further partners gain (docs/decisions.md)."""
+PAYLOAD_BYTES_PER_WEIGHT = 132 / 256
+"""Size of a weight in an exchange: 4 bits, and its share of a block's header (kernels/lattice.py)."""
 MANIFEST_PROTOCOL = "/llm-node/manifest/1"
 FETCH_TIMEOUT_S = 20.0
 NUM_TRIES, TRY_AGAIN_S = 3, 1.0
@@ -147,12 +156,12 @@ class InnerSpec(Section):
     """muon: learns most per token, recommended up to hidden_size 1024; adamw: for wider models. Peers with little memory
     use an optimizer without state instead, unless only adapters are trained."""
     lr: float = Field(gt=0.0, le=1.0)
-    """Peak learning rate."""
+    """Peak learning rate of a peer that trains alone. Peers raise it by themselves when others join."""
     warmup_rounds: float = Field(default=2.0, ge=0.0, le=1e6)
     """Rounds over which the learning rate rises from zero to lr. In the last two fifths of a finite run it falls to
     a tenth of lr."""
     weight_decay: float = Field(default=0.1, ge=0.0, le=1.0)
-    """Weight decay, applied to matrices and not to norms."""
+    """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
     """Train only adapters of this rank (LoRA) instead of a published model's own weights; 0 trains all weights."""
     sequence_tokens: int = Field(ge=16, le=131_072)
@@ -165,9 +174,10 @@ class InnerSpec(Section):
 class SyncSpec(Section):
     """How peers average their weights (averaging/replica.py)."""
 
-    partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["all"] = 1
-    """Number of peers that each peer averages with in a round. 1: least traffic; more: replicas stay closer together;
-    "all": every other peer, for runs of up to 16 peers; 0: no averaging."""
+    partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"
+    """Number of peers that each peer averages with in a round. With more, the model learns faster, but peers send more.
+    "auto": as many as a home connection can serve, from 2 to 4; "all": every other peer, as in DiLoCo, for runs of up
+    to 16 peers; 0: no averaging. A peer on a slow link takes fewer."""
     round_s: float = Field(default=60.0, ge=1.0, le=86_400.0)
     """Seconds per round. At its end all peers exchange their weights, however many steps they have taken. With shorter
     rounds the model learns more, but peers send more."""
@@ -220,7 +230,7 @@ class InitialStateSpec(Section):
 class Manifest(Section):
     """A validated run manifest."""
 
-    format: Literal[5] = FORMAT
+    format: Literal[6] = FORMAT
     """Version of this file format."""
     name: Name
     """Name of the run: lower-case letters, digits, - and _, at most 64."""
@@ -243,6 +253,19 @@ class Manifest(Section):
         widths = 7 * model.hidden_size + 3 * model.intermediate_size  # of the inputs and outputs of the linear layers
         widths += 2 * model.head_dim * (model.num_heads + model.num_kv_heads)
         return rank * model.num_layers * widths
+
+    @property
+    def payload_bytes(self) -> float:
+        """About how many bytes a peer sends to one partner; the mean over the stages if the model is split."""
+        return PAYLOAD_BYTES_PER_WEIGHT * self.num_trained / self.pipeline.stages
+
+    @property
+    def num_partners(self) -> int:
+        """The largest number of partners that a peer has in a round: `sync.partners` as a number."""
+        if self.sync.partners == "auto":
+            num_fitting = int(OPTIONAL_PARTNERS_SHARE * self.sync.round_s * UPLINK_BYTES_PER_S / self.payload_bytes)
+            return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
+        return MAX_PARTNERS if self.sync.partners == "all" else self.sync.partners
 
     @model_validator(mode="before")
     @classmethod

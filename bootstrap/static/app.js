@@ -161,7 +161,7 @@ function drawHeader(run) {
   const parts = [
     `A language model of ${count(run.parameters)} parameters`,
     `trained on ${DATA[run.data] ?? run.data}`,
-    `${PARTNERS[run.partners] ?? `averages with ${run.partners} peers`} every ${seconds(run.round_s)}`,
+    `${PARTNERS[run.partners] ?? `averages with up to ${run.partners} peers`} every ${seconds(run.round_s)}`,
   ];
   setText(byId("run-about"), parts.join(" · "));
   setText(byId("run-id"), `run ${run.id.slice(0, 16)}…`);

@@ -40,6 +40,7 @@ class Averagers:
         self.ids = [identity.peer_id for identity in self.identities]
         self.transports: list[MemoryTransport] = []
         self.averagers: list[Averager] = []
+        self.speeds: dict[PeerId, float] = {}
 
     async def meet(
         self, number: int, *, round: int = ROUND, deadline_s: float = 60.0, at_s: float = 0.0
@@ -54,7 +55,9 @@ class Averagers:
         await asyncio.sleep(at_s)
         update = make_update(self.ids[number], round=round, num_bytes=self.num_bytes)
         deadline_s += asyncio.get_running_loop().time()
-        return await self.averagers[number].exchange(update, candidates=self.ids, deadline_s=deadline_s)
+        return await self.averagers[number].exchange(
+            update, candidates=self.ids, deadline_s=deadline_s, speeds=self.speeds
+        )
 
     async def exchange(self, number: int, **options: Any) -> ExchangeResult:
         """Like `meet`, if there is one partner per round."""
@@ -104,6 +107,7 @@ async def open_swarm(
     network: MemoryNetwork | None = None,
     num_bytes: int = PAYLOAD_BYTES,
     partners: int = 1,
+    num_optional: int = 0,
     num_silent: int = 0,
 ) -> AsyncIterator[Averagers]:
     """Running averagers; the last `num_silent` peers have only a transport."""
@@ -114,7 +118,12 @@ async def open_swarm(
             swarm.transports.append(transport)
             if number < num_peers - num_silent:
                 averager = Averager(
-                    transport=transport, identity=identity, run=RUN, payload_bytes=num_bytes, partners=partners
+                    transport=transport,
+                    identity=identity,
+                    run=RUN,
+                    payload_bytes=num_bytes,
+                    partners=partners,
+                    num_optional=num_optional,
                 )
                 swarm.averagers.append(await stack.enter_async_context(averager))
         yield swarm

@@ -43,9 +43,9 @@ def floats(largest: float) -> st.SearchStrategy[float]:
 class TestClipping:
     @pytest.mark.parametrize(
         ("distances", "limit"),
-        [([], 1.0), ([1.5, 2.9, 1.4], 1.5), ([2.9] * 9, 2.9), ([0.0] * 5, 1.0), ([8.0] * 9, 3.0)],
+        [([], 1.0), ([1.5, 2.9, 1.4], 1.875), ([2.0] * 9, 2.5), ([0.0] * 5, 1.0), ([8.0] * 9, 3.0)],
     )
-    def test_the_limit_is_the_median_distance_but_between_one_and_three_times_our_own_motion(
+    def test_the_limit_is_a_quarter_above_the_median_distance_but_between_one_and_three_times_our_own_motion(
         self, distances: list[float], limit: float
     ) -> None:
         admission = Admission()
@@ -160,6 +160,10 @@ class TestNewcomers:
     def test_at_the_beginning_of_a_run_all_partners_have_full_weight(self) -> None:
         admission = Admission()
         assert {judge(admission, f"peer{number}").weight for number in range(40)} == {1.0}
+
+    def test_partners_that_started_together_keep_their_full_weight(self) -> None:
+        admission = Admission()
+        assert {judge(admission, name).weight for name in ("ann", "bob", "cyd") * 15} == {1.0}
 
     def test_a_newcomer_among_known_peers_starts_at_a_quarter_and_reaches_full_weight(self) -> None:
         admission, weights = acquainted("bob", "cyd", times=30), []

@@ -12,16 +12,18 @@ import pytest
 
 from averaging.averager import Averager, ExchangeResult
 from averaging.exchange import PROTOCOL, Exchange, Propose
+from averaging.link_capacity import PROBE_ROUNDS
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.libp2p import Libp2pTransport
 from protocol.memory import LinkSpec, MemoryNetwork, MemoryStream
 from protocol.transport import Stream
 from protocol.wire import read_message, write_message
-from tests.averaging.swarm import RUN, Actor, make_update, open_swarm
+from tests.averaging.swarm import RUN, Actor, identities, make_update, open_swarm
 from tests.averaging.test_pairing import greedy_matching
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import Log, offenders, stall, virtual
+from tests.protocol.uplinks import SharedUplinks
 
 NUM_BYTES = 8 << 20
 
@@ -104,7 +106,7 @@ class TestSeveralPartners:
                 expected = {frozenset(pair) for pair in itertools.combinations(range(num_peers), 2)}
                 assert swarm.pairs(results, rounds=dict.fromkeys(range(num_peers), round)) == expected
 
-    @pytest.mark.parametrize("num_peers", [4, 7])
+    @pytest.mark.parametrize("num_peers", [4, 5, 7])
     @virtual
     async def test_with_two_partners_per_round_nearly_all_peers_find_both(self, num_peers: int) -> None:
         num_met = 0
@@ -114,6 +116,33 @@ class TestSeveralPartners:
                 num_met += 2 * len(swarm.pairs(results, rounds=dict.fromkeys(range(num_peers), round)))
                 assert max(len(of) for of in results) == 2
         assert num_met >= 0.9 * 2 * num_peers * 6
+
+    @pytest.mark.parametrize("partners", [2, 3, 4])
+    @virtual
+    async def test_in_a_swarm_of_three_no_peer_is_left_out(self, partners: int) -> None:
+        async with open_swarm(3, partners=partners) as swarm:
+            for round in range(12):
+                starts_s = [(number + round) % 3 * round for number in range(3)]
+                meetings = (swarm.meet(number, round=round, at_s=at_s) for number, at_s in enumerate(starts_s))
+                assert len(swarm.pairs(await asyncio.gather(*meetings), rounds=dict.fromkeys(range(3), round))) == 3
+
+    @pytest.mark.parametrize(("partners", "least"), [(1, 5), (2, 10), (4, 10)])
+    @virtual
+    async def test_two_fast_peers_among_many_slow_ones_meet_regularly(self, partners: int, least: int) -> None:
+        num_met = 0
+        async with open_swarm(18, partners=partners) as swarm:
+            swarm.speeds = dict.fromkeys(swarm.ids, 100.0) | dict.fromkeys(swarm.ids[:2], 800.0)
+            for round in range(10):
+                pairs = swarm.pairs(await swarm.all_meet(round=round), rounds=dict.fromkeys(range(18), round))
+                num_met += frozenset({0, 1}) in pairs
+        assert num_met >= least
+
+    @virtual
+    async def test_a_late_peer_delays_peers_that_have_a_partner_by_at_most_half_of_the_time(self) -> None:
+        async with open_swarm(3, partners=4) as swarm:
+            results = await asyncio.gather(*(swarm.meet(number) for number in (0, 1)))
+            assert len(swarm.pairs(results)) == 1
+            assert asyncio.get_running_loop().time() == pytest.approx(30.0, abs=0.5)
 
     @virtual
     async def test_an_unreachable_peer_is_tried_once_per_round(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,6 +170,51 @@ class TestSeveralPartners:
                 network.link = lambda a, b: slow if swarm.ids[4] in (a, b) else fast
             pairs = swarm.pairs(await swarm.all_meet())
             assert pairs >= {frozenset(pair) for pair in itertools.combinations(range(4), 2)}
+
+
+class TestSlowLinks:
+    """Peer 0 has a slow uplink. A round has 60 s, and a payload 1 MB."""
+
+    @staticmethod
+    def network(payload_s: float, *, others_s: float = 0.5) -> SharedUplinks:
+        """A network in which peer 0 needs `payload_s` to send one payload, and the other peers `others_s`."""
+        slow = identities(1)[0].peer_id
+        return SharedUplinks(lambda peer: 1e6 / (payload_s if peer == slow else others_s), latency_s=0.01)
+
+    @pytest.mark.parametrize(
+        ("payload_s", "num_optional", "expected"), [(3.0, 2, 4), (8.0, 0, 4), (8.0, 2, 2), (18.0, 0, 2), (40.0, 2, 1)]
+    )
+    @virtual
+    async def test_a_peer_takes_as_many_partners_as_fit_and_delays_no_other_exchange(
+        self, payload_s: float, num_optional: int, expected: int
+    ) -> None:
+        async with open_swarm(
+            9, network=self.network(payload_s), partners=4, num_optional=num_optional, num_bytes=10**6
+        ) as swarm:
+            await swarm.all_meet(round=1)  # measures the links
+            most = 0
+            for round in range(2, 6):
+                results = await swarm.all_meet(round=round)
+                assert outcomes(results).keys() == {"averaged"}
+                most = max(most, len(results[0]))
+                others = [each for of in results[1:] for each in of if each.partner != swarm.ids[0]]
+                assert len(others) >= 8 * 4 - expected - 4
+                assert max(each.seconds for each in others) < 3.0
+            assert most == expected
+
+    @pytest.mark.parametrize(("others_s", "rounds"), [(0.5, 2), (12.0, PROBE_ROUNDS + 3)])
+    @virtual
+    async def test_a_peer_takes_more_partners_again_when_its_link_has_recovered(
+        self, others_s: float, rounds: int
+    ) -> None:
+        """Also if its partners' links are so busy that a single exchange cannot show the recovery."""
+        network = self.network(100.0, others_s=others_s)
+        async with open_swarm(7, network=network, partners=3, num_bytes=10**6) as swarm:
+            assert "averaged" not in outcomes((await swarm.all_meet(round=1))[:1])
+            network.bytes_per_s = lambda peer: 1e6 / others_s
+            counts = [len((await swarm.all_meet(round=round))[0]) for round in range(2, 2 + rounds)]
+            assert counts[0] == 1
+            assert max(counts) > 1
 
 
 class TestNetworkFaults:

@@ -145,7 +145,7 @@ class TestPartners:
 
 async def ask_from(transport: MemoryTransport, to: PeerId, *, run: RunId = RUN, turn: int = 5) -> Answer:
     async with await transport.open(to, PROTOCOL) as stream:
-        await write_message(stream, Propose(run=run, turn=turn, expected_turn=turn, nonce=bytes(16)))
+        await write_message(stream, Propose(run=run, turn=turn, expected_turn=turn, speed_gap=0, nonce=bytes(16)))
         return await read_message(stream, Answer)
 
 
@@ -231,7 +231,7 @@ class TestProposals:
             proposals.attach(watcher, candidates=swarm.ids)  # type: ignore[arg-type]  # stands in for a search
             swarm.transports[0].handle(PROTOCOL, proposals.serve)
             async with await swarm.transports[1].open(swarm.ids[0], PROTOCOL) as stream:
-                await write_message(stream, Propose(run=RUN, turn=5, expected_turn=5, nonce=bytes(16)))
+                await write_message(stream, Propose(run=RUN, turn=5, expected_turn=5, speed_gap=0, nonce=bytes(16)))
                 await asyncio.sleep(1.0)
                 assert len(watcher.held) == 1
             for _ in range(20):

@@ -2,12 +2,12 @@
 
 import itertools
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from averaging.pairing import Accept, Action, CallPeer, Matcher, Phase, Reject, StayAlone, Withdraw, priority
+from averaging.pairing import Accept, Action, CallPeer, Matcher, Phase, Reject, StayAlone, Withdraw, priority, speed_gap
 from protocol.identity import PeerId
 
 SEED = b"run"
@@ -30,7 +30,7 @@ def greedy_matching(peers: Iterable[PeerId], turn: int, seed: bytes = SEED) -> d
 
 
 def matcher(me: PeerId, candidates: list[PeerId], *, turn: int = 5, lag: int = 1) -> Matcher:
-    return Matcher(me=me, turn=turn, candidates=candidates, seed=SEED, max_lag=lag)
+    return Matcher(me=me, turn=turn, candidates=dict.fromkeys(candidates, 0), seed=SEED, max_lag=lag)
 
 
 def started(me: PeerId, candidates: list[PeerId], *, turn: int = 5) -> tuple[Matcher, PeerId]:
@@ -95,7 +95,7 @@ class TestOneMatcher:
         assert new.proposed(B, 8, 5) == [Reject(B, "too-far", 5)]
         assert new.proposed(B, 6, 6) == [Reject(B, "other-turn", 5)]
 
-    def test_candidates_in_the_same_turn_come_first(self) -> None:
+    def test_candidates_in_the_same_round_come_first(self) -> None:
         new, best = started(A, [B, C, D])
         others = [peer for peer in ranking(5, A, [B, C, D]) if peer != best]
         assert new.rejected("other-turn", 4) == [CallPeer(others[0], 5)]
@@ -154,12 +154,26 @@ class TestOneMatcher:
 
 
 class Network:
-    """Matchers joined by streams. Messages of one stream keep their order; otherwise any order is possible."""
+    """Matchers joined by streams. Messages of one stream keep their order; otherwise any order is possible.
 
-    def __init__(self, turns: dict[PeerId, int], lag: int, seed: int, dead: Iterable[PeerId] = ()) -> None:
+    Args:
+        gaps: the speed gap that the first peer of a pair believes to have to the second; 0 if missing.
+    """
+
+    def __init__(
+        self,
+        turns: dict[PeerId, int],
+        lag: int,
+        seed: int,
+        dead: Iterable[PeerId] = (),
+        gaps: Mapping[tuple[PeerId, PeerId], int] | None = None,
+    ) -> None:
         self.random, self.dead = random.Random(seed), set(dead)
         peers = sorted([*turns, *self.dead])
-        self.matchers = {peer: matcher(peer, peers, turn=turn, lag=lag) for peer, turn in turns.items()}
+        self.matchers: dict[PeerId, Matcher] = {}
+        for me, turn in turns.items():
+            candidates = {peer: (gaps or {}).get((me, peer), 0) for peer in peers}
+            self.matchers[me] = Matcher(me=me, turn=turn, candidates=candidates, seed=SEED, max_lag=lag)
         self.numbers = itertools.count()
         self.queues: dict[int, list[tuple[PeerId, str, PeerId, tuple[object, ...]]]] = {}
         self.streams: dict[tuple[PeerId, PeerId], int] = {}  # (proposer, candidate) → open stream of the proposal
@@ -188,9 +202,9 @@ class Network:
             match action:
                 case StayAlone():
                     self.alone.add(me)
-                case CallPeer(peer, expected_turn):
+                case CallPeer(peer, expected_turn, gap):
                     self.streams[me, peer] = next(self.numbers)
-                    self.send(self.streams[me, peer], me, "opened", peer, expected_turn)
+                    self.send(self.streams[me, peer], me, "opened", peer, expected_turn, gap)
                 case Withdraw(peer):
                     self.send(self.streams.pop((me, peer)), peer, "withdrawn", me)
                 case Accept(peer) if (peer, me) in self.streams:
@@ -261,11 +275,40 @@ class TestManyMatchers:
         found = {me: new.partner for me, new in network.matchers.items() if new.partner is not None}
         assert found == greedy_matching(names[:num_peers], 5)
 
-    @given(turns=st.lists(st.integers(5, 8), min_size=1, max_size=8), lag=st.integers(0, 2), seed=st.integers(0, 2**32))
+    @given(turns=st.lists(st.integers(5, 8), min_size=1, max_size=8), lag=st.integers(1, 3), seed=st.integers(0, 2**32))
     @settings(max_examples=300)
     def test_in_different_turns_no_two_peers_that_could_pair_are_left_over(
         self, turns: list[int], lag: int, seed: int
     ) -> None:
         network = Network({PeerId(f"p{number}"): turn for number, turn in enumerate(turns)}, lag, seed)
+        network.run()
+        network.check(lag)
+
+
+class TestSpeeds:
+    def test_the_gap_counts_factors_of_two_and_is_largest_if_a_speed_is_unknown(self) -> None:
+        assert [speed_gap(100.0, other) for other in (100.0, 130.0, 50.0, 800.0)] == [0, 0, 1, 3]
+        assert speed_gap(100.0, 0.0) == speed_gap(0.0, 0.0) > speed_gap(0.1, 1e12)
+
+    def test_two_fast_peers_among_slow_ones_meet_in_every_odd_turn_and_only_by_chance_in_the_others(self) -> None:
+        speeds = {A: 900.0, B: 1000.0} | {PeerId(f"p{number}"): 100.0 for number in range(10)}
+        gaps = {(me, peer): speed_gap(speeds[me], speeds[peer]) for me in speeds for peer in speeds}
+        have_met = []
+        for turn in range(40):
+            network = Network(dict.fromkeys(speeds, turn), 1, turn, gaps=gaps)
+            network.run()
+            have_met.append(network.matchers[A].partner == B)
+        assert all(have_met[1::2])
+        assert sum(have_met[::2]) <= 5
+
+    @given(turns=st.lists(st.integers(5, 6), min_size=3, max_size=8), lag=st.integers(1, 4), seed=st.integers(0, 2**32))
+    @settings(max_examples=300)
+    def test_the_search_ends_even_if_all_peers_disagree_about_the_speeds(
+        self, turns: list[int], lag: int, seed: int
+    ) -> None:
+        peers, chance = {PeerId(f"p{number}"): turn for number, turn in enumerate(turns)}, random.Random(seed)
+        network = Network(
+            peers, lag, seed, gaps={pair: chance.randrange(4) for pair in itertools.permutations(peers, 2)}
+        )
         network.run()
         network.check(lag)

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from averaging.admission import HISTORY, MAX_TOKEN_RATIO, Admission
+from averaging.admission import MAX_TOKEN_RATIO, Admission
 from averaging.replica import FlatParameters, RemoteUpdate, Replica
 from kernels import lattice, outer_step
 from protocol.identity import PeerId
@@ -152,15 +152,96 @@ class TestFarPartners:
         assert kind == "clipped"
         assert (after - before).norm() <= 3.01 * noise(1, 1e-4).norm()
 
-    @pytest.mark.parametrize(("tokens", "loss", "factor"), [(50, 1, 1), (400, 1, 2), (2**62, 1, 4), (400, None, 1)])
-    def test_proven_faster_partners_raise_the_learning_rate(self, tokens: int, loss: int | None, factor: int) -> None:
-        replicas = [Replica(noise(0, 0.02), admission=Admission(), loss=lambda weights: loss) for _ in range(2)]
-        train_all(replicas, 0)
-        exchange(replicas, tokens=[100, tokens])
-        assert replicas[0].learning_rate_factor == pytest.approx(factor)
-        for _ in range(HISTORY):  # the partner has left
-            exchange(replicas[:1])
-        assert replicas[0].learning_rate_factor == 1.0
+    @pytest.mark.parametrize(("last_scale", "num_checks"), [(0.014, 2), (0.038, 5)])
+    def test_partners_are_tested_together_and_one_by_one_only_if_that_fails(
+        self, last_scale: float, num_checks: int
+    ) -> None:
+        loss = mock.Mock(side_effect=lambda weights: float(weights.norm()))
+        slow = Replica(noise(0, 0.02), admission=Admission(), loss=loss)
+        partners = [new_replica(noise(0, scale)) for scale in (0.016, 0.017, last_scale)]
+        for replica in (slow, *partners):
+            replica.state_dict()["distance"].fill_(0.025)
+        train(slow, 1, scale=1e-4)
+        slow.pack(round=0, tokens=100)
+        *good, last = slow.apply([packed(each, number) for number, each in enumerate(partners)]).verdicts.values()
+        assert [verdict.kind for verdict in good] == ["averaged"] * 2
+        assert (last.kind == "averaged") == (last_scale < 0.02)
+        assert loss.call_count == num_checks
+
+    @pytest.mark.parametrize(
+        ("size", "loss", "kind"), [(1.0, 1.05, "clipped"), (8.0, 1.05, "averaged"), (32.0, 1.07, "clipped")]
+    )
+    def test_the_loss_may_rise_by_more_if_the_swarm_takes_larger_steps(
+        self, size: float, loss: float, kind: str
+    ) -> None:
+        slow, fast = (
+            Replica(noise(0, 0.02), admission=Admission(), loss=mock.Mock(side_effect=[1.0, loss])),
+            new_replica(),
+        )
+        slow.swarm_size.value = size
+        train(slow, 1, scale=1e-4)
+        train(fast, 2)
+        assert exchange([slow, fast])[0].kind == kind
+
+
+class TestOuterMomentum:
+    @staticmethod
+    def _in_a_swarm(theta: Tensor | None = None) -> Replica:
+        """A replica whose momentum step is 0.18."""
+        replica = new_replica(theta)
+        replica.swarm_size.value = 8.0
+        return replica
+
+    def test_a_peer_alone_takes_no_momentum_step(self) -> None:
+        replica = new_replica()
+        for round in range(3):
+            train(replica, round)
+            trained = replica.theta.clone()
+            replica.take_momentum_step()
+            assert torch.equal(replica.theta, trained)
+            exchange([replica])
+
+    def test_steps_equal_those_of_momentum_in_fp32_on_the_own_progress(self) -> None:
+        """The partner pulls the weights far away in each round, but that does not enter the momentum."""
+        replica, partner, momentum = new_replica(), new_replica(), torch.zeros(NUMEL)
+        for round in range(20):
+            replica.swarm_size.value = 8.0
+            momentum = 0.85 * momentum + train(replica, round) + train(replica, 1000)
+            train(partner, 50 + round, scale=3e-3)
+            trained = replica.theta.clone()
+            replica.take_momentum_step()
+            assert (replica.theta - trained - 0.18 * momentum).norm() < 0.01 * (0.18 * momentum).norm()
+            assert exchange([replica, partner])[0].kind == "averaged"
+
+    def test_it_also_moves_weights_in_16_bits(self) -> None:
+        replica = self._in_a_swarm(noise(0, 0.02).bfloat16())
+        train(replica, 1, scale=0.02)
+        progress = replica.theta.float() - replica.base
+        replica.take_momentum_step()
+        assert (replica.theta.float() - replica.base - 1.18 * progress).norm() < 0.01 * progress.norm()
+
+    @pytest.mark.parametrize("has_diverged", [False, True])
+    def test_the_momentum_is_discarded_together_with_the_weights(self, has_diverged: bool) -> None:
+        replica = self._in_a_swarm()
+        train(replica, 1, scale=math.inf if has_diverged else 1e-3)
+        replica.take_momentum_step()
+        if has_diverged:
+            replica.undo_round()
+        else:
+            replica.start_from(noise(5, 0.02))
+        replica.take_momentum_step()
+        assert torch.equal(replica.theta, replica.base)
+
+    @pytest.mark.parametrize(("partner_scale", "expected"), [(1e-3, 2.0), (1.0, 1.0)])
+    def test_a_partner_counts_for_the_size_of_the_swarm_as_much_as_for_the_mean(
+        self, partner_scale: float, expected: float
+    ) -> None:
+        replica, partner = new_replica(trusts_all=False), new_replica()
+        for round in range(6):
+            train(replica, round)
+            train(partner, 50 + round, scale=partner_scale)
+            exchange([replica, partner])
+        assert replica.swarm_size.value == pytest.approx(expected, abs=0.05)
 
 
 class TestFourBits:
@@ -344,7 +425,7 @@ class TestState:
         replica = new_replica()
         base = replica.base.clone()
         with pytest.raises(ValueError, match="distance"):
-            replica.load_state_dict({"base": torch.zeros(NUMEL), "distance": torch.zeros(3)})
+            replica.load_state_dict(replica.state_dict() | {"base": torch.zeros(NUMEL), "distance": torch.zeros(3)})
         assert torch.equal(replica.base, base)
 
     def test_a_peer_that_takes_over_another_peer_s_weights_can_be_read(self) -> None:

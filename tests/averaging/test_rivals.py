@@ -1,4 +1,4 @@
-"""The DiLoCo of the convergence benchmark takes the same steps as torchft's.
+"""The DiLoCo of the benchmark `speedup` takes the same steps as torchft's.
 
 data/torchft.json holds trajectories of torchft.local_sgd.DiLoCo (nightly of 2026-10-26) with torch.optim.SGD as outer
 optimizer: learning rate 0.7 and Nesterov momentum 0.9, or plain (1 and 0). Two replicas take three steps of SGD with

@@ -72,8 +72,7 @@ def run_missing(
             known[key] = line = {"key": key, "cell": fields, **done.result()}
             with path.open("a") as file:
                 file.write(json.dumps(line) + "\n")
-            replicas = f", N = {fields['replicas']}" if "replicas" in fields else ""
             print(
-                f"{fields['method']}{replicas}, seed {fields['seed']}: {line['loss']:.4f}, {line['seconds']:.0f} s",
+                f"{fields['method']}, seed {fields['seed']}: {line['loss']:.4f}, {line['seconds']:.0f} s",
                 flush=True,
             )

@@ -22,8 +22,9 @@ import torch
 from model.data import RoundBatches
 from model.optim import CLIP_NORM, MUON_MOMENTUM, build_optimizer, set_learning_rate, state_bytes_per_parameter
 from model.transformer import Transformer
+from model.weights import initialise
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
-from tests.benchmarks.small_model import MODEL, SEQUENCE_TOKENS, SEQUENCES, Learner, benchmark_rate, texts
+from tests.benchmarks.small_model import MODEL, SEQUENCE_TOKENS, SEQUENCES, benchmark_rate, heldout_loss, texts
 
 RESULTS = Path("docs/benchmarks/optimizer_runs.jsonl")
 WARMUP_STEPS = 50
@@ -55,8 +56,8 @@ def run_cell(cell: OptimizerCell) -> Line:
     started_s = time.perf_counter()
     kind, dtype, _ = METHODS[cell.method]
     batches = RoundBatches(texts()[0], seed=1000 * cell.seed, sequence_tokens=SEQUENCE_TOKENS)
-    learner = Learner(seed=cell.seed, batches=[batches])
-    model, kept = learner.model, Transformer(MODEL).to(dtype)
+    model, kept = Transformer(MODEL), Transformer(MODEL).to(dtype)
+    initialise(model, cell.seed)
     kept.load_state_dict(model.state_dict())
     optimizer, momentum = build_optimizer(kept, kind, weight_decay=0.1), MUON_MOMENTUM if kind == "stateless" else 0.0
     gradients = [torch.zeros_like(weight) for weight in kept.parameters()]
@@ -77,7 +78,7 @@ def run_cell(cell: OptimizerCell) -> Line:
     model.load_state_dict(kept.state_dict())
     bytes_per_parameter = 2 * dtype.itemsize + state_bytes_per_parameter(kept, kind)
     return {
-        "loss": learner.evaluate(),
+        "loss": heldout_loss(model),
         "bytes_per_parameter": round(bytes_per_parameter, 2),
         "seconds": round(time.perf_counter() - started_s, 1),
     }

@@ -57,7 +57,7 @@ def run(peers: int, rounds: int, **links: float) -> dict[str, Any]:
         "swarm": {"peers": peers, "rounds": rounds, "parameters": 64, "heartbeat_s": 5.0},
         "training": {"step_s": 0.2},
         "links": {"latency_s": LATENCY_S, **links},
-        "sync": {"round_s": 10.0},
+        "sync": {"round_s": 10.0, "partners": 1},
     }
     return simulate(Scenario.model_validate(scenario))
 

@@ -7,18 +7,14 @@ docs/benchmarks/. It is not compiled with torch.compile, which took five minutes
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
 
 import torch
 
-from averaging.replica import FlatParameters
 from model.config import PRESETS
 from model.corpus import iter_stdlib
-from model.data import RoundBatches, Tokens, build_dataset, decode_tokens, heldout_batches
-from model.optim import CLIP_NORM, build_optimizer, set_learning_rate
+from model.data import Tokens, build_dataset, decode_tokens, heldout_batches
 from model.tokenizer import Tokenizer, train_tokenizer
 from model.transformer import Transformer
-from model.weights import initialise
 
 VOCABULARY = 1024
 SEQUENCE_TOKENS = 64
@@ -49,39 +45,15 @@ def texts() -> tuple[Tokens, Tokens]:
 
 
 def benchmark_rate(step: int, peak: float, *, warmup: int, total: int) -> float:
-    """The learning rate of `convergence` and `optimizers`. In real runs it begins to fall earlier."""
+    """The learning rate of the benchmark `optimizers`. In real runs it begins to fall earlier."""
     return peak * min(1.0, step / warmup) * (0.1 + 0.9 * min(1.0, 5 * (total - step) / total))
 
 
-class Learner:
-    """One replica of the model with its inner optimizer.
-
-    Args:
-        seed: seed of the initial weights.
-        batches: sources of the batches. Each step takes one batch from each, and uses the mean gradient.
-    """
-
-    def __init__(self, *, seed: int, batches: Sequence[RoundBatches]) -> None:
-        self.model = Transformer(MODEL)
-        initialise(self.model, seed)
-        self.flat = FlatParameters(self.model)
-        self._optimizer = build_optimizer(self.model, "muon", weight_decay=0.1)
-        self._batches = batches
-
-    def step(self, learning_rate: float) -> None:
-        """Take one inner step."""
-        set_learning_rate(self._optimizer, learning_rate)
-        self.model.zero_grad()
-        for batches in self._batches:
-            (self.model.loss(batches.next(SEQUENCES)) / len(self._batches)).backward()  # type: ignore[no-untyped-call]
-        torch.nn.utils.clip_grad_norm_(self.model.parameters(), CLIP_NORM)
-        self._optimizer.step()
-
-    @torch.no_grad()
-    def evaluate(self) -> float:
-        """Held-out loss in nats per token."""
-        total, count = 0.0, 0
-        for batch in heldout_batches(texts()[1], sequence_tokens=SEQUENCE_TOKENS, num_sequences=SEQUENCES):
-            total += float(self.model.loss(batch)) * len(batch)
-            count += len(batch)
-        return total / count
+@torch.no_grad()
+def heldout_loss(model: Transformer) -> float:
+    """Held-out loss in nats per token."""
+    total, count = 0.0, 0
+    for batch in heldout_batches(texts()[1], sequence_tokens=SEQUENCE_TOKENS, num_sequences=SEQUENCES):
+        total += float(model.loss(batch)) * len(batch)
+        count += len(batch)
+    return total / count

@@ -164,7 +164,9 @@ async def test_a_trainer_survives_malformed_messages_to_its_exchange(swarm: Real
         # A correct proposal, then an offer of 8 EiB before the proposal was accepted.
         round = (await asyncio.to_thread(victim.wait_for, "step", since=victim.mark()))["round"]
         async with await attacker.open(peer, PROTOCOL) as stream:
-            await write_message(stream, Propose(run=run, turn=round + 2, expected_turn=round + 2, nonce=bytes(16)))
+            await write_message(
+                stream, Propose(run=run, turn=round + 2, expected_turn=round + 2, speed_gap=0, nonce=bytes(16))
+            )
             with contextlib.suppress(StreamClosedError):  # the proposal may have been rejected already
                 await write_message(stream, huge_offer(run, round + 2, attacker.peer_id, peer))
             assert await ends(stream)

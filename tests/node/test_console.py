@@ -262,10 +262,19 @@ def test_the_description_of_a_run(run: Run) -> None:
     assert lines[0] == f"Run tiny, signed by {manifest.organiser}"
     tokens = count(manifest.data.train_tokens)  # depends on the version of Python, whose sources are the text
     assert lines[1] == f"Model: 18.9k parameters, 1 layer, width 32; data: {tokens} tokens (files)"
-    assert lines[2] == f"6 rounds of 3 s; peers average in pairs; run id {manifest.run_id[:8]}…"
-    assert lines[3] == "Averaging sends about 273 MB a day, and receives as much."
+    assert lines[2] == f"6 rounds of 3 s; up to 4 partners each; run id {manifest.run_id[:8]}…"
+    assert lines[3] == "Traffic: up to 2.22 GB a day each way (281 MB per partner, 1.09 GB snapshots)"
     signed, _ = changed(run, model__num_layers=4, pipeline__stages=4, pipeline__skip_ratio=0.25)
     assert run_lines(signed.manifest)[2] == "Split into 4 stages; a peer trains one, a microbatch visits 3"
+    assert "activations" in run_lines(signed.manifest)[-1]
+
+
+@pytest.mark.parametrize(
+    ("partners", "total"), [(0, "1.09 GB"), (1, "1.37 GB"), ("auto", "2.22 GB"), ("all", "5.59 GB")]
+)
+def test_the_traffic_per_day_is_given_for_every_number_of_partners(run: Run, partners: int | str, total: str) -> None:
+    signed, _ = changed(run, sync__partners=partners)
+    assert run_lines(signed.manifest)[3].startswith(f"Traffic: up to {total} a day each way")
 
 
 def summary(**changes: object) -> Summary:

@@ -4,10 +4,12 @@ import re
 from typing import Any
 
 import pytest
+import torch
 
 from model.config import PRESETS
 from node.forecast import MEMORY_MARGIN, Forecast
-from protocol.manifest import Manifest, ModelSpec
+from protocol.manifest import Manifest, ModelSpec, SyncSpec
+from tests.averaging.replicas import new_replica
 from tests.node.pipeline.stages import staged_manifest
 from tests.node.runs import Run, changed
 
@@ -47,8 +49,15 @@ def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int,
 def test_the_expected_memory_is_close_to_measurements(
     config: ModelSpec, precision: str, tokens: int, threads: int, saves_memory: bool, measured: int
 ) -> None:
-    """The largest memory of a training process without the program itself, in MiB, measured on 2026-12-25."""
-    manifest = manifest_of(config, optimizer="muon", sequence_tokens=tokens)
+    """The largest memory of a training process without the program itself, in MiB, measured on 2026-12-25.
+
+    That was with one partner, and before there was outer momentum. So its real size is added.
+    """
+    manifest = manifest_of(config, optimizer="muon", sequence_tokens=tokens).model_copy(
+        update={"sync": SyncSpec(partners=1)}
+    )
+    momentum = new_replica().state_dict()["momentum"]
+    measured += config.num_parameters * momentum.element_size() >> 20
     forecast = Forecast(manifest, precision=precision, num_threads=threads)
     assert forecast.needed_bytes(at_once=threads, saves_memory=saves_memory) / 2**20 == pytest.approx(measured, rel=0.1)
 
@@ -64,6 +73,13 @@ def test_the_number_of_sequences_at_once_fits_into_memory(name: str) -> None:
             numbers.add(number := forecast.sequences_at_once(saves_memory=saves_memory))
             assert forecast.fits(at_once=number, saves_memory=saves_memory) == (factor >= 1.0)
     assert (min(numbers), max(numbers)) == (1, 8), "a thread computes at most 1,024 tokens at once"
+
+
+def test_the_outer_momentum_and_all_payloads_are_expected(run: Run) -> None:
+    manifest = run[0].manifest
+    replica = new_replica(torch.zeros(manifest.num_trained))
+    needed = sum(tensor.nbytes for tensor in replica.state_dict().values()) + (1 + 4) * replica.payload_bytes
+    assert Forecast(manifest)._averaging_bytes * manifest.num_trained == pytest.approx(needed, rel=0.02)
 
 
 def test_further_sequences_use_at_most_half_of_the_main_memory_that_is_left(run: Run) -> None:

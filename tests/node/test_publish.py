@@ -68,16 +68,17 @@ def test_by_default_the_tokens_per_step_do_not_depend_on_the_sequence_length(cor
     assert short.step_sequences == 4 * long.step_sequences
 
 
-@pytest.mark.parametrize("partners", [1, 3])
+@pytest.mark.parametrize(("partners", "least"), [(1, 1), (3, 3), ("auto", 2)])
 def test_by_default_a_home_connection_can_send_the_weights_in_half_a_round(
-    corpus: Path, store: BlobStore, monkeypatch: pytest.MonkeyPatch, partners: int
+    corpus: Path, store: BlobStore, monkeypatch: pytest.MonkeyPatch, partners: int | str, least: int
 ) -> None:
     others = {name: value for name, value in TINY.items() if name not in ("sync.round_s", "sync.snapshot_rounds")}
     others["sync.partners"] = partners
     assert make_run(request(corpus, overrides=others), store).sync.round_s == 60.0
     monkeypatch.setattr("node.publish.UPLINK_BYTES_PER_S", 100.0)
     made = make_run(request(corpus, overrides=others), store)
-    needed_s = 2 * partners * payload_bytes(made.model.num_parameters) / 100.0
+    needed_s = 2 * least * made.payload_bytes / 100.0
+    assert made.payload_bytes == pytest.approx(payload_bytes(made.model.num_parameters), rel=0.01)
     assert needed_s <= made.sync.round_s < needed_s + 60.0
     for run in (made, make_run(request(corpus, overrides=others | {"sync.round_s": 30.0}), store)):
         assert 3 * 4 * run.model.num_parameters / 100.0 <= run.sync.snapshot_rounds * run.sync.round_s / 3.0

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 
+from model.checkpoint import load_newest, save_checkpoint
 from model.data import RoundBatches, ShardIndex, decode_tokens
 from node.rounds import RETRY_S, BatchSteps
 from node.state_sync import Checkpoints
@@ -97,14 +98,34 @@ def test_users_and_new_peers_get_the_mean_weights_of_the_last_rounds(tmp_path: P
     assert torch.equal(other.replica.base, trainer.result)
 
 
-def test_a_slow_peer_takes_larger_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path)
-    distances = []
-    for factor in (1.0, 3.0):
-        monkeypatch.setattr("averaging.replica.Replica.learning_rate_factor", factor)
-        step(trainer := trainer_of(signed.manifest, store), batches_of(signed.manifest, store))
-        distances.append(float((trainer.flat.theta - trainer.replica.base).norm()))
-    assert distances[1] == pytest.approx(3.0 * distances[0], rel=0.01)
+    distances, decays = [], []
+    for size in (1.0, 8.0):
+        trainer = trainer_of(signed.manifest, store)
+        trainer.replica.swarm_size.value, start = size, trainer.flat.theta.clone()
+        step(trainer, batches_of(signed.manifest, store))
+        trainer.end_round(1)
+        distances.append(float((trainer.flat.theta - start).norm()))
+        decays.append([group["weight_decay"] for group in trainer.optimizer.param_groups])
+    assert distances[1] == pytest.approx(2.0 * 1.18 * distances[0], rel=0.01)
+    assert decays == [[0.1, 0.0], [pytest.approx(0.1 / 2.72), 0.0]]
+
+
+def test_outer_momentum_and_swarm_size_survive_a_restart(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path)
+    trainer, restarted = (trainer_of(signed.manifest, store) for _ in range(2))
+    trainer.replica.swarm_size.value = 8.0
+    step(trainer, batches_of(signed.manifest, store))
+    trainer.end_round(1)
+    save_checkpoint(tmp_path / "saved", *trainer.checkpoint(None), generation=1)
+    saved, before = load_newest(tmp_path / "saved"), trainer.flat.theta.clone()
+    assert saved is not None
+    restarted.restore(saved.tensors, saved.meta)
+    for each in (trainer, restarted):
+        each.end_round(2)
+    assert torch.equal(restarted.flat.theta, trainer.flat.theta)
+    assert not torch.equal(trainer.flat.theta, before)
 
 
 def test_measuring_the_loss_of_other_weights_does_not_change_ours(tmp_path: Path) -> None:

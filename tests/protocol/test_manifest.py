@@ -20,8 +20,10 @@ from protocol.errors import (
 )
 from protocol.manifest import (
     MANIFEST_PROTOCOL,
+    UPLINK_BYTES_PER_S,
     Manifest,
     SignedManifest,
+    SyncSpec,
     describe_fields,
     fetch_manifest,
     publish_manifest,
@@ -54,6 +56,15 @@ def toml(section: str, key: str, value: str) -> str:
     return "\n".join(lines)
 
 
+@pytest.mark.parametrize(("payloads_per_round", "expected"), [(0.5, 2), (11.0, 2), (13.0, 3), (17.0, 4), (60.0, 4)])
+def test_by_default_a_peer_has_two_partners_and_up_to_four_if_they_fit_into_a_quarter_of_a_round(
+    payloads_per_round: float, expected: int
+) -> None:
+    round_s = payloads_per_round * VALID.payload_bytes / UPLINK_BYTES_PER_S
+    sync = SyncSpec().model_copy(update={"round_s": round_s})
+    assert VALID.model_copy(update={"sync": sync}).num_partners == expected
+
+
 # ---- the two forms ----
 
 
@@ -61,7 +72,7 @@ def toml(section: str, key: str, value: str) -> str:
 @given(
     lr=st.floats(1e-9, 1.0),
     warmup=st.floats(0.0, 1e6),
-    partners=st.integers(0, 16) | st.just("all"),
+    partners=st.integers(0, 16) | st.sampled_from(["all", "auto"]),
     seed=st.integers(0, 2**63 - 1),
     name=st.from_regex(r"[a-z0-9_-]{1,64}", fullmatch=True),
     template=st.text(),

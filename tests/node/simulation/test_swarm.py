@@ -73,7 +73,7 @@ def test_equal_peers_on_good_links_all_average() -> None:
 
 
 def test_a_peer_without_a_free_partner_does_not_count_as_a_failed_exchange() -> None:
-    result = run(3, 3)
+    result = run(3, 3, sync={"partners": 1})
     assert result["exchanges"]["alone"] > 0
     assert result["success_share"] == 1.0
 

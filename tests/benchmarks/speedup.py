@@ -1,0 +1,127 @@
+"""How much sooner does a swarm reach a loss than its fastest peer alone? Real peers in virtual time, default settings.
+
+    python -m tests.benchmarks.speedup [--json] [--full] [--rows NAME …] [--jobs 2] [--plot FILE]
+
+A single peer trains 1, 2, 4 and 8 times as long as the swarms. A swarm's speed-up is the length at which that peer would
+reach the swarm's loss. It is interpolated linearly in the logarithm of the length, and extrapolated beyond 1 and 8.
+tests/benchmarks/speedup_runs/rows.py describes the swarms. The default rows take about ten minutes on two cores.
+
+The last line is one JSON object. `rows[name]` has `loss` (held-out, nats per token), `speedup` (null without the rows of
+the single peer), `bytes_per_peer` and `exchanges` (their number by outcome). With several seeds, these are means.
+"""
+
+import math
+import statistics
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import replace
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.speedup_runs.peers import train_peers
+from tests.benchmarks.speedup_runs.references import train_diloco, train_synchronously
+from tests.benchmarks.speedup_runs.rows import DEFAULT, FULL, OTHER_SETTINGS, ROUNDS, SINGLE_PEER, Row
+from tests.benchmarks.speedup_runs.setup import Result, Setup
+
+ALL_ROWS = SINGLE_PEER | FULL | OTHER_SETTINGS
+FULL_SEEDS = 3
+METHODS = {"peers": train_peers, "diloco": train_diloco, "synchronous": train_synchronously}
+PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers"}
+
+
+def train(row: Row) -> Result:
+    """Train one row on one core."""
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        return METHODS[row.method](Setup(row, Path(folder)))
+
+
+def train_all(names: Sequence[str], *, num_seeds: int, jobs: int) -> dict[str, list[Result]]:
+    """The results of these rows, one per seed. The longest runs start first, so that all cores finish together."""
+    results: dict[str, list[Result]] = {name: [] for name in names}
+    started_s = time.perf_counter()
+    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), max_tasks_per_child=1) as pool:
+        running = {
+            pool.submit(train, replace(ALL_ROWS[name], seed=seed)): name
+            for name in sorted(names, key=lambda name: -ALL_ROWS[name].relative_work)
+            for seed in range(num_seeds)
+        }
+        for done in as_completed(running):
+            results[running[done]].append(done.result())
+            print(
+                f"after {time.perf_counter() - started_s:4.0f} s: {running[done]} {done.result().loss:.4f}", flush=True
+            )
+    return results
+
+
+def speedup(loss: float, single_losses: Sequence[float]) -> float:
+    """How many times as long a single peer needs to reach `loss`, from its losses at 1, 2, 4, … times the length."""
+    doubling = min(sum(each > loss for each in single_losses[1:]), len(single_losses) - 2)
+    before, after = single_losses[doubling : doubling + 2]
+    return math.pow(2.0, doubling + (before - loss) / (before - after))
+
+
+def summary(results: Mapping[str, Sequence[Result]]) -> dict[str, dict[str, Any]]:
+    """The fields of each row."""
+    losses = {name: statistics.fmean(each.loss for each in seeds) for name, seeds in results.items()}
+    single_losses = [losses[name] for name in SINGLE_PEER if name in losses]
+    rows = {}
+    for name, seeds in results.items():
+        is_comparable = len(single_losses) == len(SINGLE_PEER) and name not in OTHER_SETTINGS
+        exchanges = sum((Counter(each.exchanges) for each in seeds), Counter[str]())
+        rows[name] = {
+            "loss": round(losses[name], 4),
+            "speedup": round(speedup(losses[name], single_losses), 2) if is_comparable else None,
+            "bytes_per_peer": round(statistics.fmean(each.bytes_per_peer for each in seeds)),
+            "exchanges": {outcome: round(number / len(seeds)) for outcome, number in sorted(exchanges.items())},
+        }
+    return rows
+
+
+def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
+    """Draw the held-out loss over time for 1, 2 and 8 peers."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7.0, 3.4), layout="constrained")
+    axes = figure.subplots()
+    for name, label in PLOTTED.items():
+        rounds, losses = zip(*results[name][0].curve, strict=True)
+        (line,) = axes.plot(rounds, losses, marker=".")
+        axes.annotate(f"  {label}: {losses[-1]:.2f}", (rounds[-1], losses[-1]), color=line.get_color(), va="center")
+    axes.set(xlabel="time in rounds", ylabel="held-out loss", xlim=(0, 1.2 * ROUNDS), xticks=range(0, ROUNDS + 1, 20))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(alpha=0.3)
+    figure.savefig(path, dpi=130)
+
+
+def main() -> None:
+    """Run and print."""
+    parser = arguments_for(__doc__)
+    parser.add_argument("--full", action="store_true", help=f"also 32 peers, and {FULL_SEEDS} seeds; about an hour")
+    parser.add_argument("--rows", nargs="+", choices=list(ALL_ROWS), metavar="NAME", help=", ".join(ALL_ROWS))
+    parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
+    parser.add_argument("--plot", type=Path, help="draw the README's plot into this file")
+    arguments = parser.parse_args()
+    names = arguments.rows or [*SINGLE_PEER, *(FULL if arguments.full else DEFAULT)]
+    if arguments.plot and not PLOTTED.keys() <= set(names):
+        parser.error(f"--plot needs the rows {', '.join(PLOTTED)}")
+    results = train_all(names, num_seeds=FULL_SEEDS if arguments.full else 1, jobs=arguments.jobs)
+    rows = summary(results)
+    print(f"\n{'row':14}{'loss':>8}{'speed-up':>10}{'MB per peer':>13}  exchanges")
+    for name, row in rows.items():
+        exchanges = ", ".join(f"{number} {outcome}" for outcome, number in row["exchanges"].items())
+        print(f"{name:14}{row['loss']:8.4f}{row['speedup'] or '':>10}{row['bytes_per_peer'] / 1e6:13.1f}  {exchanges}")
+    if arguments.plot:
+        plot(results, arguments.plot)
+    finish({"rows": rows}, arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,44 @@
+"""A simulated network in which all streams of a peer share its uplink, as they do at home."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+
+from protocol.identity import PeerId
+from protocol.memory import LinkSpec, MemoryNetwork, MemoryStream, MemoryTransport
+
+SLICE_S = 0.02
+"""A stream sends for this long before the next stream of the same peer has its turn."""
+
+
+class SharedUplinks(MemoryNetwork):
+    """Limits the upload speed of each peer.
+
+    Args:
+        bytes_per_s: returns the upload speed of a peer.
+    """
+
+    def __init__(self, bytes_per_s: Callable[[PeerId], float], *, latency_s: float) -> None:
+        super().__init__(link=LinkSpec(latency_s=latency_s))
+        self.bytes_per_s = bytes_per_s
+        self._uplinks: defaultdict[PeerId, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def new_stream(self, caller: MemoryTransport, callee: MemoryTransport) -> tuple[MemoryStream, MemoryStream]:
+        near, far = super().new_stream(caller, callee)
+        self._limit(near, caller.peer_id)
+        self._limit(far, callee.peer_id)
+        return near, far
+
+    def _limit(self, stream: MemoryStream, writer: PeerId) -> None:
+        write = stream.write
+
+        async def write_slowly(data: bytes | memoryview) -> None:
+            view, bytes_per_s = memoryview(data).cast("B"), self.bytes_per_s(writer)
+            slice_bytes = max(1, int(SLICE_S * bytes_per_s))
+            for start in range(0, len(view), slice_bytes):
+                piece = view[start : start + slice_bytes]
+                async with self._uplinks[writer]:
+                    await asyncio.sleep(len(piece) / bytes_per_s)
+                await write(piece)
+
+        stream.write = write_slowly  # type: ignore[method-assign]
