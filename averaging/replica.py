@@ -249,8 +249,9 @@ class Replica:
         shares = {peer: share * verdicts[peer].weight for peer, share in shares.items()}
         if accepted:
             self._average([(each.payload, shares[each.peer]) for each in accepted])
-        own_share = 1.0 - sum(shares.values())
-        self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
+        if own.tokens:  # if no step has ended in this round, the shares say nothing about the speeds
+            own_share = 1.0 - sum(shares.values())
+            self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
         for each in accepted:
             self._adapt_distance(each, is_proven=proven.get(each.peer, 0.0) >= each.distance > 0.0)
         self._drift.fill_(float(not accepted))

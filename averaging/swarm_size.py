@@ -7,8 +7,11 @@ A peer estimates the size from the partners that it has averaged with in the las
 had in the mean: size = (Σ w)² / Σ w², including the peer itself. So slow partners count as a fraction of a peer. The
 directory is not used, because it also lists peers that cannot be reached, and its records are easy to fake.
 
-False partners can raise the size only slowly and only up to MAX_SIZE. The gains of that size make a single peer learn
-more slowly, but do not make it diverge (docs/decisions.md).
+A slow peer takes few steps and also counts little in the mean, so it would contribute almost nothing. Therefore it
+raises its learning rate further (`SwarmSize.slow_peer_factor`).
+
+False partners can raise all these values only slowly and only up to their limits. At the limits a peer learns more
+slowly, but does not diverge (docs/decisions.md).
 """
 
 import math
@@ -22,9 +25,9 @@ from protocol.identity import PeerId
 REMEMBERED_ROUNDS = 8
 """A partner counts for this many rounds. So with fewer partners per round, a large swarm counts as smaller. This is
 intended, since its weights mix more slowly."""
-MAX_SIZE = 32.0
+MAX_SIZE, MAX_SLOWNESS = 32.0, 8.0
 MAX_CHANGE = math.sqrt(2.0)
-"""Largest factor by which the size changes in one round."""
+"""Largest factor by which the size and the slowness change in one round."""
 _MAX_LEARNING_RATE_FACTOR = 2.0
 _MOMENTUM_STEP_PER_DOUBLING = 0.06
 
@@ -36,21 +39,22 @@ class Gains:
     Args:
         learning_rate: factor for the inner learning rate, from 1 to 2.
         momentum_step: the multiple of the outer momentum that is added to the weights after a round, from 0 to 0.3.
-        weight_decay: factor for the weight decay, from 1 down to 0.31. Larger steps would otherwise shrink the weights
-            faster.
     """
 
     learning_rate: float
     momentum_step: float
-    weight_decay: float
+
+    @property
+    def weight_decay(self) -> float:
+        """Factor for the weight decay, from 1 down to 0.31. Larger steps would otherwise shrink the weights faster."""
+        return 1.0 / (self.learning_rate * (1.0 + 2.0 * self.momentum_step))
 
     @classmethod
     def for_size(cls, size: float) -> Self:
         """The gains for an effective size from 1 to MAX_SIZE. The formulas are fitted to measurements."""
         learning_rate = min(math.sqrt(size), _MAX_LEARNING_RATE_FACTOR)
         momentum_step = _MOMENTUM_STEP_PER_DOUBLING * math.log2(size)
-        weight_decay = 1.0 / (learning_rate * (1.0 + 2.0 * momentum_step))
-        return cls(learning_rate=learning_rate, momentum_step=momentum_step, weight_decay=weight_decay)
+        return cls(learning_rate=learning_rate, momentum_step=momentum_step)
 
 
 class SwarmSize:
@@ -58,12 +62,23 @@ class SwarmSize:
 
     def __init__(self) -> None:
         self.value = 1.0
+        self._slowness = 1.0
+        """How many times as much as this peer its fastest recent partner has counted in the mean."""
         self._rounds: deque[dict[PeerId, float]] = deque(maxlen=REMEMBERED_ROUNDS)
 
     @property
     def gains(self) -> Gains:
         """The gains for the present size."""
         return Gains.for_size(self.value)
+
+    @property
+    def slow_peer_factor(self) -> float:
+        """A further factor for the learning rate: √n if our fastest partner is n times as fast, from 1 to 2.8.
+
+        Random steps add up to a distance that grows with the square root of their number. So with this factor, a slow
+        peer moves about as far in a round as a fast one.
+        """
+        return math.sqrt(self._slowness)
 
     def count_round(self, partners: Mapping[PeerId, float]) -> None:
         """Update the size after a round.
@@ -75,13 +90,19 @@ class SwarmSize:
         latest = {peer: weight for round in self._rounds for peer, weight in round.items()}
         weights = [1.0, *latest.values()]
         measured = sum(weights) ** 2 / sum(weight**2 for weight in weights)
-        self.value = min(max(measured, self.value / MAX_CHANGE), self.value * MAX_CHANGE, MAX_SIZE)
+        self.value = _towards(self.value, min(measured, MAX_SIZE))
+        self._slowness = _towards(self._slowness, min(max(weights), MAX_SLOWNESS))
 
     def state_dict(self) -> dict[str, Any]:
         """The state, in types that JSON can represent."""
-        return {"value": self.value, "rounds": list(self._rounds)}
+        return {"value": self.value, "slowness": self._slowness, "rounds": list(self._rounds)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a state from `state_dict`."""
         self.value = float(state["value"])
+        self._slowness = float(state["slowness"])
         self._rounds = deque(state["rounds"], maxlen=REMEMBERED_ROUNDS)
+
+
+def _towards(value: float, target: float) -> float:
+    return min(max(target, value / MAX_CHANGE), value * MAX_CHANGE)

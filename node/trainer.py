@@ -129,7 +129,11 @@ class TrainingState(ABC):
         sync, inner = self.manifest.sync, self.manifest.inner
         rate = learning_rate(self.position, inner.lr, warmup=inner.warmup_rounds, total=sync.total_rounds)
         gains = self.replica.swarm_size.gains
-        set_learning_rate(self.optimizer, rate * gains.learning_rate)
+        if inner.optimizer == "muon":
+            rate *= gains.learning_rate * self.replica.swarm_size.slow_peer_factor
+        else:  # AdamW learns much less if its learning rate is too high, so it gets only the outer momentum
+            gains = replace(gains, learning_rate=1.0)
+        set_learning_rate(self.optimizer, rate)
         set_weight_decay(self.optimizer, inner.weight_decay * gains.weight_decay)
         max_norm = CLIP_NORM / (1.0 - self._momentum)  # with momentum, this is the sum of many gradients of CLIP_NORM
         torch.nn.utils.clip_grad_norm_(self._module.parameters(), max_norm)

@@ -156,7 +156,7 @@ class InnerSpec(Section):
     """muon: learns most per token, recommended up to hidden_size 1024; adamw: for wider models. Peers with little memory
     use an optimizer without state instead, unless only adapters are trained."""
     lr: float = Field(gt=0.0, le=1.0)
-    """Peak learning rate of a peer that trains alone. Peers raise it by themselves when others join."""
+    """Peak learning rate of a peer that trains alone. With muon, peers raise it by themselves when others join."""
     warmup_rounds: float = Field(default=2.0, ge=0.0, le=1e6)
     """Rounds over which the learning rate rises from zero to lr. In the last two fifths of a finite run it falls to
     a tenth of lr."""

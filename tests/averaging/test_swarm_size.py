@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from averaging.swarm_size import REMEMBERED_ROUNDS, Gains, SwarmSize
 from protocol.identity import PeerId
 
-ALONE = Gains(learning_rate=1.0, momentum_step=0.0, weight_decay=1.0)
+ALONE = Gains(learning_rate=1.0, momentum_step=0.0)
 
 
 def settled(weights: Sequence[float]) -> SwarmSize:
@@ -24,6 +24,7 @@ def settled(weights: Sequence[float]) -> SwarmSize:
 
 def test_a_peer_alone_has_no_gains() -> None:
     assert SwarmSize().gains == settled([]).gains == ALONE
+    assert ALONE.weight_decay == SwarmSize().slow_peer_factor == 1.0
 
 
 @pytest.mark.parametrize(
@@ -32,6 +33,17 @@ def test_a_peer_alone_has_no_gains() -> None:
 )
 def test_equal_partners_count_fully_and_slow_ones_as_a_fraction(weights: list[float], expected: float) -> None:
     assert settled(weights).value == pytest.approx(expected, rel=1e-3)
+
+
+@pytest.mark.parametrize(("weights", "factor"), [([0.25, 1.0], 1.0), ([1.0, 4.0], 2.0), ([64.0], 8**0.5)])
+def test_a_slow_peer_raises_its_learning_rate_until_its_fast_partners_have_left(
+    weights: list[float], factor: float
+) -> None:
+    size = settled(weights)
+    assert size.slow_peer_factor == pytest.approx(factor)
+    for _ in range(REMEMBERED_ROUNDS + 6):
+        size.count_round({})
+    assert size.slow_peer_factor == 1.0
 
 
 def test_the_partners_of_several_rounds_add_up_but_each_counts_once() -> None:
@@ -58,6 +70,7 @@ def test_whatever_partners_claim_the_gains_change_slowly_and_stay_within_bounds(
         assert 1.0 <= size.gains.learning_rate <= 2.0
         assert 0.0 <= size.gains.momentum_step <= 0.3
         assert 0.3 < size.gains.weight_decay <= 1.0
+        assert 1.0 <= size.slow_peer_factor < 2.83
 
 
 def test_any_number_of_false_identities_counts_as_32_peers() -> None:
@@ -65,8 +78,9 @@ def test_any_number_of_false_identities_counts_as_32_peers() -> None:
 
 
 def test_the_size_survives_a_restart() -> None:
-    size, restored = settled([1.0, 0.5]), SwarmSize()
+    size, restored = settled([2.0, 0.5]), SwarmSize()
     restored.load_state_dict(json.loads(json.dumps(size.state_dict())))
     for each in (size, restored):
         each.count_round({})
     assert restored.value == size.value > 2.0
+    assert restored.slow_peer_factor == size.slow_peer_factor > 1.0

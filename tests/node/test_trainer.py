@@ -98,8 +98,11 @@ def test_users_and_new_peers_get_the_mean_weights_of_the_last_rounds(tmp_path: P
     assert torch.equal(other.replica.base, trainer.result)
 
 
-def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(tmp_path: Path) -> None:
-    signed, store = tiny_run(tmp_path)
+@pytest.mark.parametrize(("optimizer", "factor"), [("muon", 2.0), ("adamw", 1.0)])
+def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(
+    tmp_path: Path, optimizer: str, factor: float
+) -> None:
+    signed, store = tiny_run(tmp_path, inner__optimizer=optimizer)
     distances, decays = [], []
     for size in (1.0, 8.0):
         trainer = trainer_of(signed.manifest, store)
@@ -107,9 +110,9 @@ def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(tmp_path: P
         step(trainer, batches_of(signed.manifest, store))
         trainer.end_round(1)
         distances.append(float((trainer.flat.theta - start).norm()))
-        decays.append([group["weight_decay"] for group in trainer.optimizer.param_groups])
-    assert distances[1] == pytest.approx(2.0 * 1.18 * distances[0], rel=0.01)
-    assert decays == [[0.1, 0.0], [pytest.approx(0.1 / 2.72), 0.0]]
+        decays.append([group["weight_decay"] for group in trainer.optimizer.param_groups[-2:]])
+    assert distances[1] == pytest.approx(factor * 1.18 * distances[0], rel=0.01)
+    assert decays == [[0.1, 0.0], [pytest.approx(0.1 / (factor * 1.36)), 0.0]]
 
 
 def test_outer_momentum_and_swarm_size_survive_a_restart(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from protocol.identity import BlobId
 from tests.benchmarks.rivals import diloco
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 
-DILOCO_MOMENTUM, DILOCO_OUTER_RATE = 0.8, 0.5
-"""Tuned on this model, like the inner settings in rows.py. The paper has 0.9 and 0.7."""
+DILOCO_MOMENTUM, DILOCO_OUTER_RATE = 0.7, 0.7
+"""The better of two settings that were tried on this model. The paper has a momentum of 0.9."""
 _BF16_BYTES = 2
 
 

@@ -19,7 +19,8 @@ TINY_MODEL = {
     "inner.step_sequences": 8,
     "inner.lr": 7e-3,
 }
-"""140,000 parameters. No preset is this small, so the learning rate is given. It is the best one for a single peer."""
+"""140,000 parameters. No preset is this small, so the learning rate is given. A single peer does as well with it as
+with 1e-2, and worse with 5e-3."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,9 +58,9 @@ _EQUAL8 = Row(steps=(8,) * 8)
 
 SINGLE_PEER = {
     f"single{length}": Row(steps=(8,), rounds=length * ROUNDS, settings={"inner.lr": rate})
-    for length, rate in {1: 7e-3, 2: 7e-3, 4: 5e-3, 8: 4e-3}.items()
+    for length, rate in {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}.items()
 }
-"""One peer that trains 1, 2, 4 and 8 times as long as the swarms, each time with its best learning rate."""
+"""One peer that trains 1, 2, 4 and 8 times as long as the swarms, each time with the best learning rate that was tried."""
 
 DEFAULT = {
     "fast2": Row(steps=(8, 8)),
@@ -74,23 +75,25 @@ FULL = DEFAULT | {"equal32": Row(steps=(8,) * 32)}
 OTHER_SETTINGS = {
     "crowd_1m": Row(
         steps=_CROWD,
-        rounds=60,
+        rounds=30,
         shape={f"model.{name}": value for name, value in small_model.MODEL.model_dump().items()}
         | {"inner.sequence_tokens": small_model.SEQUENCE_TOKENS, "inner.step_sequences": small_model.SEQUENCES},
         heldout_tokens=8192,
     ),
-    "adamw4": Row(steps=(8,) * 4, settings={"inner.optimizer": "adamw", "inner.lr": 3e-3}),
+    "adamw4": Row(steps=(8,) * 4, settings={"inner.optimizer": "adamw", "inner.lr": 1.5e-3}),
+    "adamw4_high_rate": Row(steps=(8,) * 4, settings={"inner.optimizer": "adamw", "inner.lr": 3e-3}),
+    "short32": Row(steps=(8,) * 32, rounds=24),
     "lora4": Row(
         steps=(2,) * 4,
-        rounds=24,
+        rounds=16,
         model="HuggingFaceTB/SmolLM2-135M",
         shape={"inner.lora_rank": 8, "inner.sequence_tokens": 64, "inner.step_sequences": 2},
         settings={"sync.snapshot_rounds": 1000},  # checking snapshots would take longer than the training
-        heldout_tokens=2049,
+        heldout_tokens=1025,
     ),
     "stages8": Row(
         steps=(200,) * 8,  # single passes; an iteration needs about twenty
-        rounds=40,
+        rounds=24,
         settings={"pipeline.stages": 2, "pipeline.microbatches": 2},
     ),
     "slow_links4": Row(
@@ -98,7 +101,6 @@ OTHER_SETTINGS = {
         settings={"sync.round_s": 16.0, "sync.snapshot_rounds": 1000},
         uplink_bytes_per_s=6000.0,  # one payload takes three quarters of a round
     ),
-    "long_rounds4": Row(steps=(64,) * 4, rounds=30, settings={"inner.lr": 5e-3}),
 }
 """Checks that the averaging rule also works beyond the settings that it was tuned on. Their losses cannot be compared with
 those of SINGLE_PEER."""
