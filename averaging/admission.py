@@ -201,8 +201,10 @@ class Admission:
         return [*others.values()].count(False) > NEAR_MAJORITY * len(others)
 
     def _trust(self, peer: PeerId) -> float:
-        """How much we trust a partner: 1 if we know it as well as our recent partners, and less if it is newer, unless
-        most recent partners were new too, as at the beginning of a run."""
+        """How much we trust a partner, from 0 to 1: how well we know it, relative to our recent partners.
+
+        If many recent partners were new, as at the beginning of a run, new partners get that share as their trust.
+        """
         usual_newness = statistics.fmean(self._newness)
         if (newness := self._newness_of(peer)) <= usual_newness:
             return 1.0

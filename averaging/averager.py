@@ -2,7 +2,8 @@
 
 A round is divided into *turns*, in each of which a peer can find one partner. In each turn, all peers that still need a
 partner form pairs (averaging/pairing.py), and each pair starts to exchange its weights (averaging/exchange.py). The next
-turn begins at once, while the weights are still on their way. So a partner with a slow link delays no other exchange.
+turn begins at once, while the weights are still on their way. So a partner with a slow link delays no other transfer.
+The results of a round are returned together, so slow peers limit their number of partners (averaging/link_capacity.py).
 
 If a partner crashes, stalls or breaks the protocol, no exception is raised: the result says how the exchange ended. If
 this happens before both Offers have arrived, the search for a partner continues. If it happens later, this peer has one
@@ -96,8 +97,8 @@ class Averager:
         assert transport.peer_id == identity.peer_id
         self.transport, self.identity = transport, identity
         self._turns = 2 * partners - 1
-        """Turns per round. There are more turns than partners, because some turns find none. The number is odd, so that
-        the first turn prefers partners of similar speed in every other round."""
+        """Turns per round. There are more turns than partners, because some turns find none. Odd turns prefer partners
+        of similar speed. With an odd number of turns, a round's first turn is odd in every other round."""
         self._capacity = LinkCapacity(most=partners, num_optional=num_optional)
         self.terms = Terms(run=run, payload_bytes=payload_bytes, max_lag=self._turns)  # at most one round
         self._proposals = Proposals(terms=self.terms, identity=identity)
@@ -177,7 +178,8 @@ class Averager:
             gaps: the candidates, each with its `speed_gap` to us.
             on_partner: see `_Search.run`.
         """
-        now_s = asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        search_ends_s = loop.time() + SEARCH_SHARE * (deadline_s - loop.time())
         num_missing = self._capacity.num_partners(update.round)
         first = update.round * self._turns
         try:
@@ -194,8 +196,8 @@ class Averager:
                         gaps = {peer: gap for peer, gap in gaps.items() if peer not in done}
                         if search.partner is not None:
                             num_missing -= 1
-                            time_limit.reschedule(now_s + SEARCH_SHARE * (deadline_s - now_s))
-                        if not num_missing or not gaps:
+                            time_limit.reschedule(search_ends_s)
+                        if not num_missing or not gaps or loop.time() >= (time_limit.when() or deadline_s):
                             break
         finally:
             self.pause(next_round=update.round + 1)

@@ -2,7 +2,7 @@
 
 A peer sends its weights to all partners of a round at the same time. If its link is slow, these exchanges end late or
 time out, for the partners too. So the peer measures how quickly its exchanges finish, and takes fewer partners if
-necessary. The exchanges that finish first decide, so one slow partner does not reduce the number.
+necessary. It uses the highest rate that it has seen during the round, so one slow partner does not reduce the number.
 """
 
 import math
@@ -13,8 +13,8 @@ from protocol.manifest import OPTIONAL_PARTNERS_SHARE
 TIME_SHARE = 0.75
 """The transfers of a round should take at most this share of the time until the deadline."""
 PROBE_ROUNDS = 16
-"""Once in this many rounds, the number of partners is rounded up instead of down. The measured capacity is too low if all
-partners were slower than this peer, and only an attempt with more partners can show that."""
+"""Once in this many rounds, a capacity such as 1.5 payloads counts as 2 partners instead of 1. The measured capacity is
+too low if all partners were slower than this peer, and only an attempt with more partners can show that."""
 
 
 class LinkCapacity:
@@ -22,7 +22,8 @@ class LinkCapacity:
 
     Args:
         most: the largest number of partners per round.
-        num_optional: how many of these are taken only if all transfers fit into OPTIONAL_PARTNERS_SHARE of a round.
+        num_optional: the number of those partners that are taken only if all transfers fit into
+            OPTIONAL_PARTNERS_SHARE of a round.
     """
 
     def __init__(self, *, most: int, num_optional: int) -> None:

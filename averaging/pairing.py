@@ -7,11 +7,11 @@ proposals, so that their senders can try the next candidate. Among the peers wit
 priority always find each other. So the search always ends. If the number of peers is odd, one stays alone.
 
 A peer can have one partner per turn (averaging/averager.py). Peers are not exactly synchronised, so a candidate may be
-in another turn than we are. Candidates in our own round are preferred, and among them those in another turn. Otherwise
-a peer that was left over in one turn would fall behind, and find no partner in the others either. If two peers are in
-different turns, both compute their priority for the later turn. So a proposal contains our turn and the supposed turn
-of the candidate. If this is wrong, the candidate rejects the proposal and names its turn. Between two rounds, a peer
-holds proposals for its next turn. So faster peers wait for slower ones.
+in another turn than we are. Candidates in our own round are preferred, in any of its turns, so that a peer that is one
+turn behind still finds partners. If two peers are in different turns, both compute their priority for the later turn.
+So a proposal contains our turn and the supposed turn of the candidate. If this is wrong, the candidate rejects the
+proposal and names its turn. Between two rounds, a peer holds proposals for its next turn. So faster peers wait for
+slower ones.
 
 In odd turns, candidates of similar speed come first, and the random priority only breaks ties. Otherwise a few fast
 peers among many slow ones would seldom meet. Two peers may have different records of each other's speed. Then peers
@@ -274,13 +274,13 @@ class Matcher:
         ]
         return max(possible, key=self._rank, default=None)
 
-    def _rank(self, peer: PeerId) -> tuple[bool, bool, bool, int, int]:
+    def _rank(self, peer: PeerId) -> tuple[bool, bool, int, int]:
         candidate = self._candidates[peer]
         later = max(self.turn, candidate.turn)
         similarity = -candidate.speed_gap if later % 2 else 0
         drawn = priority(self._seed, later, self.me, peer)
         is_same_round = candidate.turn // self._max_lag == self.turn // self._max_lag
-        return not candidate.is_last_resort, is_same_round, candidate.turn != self.turn, similarity, drawn
+        return not candidate.is_last_resort, is_same_round, similarity, drawn
 
     def _reject_all(self, reason: RejectReason) -> list[Action]:
         peers, self._proposers = sorted(self._proposers), set()

@@ -8,7 +8,7 @@
                                 base ← m
 
 With a few partners per round, this is gossip with outer momentum, as in NoLoCo (arXiv 2506.10911). With all peers as
-partners, it is DiLoCo (arXiv 2311.08105), because the mean of all v is the momentum of the mean progress.
+partners and equal b, it is DiLoCo (arXiv 2311.08105), because the mean of all v is the momentum of the mean progress.
 
 The pull towards the partners, m − base, is left out of v. It is large between peers of unequal speed, and momentum would
 make them overshoot. `base` (fp32) and v (bf16) are in main memory.
@@ -55,7 +55,7 @@ _MAX_FALL, _MAX_RISE = 0.8, 2.0
 honest ones undo that."""
 
 _PIECE = 1 << 20
-"""Number of weights that torch changes at once. All at once would need memory for copies of the model."""
+"""Number of weights that are processed at a time. All at once would need memory for copies of the model."""
 
 
 class FlatParameters:

@@ -10,8 +10,8 @@ directory is not used, because it also lists peers that cannot be reached, and i
 A slow peer takes few steps and also counts little in the mean, so it would contribute almost nothing. Therefore it
 raises its learning rate further (`SwarmSize.slow_peer_factor`).
 
-False partners can raise all these values only slowly and only up to their limits. At the limits a peer learns more
-slowly, but does not diverge (docs/decisions.md).
+False partners can raise all these values only slowly and only up to their limits. A single peer at these limits
+learns more slowly than with its own settings, but does not diverge (docs/decisions.md).
 """
 
 import math
@@ -63,7 +63,7 @@ class SwarmSize:
     def __init__(self) -> None:
         self.value = 1.0
         self._slowness = 1.0
-        """How many times as much as this peer its fastest recent partner has counted in the mean."""
+        """The speed of our fastest recent partners, divided by our own speed."""
         self._rounds: deque[dict[PeerId, float]] = deque(maxlen=REMEMBERED_ROUNDS)
 
     @property
@@ -76,7 +76,7 @@ class SwarmSize:
         """A further factor for the learning rate: √n if our fastest partner is n times as fast, from 1 to 2.8.
 
         Random steps add up to a distance that grows with the square root of their number. So with this factor, a slow
-        peer moves about as far in a round as a fast one.
+        peer moves about as far in a round as a fast one. The weight decay does not depend on this factor.
         """
         return math.sqrt(self._slowness)
 
@@ -88,10 +88,12 @@ class SwarmSize:
         """
         self._rounds.append(dict(partners))
         latest = {peer: weight for round in self._rounds for peer, weight in round.items()}
-        weights = [1.0, *latest.values()]
+        weights = [1.0, *(min(weight, MAX_SLOWNESS) for weight in latest.values())]
         measured = sum(weights) ** 2 / sum(weight**2 for weight in weights)
         self.value = _towards(self.value, min(measured, MAX_SIZE))
-        self._slowness = _towards(self._slowness, min(max(weights), MAX_SLOWNESS))
+        # The second highest value counts, because this peer may have paused in one round, or a partner may have lied.
+        fastest = sorted([1.0, 1.0, *(max(round.values(), default=1.0) for round in self._rounds)])[-2]
+        self._slowness = _towards(self._slowness, min(fastest, MAX_SLOWNESS))
 
     def state_dict(self) -> dict[str, Any]:
         """The state, in types that JSON can represent."""

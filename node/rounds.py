@@ -46,7 +46,7 @@ MIN_EXCHANGE_SHARE = 0.5
 MAX_AHEAD = 7
 """A fast peer downloads up to this many shards in advance, besides the next one. It may use one per second."""
 MANY_TIMEOUTS, TIMEOUT_PAUSE = 5, 8
-"""After this many timeouts in a row, a peer exchanges only in every eighth round, because its partners wait in vain and
+"""After timeouts in this many rounds in a row, a peer exchanges only in every eighth round, because its partners wait in vain and
 cannot average with others in that round."""
 
 
@@ -145,7 +145,7 @@ class RoundLoop:
         """How long the last measurement of the held-out loss took."""
         self.batches: RoundBatches | None = None
         self._num_timeouts, self._next_exchange_round = 0, 0
-        """Number of exchanges in a row that took too long, and the round in which this peer exchanges again."""
+        """Number of rounds in a row whose exchanges took too long, and the round in which this peer exchanges again."""
         self._part, self._prefetched = 0, 0
         """The current part of the round's data, and the last one whose download was started (see node/data.py)."""
         self._downloads: list[asyncio.Task[None]] = []
@@ -272,15 +272,21 @@ class RoundLoop:
         for note in (exchange_note(each, outcome, round=update.round) for each in results):
             session.progress.count_exchange(note)
             session.events.emit("exchange", **note.model_dump())
-            if note.outcome != "alone":
-                self._num_timeouts = self._num_timeouts + 1 if note.outcome == "timeout" else 0
-                if self._num_timeouts >= MANY_TIMEOUTS:
-                    self._next_exchange_round = (update.round // TIMEOUT_PAUSE + 1) * TIMEOUT_PAUSE
-            if self._num_timeouts == MANY_TIMEOUTS and note.outcome == "timeout":
-                bits_per_s = 8 * trainer.replica.payload_bytes / session.manifest.sync.round_s
-                session.events.emit("connection_slow", mbit_per_s=round_to(bits_per_s / 1e6, 2))
+        self._count_timeouts(results, round=update.round)
         await self._evaluate(update.round + 1)
         await self._after_round(update.round)
+
+    def _count_timeouts(self, results: list[ExchangeResult], *, round: int) -> None:
+        """Warn and exchange less often if all exchanges have timed out in many rounds in a row."""
+        endings = {each.outcome for each in results} - {"alone"}
+        if not endings:
+            return
+        self._num_timeouts = self._num_timeouts + 1 if endings == {"timeout"} else 0
+        if self._num_timeouts >= MANY_TIMEOUTS:
+            self._next_exchange_round = (round // TIMEOUT_PAUSE + 1) * TIMEOUT_PAUSE
+        if self._num_timeouts == MANY_TIMEOUTS:
+            bits_per_s = 8 * self._trainer.replica.payload_bytes / self._session.manifest.sync.round_s
+            self._session.events.emit("connection_slow", mbit_per_s=round_to(bits_per_s / 1e6, 2))
 
     async def _exchange(self, update: Update, *, deadline_s: float) -> list[ExchangeResult]:
         if self._session.manifest.sync.partners == 0:

@@ -231,7 +231,7 @@ class TrainingState(ABC):
         Raises:
             UserError: that session was protected by noise, and this one is not.
         """
-        earlier_noise = float(meta.get("least_noise", 0.0))  # old checkpoints have none
+        earlier_noise = float(meta.get("least_noise", 0.0))
         if meta["tokens"] and earlier_noise and not self.least_noise:
             raise UserError(
                 f"this peer has protected its text with noise; join with --noise {earlier_noise:g} again, or with another "
@@ -254,7 +254,7 @@ class TrainingState(ABC):
         self.replica.swarm_size.load_state_dict(meta["swarm_size"])
         self.flat.theta.copy_(tensors["theta"])
         if self._mean is not None:
-            self._mean.copy_(tensors.get("mean", self.replica.base))  # older checkpoints have none
+            self._mean.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
         if not self._momentum:  # `StatelessOptimizer` has no state, even if the checkpoint contains one
             self._restore_optimizer(tensors)
         self.count_earlier(meta)

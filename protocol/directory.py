@@ -6,7 +6,8 @@ SHA-256 of a peer's id are its bucket. A peer chooses the level ℓ at which its
 publishes and reads at ℓ and ℓ + 1, so peers whose levels differ by one still find each other. A small swarm has one
 bucket. A peer reads its bucket at all levels the first time, while it finds no trainer, and every 20th time. So
 newcomers and separated groups find the other peers. Every peer then also finds the bootstrap nodes, because these
-publish at level 0, too. `survey` reads the buckets of the whole swarm, for the status page.
+publish at level 0, too. `survey` reads the buckets of the whole swarm, for the status page. Speed groups
+(protocol/speed_groups.py) work in the same way, with their name instead of `peers` in the key.
 
 A peer counts as gone when its `sequence` has not grown for GONE_AFTER_S on our own clock. Records stay in the DHT a
 minute longer, because the clocks of the machines that set and check the expiry may differ. Peers that are gone are

@@ -34,8 +34,8 @@ UPLINK_SHARE = 0.5
 MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
 """Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
 OPTIONAL_PARTNERS_SHARE = 0.25
-"""With "auto", a peer takes more than two partners only if all transfers fit into this share of a round. An average that
-arrives later loses more than the further partners gain (docs/decisions.md)."""
+"""With "auto", a peer takes more than two partners only if all transfers fit into this share of a round. Otherwise the delay of
+the average raises the loss more than the further partners lower it (docs/decisions.md)."""
 PAYLOAD_BYTES_PER_WEIGHT = 132 / 256
 """Size of a weight in an exchange: 4 bits, and its share of a block's header (kernels/lattice.py)."""
 MANIFEST_PROTOCOL = "/llm-node/manifest/1"
@@ -176,8 +176,8 @@ class SyncSpec(Section):
 
     partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"
     """Number of peers that each peer averages with in a round. With more, the model learns faster, but peers send more.
-    "auto": as many as a home connection can serve, from 2 to 4; "all": every other peer, as in DiLoCo, for runs of up
-    to 16 peers; 0: no averaging. A peer on a slow link takes fewer."""
+    "auto": 2, and up to 4 if a home connection can serve them in a quarter of a round; "all": every other peer, as in
+    DiLoCo, for runs of up to 16 peers; 0: no averaging. A peer on a slow link takes fewer."""
     round_s: float = Field(default=60.0, ge=1.0, le=86_400.0)
     """Seconds per round. At its end all peers exchange their weights, however many steps they have taken. With shorter
     rounds the model learns more, but peers send more."""

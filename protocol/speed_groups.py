@@ -34,7 +34,9 @@ class SpeedGroups:
     @property
     def trainers(self) -> dict[PeerId, PeerRecord]:
         """The training peers that were found in our groups; empty if this peer uses none."""
-        return {peer: record for group in self._groups.values() for peer, record in group.trainers.items()}
+        found = {peer: record for group in self._groups.values() for peer, record in group.trainers.items()}
+        leaving = {peer for peer, record in self._directory.all_records.items() if record.state == "leaving"}
+        return {peer: record for peer, record in found.items() if peer not in leaving}
 
     async def update(self) -> bool:
         """Publish our last record in our groups and read them, if that is due; returns whether it was.
@@ -52,8 +54,8 @@ class SpeedGroups:
             name: self._groups.get(name) or Directory(dht=self._dht, identity=self._identity, run=run, group=name)
             for name in names
         }
+        await asyncio.gather(*(group.publish(own) for group in self._groups.values()))  # before the record gets old
         for group in self._groups.values():
-            await group.publish(own)
             await group.refresh(extra=bucket_to_visit(run, own.round, self._identity.peer_id))
         return True
 

@@ -46,6 +46,15 @@ def test_a_slow_peer_raises_its_learning_rate_until_its_fast_partners_have_left(
     assert size.slow_peer_factor == 1.0
 
 
+def test_one_round_with_a_much_faster_partner_changes_little() -> None:
+    size, others = settled([1.0] * 31), {PeerId(f"peer{number}"): 1.0 for number in range(31)}
+    size.count_round(others | {PeerId("liar"): 64.0})
+    for _ in range(REMEMBERED_ROUNDS):
+        size.count_round(others)
+        assert size.slow_peer_factor == 1.0
+        assert size.value > 16.0
+
+
 def test_the_partners_of_several_rounds_add_up_but_each_counts_once() -> None:
     size = SwarmSize()
     for round in range(30):

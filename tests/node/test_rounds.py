@@ -145,6 +145,16 @@ def test_a_peer_with_a_slow_connection_says_so_and_exchanges_less_often(run: Run
     assert len([round for round in tried if 8 <= round < 30]) <= 3
 
 
+def test_one_round_with_many_timeouts_does_not_pause_the_exchanges(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__partners="all", sync__round_s=10.0, sync__total_rounds=0), tmp_path)
+    monkeypatch.setattr("averaging.averager.write_bulk", lambda stream, payload: asyncio.Event().wait())
+    swarm.train(*"abcdef", max_rounds=1)
+    assert [fields["outcome"] for fields in swarm.events("a", "exchange")] == ["timeout"] * 5
+    assert not swarm.events("a", "connection_slow")
+
+
 @virtual
 async def test_a_peer_can_leave_while_it_waits_for_data(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
