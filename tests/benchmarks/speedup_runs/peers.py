@@ -26,6 +26,8 @@ T = TypeVar("T")
 
 LATENCY_S = 0.05
 CURVE_POINTS = 8
+FINAL_ROUNDS = 5
+"""Peers need at most this many further rounds to agree on the final model."""
 LOSS_CHECK_STEPS = 1 / 12
 """Time of one loss check, in steps: as with the 10m preset, a forward pass over a quarter of a step's tokens."""
 
@@ -76,6 +78,8 @@ class _Swarm:
                 round = point * self._row.rounds // CURVE_POINTS
                 await self._sleep_until(round + 0.5)
                 curve.append((round, self._loss()))
+        num_rounds = asyncio.get_running_loop().time() / self._round_s
+        assert not self._row.offline_share or num_rounds < self._row.rounds + FINAL_ROUNDS, "the run has paused"
         loss = self._loss()
         return Result(
             loss=loss,
@@ -104,13 +108,20 @@ class _Swarm:
         await self._take_part(number)
 
     def _absences(self, number: int) -> list[tuple[float, float]]:
-        """The beginning and the end of each absence, in rounds: one at a random time in each half of the run."""
+        """The beginning and the end of each absence, in rounds: one in each half of the run.
+
+        The peers leave at equal intervals, in a random order. If all were offline at once, the run would pause and so
+        last longer than the other rows.
+        """
         if not self._row.offline_share:
             return []
-        chance, half = random.Random(f"{self._row.seed}/{number}"), self._row.rounds / 2
-        length = self._row.offline_share * half
-        starts = [first + chance.uniform(1.0, half - length - 1.0) for first in (0.0, half)]
-        return [(start, start + length) for start in starts]
+        num_peers, half = len(self._row.steps), self._row.rounds / 2
+        length, absences = self._row.offline_share * half, []
+        for first in (0.0, half):
+            place = random.Random(f"{self._row.seed}/{first}").sample(range(num_peers), num_peers)[number]
+            start = first + 1.0 + (half - length - 2.0) * place / (num_peers - 1)
+            absences.append((start, start + length))
+        return absences
 
     async def _take_part(self, number: int) -> None:
         identity, events = Identity.generate(bytes([number + 1]) * 32), EventLog()

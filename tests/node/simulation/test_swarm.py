@@ -7,10 +7,13 @@ from unittest import mock
 
 import pytest
 
+from averaging.averager import Averager, ExchangeResult
+from averaging.replica import Update
 from model.config import PRESETS
 from node.simulation.report import Tally
 from node.simulation.scenario import Scenario
-from node.simulation.swarm import simulate
+from node.simulation.swarm import Swarm, simulate
+from node.simulation.toy import STEP_TOKENS
 from protocol.errors import UserError
 from tests.node.test_cli import done, invoke, refused
 
@@ -202,3 +205,21 @@ def test_a_folder_that_cannot_be_written_is_reported(path: Path) -> None:
     result = invoke("simulate", path, "--out", path / "below a file", "--set", "swarm.rounds=1")
     assert isinstance(result.exception, UserError)
     assert "choose another folder" in str(result.exception)
+
+
+def test_rare_fast_peers_average_with_each_other_in_a_swarm_with_several_buckets(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    exchange, met_a_fast_peer = Averager.exchange, []
+
+    async def observed(averager: Averager, update: Update, **options: Any) -> list[ExchangeResult]:
+        results = await exchange(averager, update, **options)
+        if update.round >= 1 and update.tokens > 10 * STEP_TOKENS:
+            met_a_fast_peer.append(any(each.remote and each.remote.tokens > 10 * STEP_TOKENS for each in results))
+        return results
+
+    monkeypatch.setattr(Averager, "exchange", observed)
+    monkeypatch.setattr("protocol.directory.BUCKET_RECORDS", 8)
+    monkeypatch.setattr(Swarm, "duration_s", lambda self, mean_s, number, round: 2.0 if number < 2 else 16.0)
+    run(40, 4, sync={"round_s": 50.0})
+    assert met_a_fast_peer == [True] * 6
