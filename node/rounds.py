@@ -46,8 +46,8 @@ MIN_EXCHANGE_SHARE = 0.5
 MAX_AHEAD = 7
 """A fast peer downloads up to this many shards in advance, besides the next one. It may use one per second."""
 MANY_TIMEOUTS, TIMEOUT_PAUSE = 5, 8
-"""After timeouts in this many rounds in a row, a peer exchanges only in every eighth round, because its partners wait in vain and
-cannot average with others in that round."""
+"""After timeouts in this many rounds in a row, a peer exchanges only in every eighth round, because each failed attempt
+also costs another peer a partner."""
 
 
 class InnerSteps(ABC):

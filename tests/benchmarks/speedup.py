@@ -104,7 +104,9 @@ def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--full", action="store_true", help=f"also 32 peers, and {FULL_SEEDS} seeds; about an hour")
+    parser.add_argument(
+        "--full", action="store_true", help=f"also 32 peers, and {FULL_SEEDS} seeds; takes one to two hours"
+    )
     parser.add_argument("--rows", nargs="+", choices=list(ALL_ROWS), metavar="NAME", help=", ".join(ALL_ROWS))
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
     parser.add_argument("--plot", type=Path, help="draw the README's plot into this file")
