@@ -11,7 +11,7 @@ export PYTHONDONTWRITEBYTECODE =
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation. For running,
 # Python compiles the files that it needs. For tests, all cores compile all files.
 INSTALL = $(BIN)/python -m pip install --no-compile --disable-pip-version-check --constraint constraints.txt --editable
-.venv/running: pyproject.toml constraints.txt kernels/outer_step.c node/pipeline/simulate.c
+.venv/running: pyproject.toml constraints.txt kernels/outer_step.c node/pipeline/planning/simulate.c
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "llm-node needs Python 3.11 or newer, but $(PYTHON) is `$(PYTHON) --version`; name another: make PYTHON=python3.11"; exit 1; }
 	@echo "Installing into .venv: a minute if pip has the packages in its cache, a few minutes if it must download them"

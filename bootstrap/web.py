@@ -26,7 +26,7 @@ from prometheus_client import Metric, generate_latest
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from bootstrap.status import encode_document
+from bootstrap.document import encode_document
 from protocol.errors import UserError
 
 MAX_HEADER_BYTES = 8192

@@ -23,7 +23,7 @@ from torch.optim.adamw import adamw
 
 from kernels.native import in_threads
 from kernels.outer_step import write_rounded
-from model.weights import trained_parameters
+from model.formats.weights import trained_parameters
 
 NEWTON_SCHULZ = 3.4445, -4.7750, 2.0315
 """Coefficients a, b and c of the polynomial a·x + b·x³ + c·x⁵, which is applied to the singular values. It is steep at

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from kernels.compiled import compilable
-from model.config import ATTENTION_BLOCK, CHUNK_POSITIONS, MAX_BLOCKED_TOKENS
+from model.presets import ATTENTION_BLOCK, CHUNK_POSITIONS, MAX_BLOCKED_TOKENS
 from protocol.errors import DataError
 from protocol.manifest import ModelSpec
 

@@ -25,7 +25,7 @@ def main() -> None:
     # NVIDIA's cards compute fp32 products several times as fast if they may round their inputs to TF32.
     os.environ.setdefault("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
     try:
-        from node.cli import app
+        from node.cli.app import app
         from protocol.errors import LlmNodeError
     except ImportError as error:
         sys.exit(_missing(error))
@@ -55,7 +55,7 @@ class _Warnings(logging.StreamHandler[TextIO]):
         self.lines: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        from node.events import describe_record
+        from node.events.log import describe_record
 
         self.lines.append(describe_record(record))
 

@@ -215,7 +215,7 @@ class InitialStateSpec(Section):
     seed: int = Field(default=0, ge=0, lt=2**63)
     """Seed of random initial weights."""
     sha256: Hash | None = None
-    """SHA-256 of random initial weights (see model/weights.py)."""
+    """SHA-256 of random initial weights (see model/formats/weights.py)."""
     files: list[Hash] = Field(default=[], max_length=257)
     """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
     Empty for random weights."""

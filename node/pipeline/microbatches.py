@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Literal
 
-from node.events import EventLog
+from node.events.log import EventLog
 from node.pipeline.messages import (
     INPUT_PROTOCOL,
     NOTICE_PROTOCOL,
@@ -284,7 +284,7 @@ class Microbatches:
 
 
 class Scheduler:
-    """Gives the processor to one task at a time, in order of arrival. node/pipeline/simulate.py has the same rule.
+    """Gives the processor to one task at a time, in order of arrival. node/pipeline/planning/simulate.py has the same rule.
 
     A forward pass takes a slot, which is free again when the microbatch's backward pass begins. While no slot is free,
     forward passes wait and other tasks overtake them.

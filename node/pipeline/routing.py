@@ -21,7 +21,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from node.pipeline.problem import is_order
+from node.pipeline.planning.problem import is_order
 from protocol.directory import MAX_LINKS, LinkNote, PeerRecord
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from node.compute import Compute
-from node.events import EventLog
+from node.events.log import EventLog
+from node.machine.compute import Compute
 from node.pipeline.messages import (
     EVALUATION_PROTOCOL,
     INPUT_PROTOCOL,
@@ -30,8 +30,8 @@ from node.pipeline.messages import (
     Task,
 )
 from node.pipeline.microbatches import Forwarder, Held, Microbatches, MicrobatchLostError, Scheduler, StageTerms
+from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.routing import Links, StageMap
-from node.pipeline.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.trainer import StageWorker, Visit
 from protocol.errors import LlmNodeError, ProtocolError, TransportError
 from protocol.identity import PeerId

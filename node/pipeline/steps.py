@@ -22,18 +22,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.data import RoundBatches, Tokens
-from node.assignment import speeds
+from model.data.shards import RoundBatches, Tokens
+from node.pipeline.assignment import speeds
 from node.pipeline.messages import EVALUATION_PROTOCOL, ActivationCodec, EvaluationRequest, Reply
 from node.pipeline.microbatches import MAX_LEAD, MicrobatchLostError, StageTerms
-from node.pipeline.plans import LivePlanner
+from node.pipeline.planning.live_planner import LivePlanner
+from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.routing import Holder, StageMap, stage_peers
 from node.pipeline.server import StageServer
-from node.pipeline.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.trainer import StageTrainer
-from node.rounds import InnerSteps
-from node.session import Session
-from node.trainer import StepStats
+from node.swarm.session import Session
+from node.training.rounds import InnerSteps
+from node.training.trainer import StepStats
 from protocol.directory import PeerRecord
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId

@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 
 from kernels.native import in_threads
+from model.formats.weights import trained_parameters
 from model.transformer import Stage
-from model.weights import trained_parameters
-from node.gradients import FastestFormat, in_bfloat16
-from node.initial_model import initial_model
-from node.trainer import TrainingState
+from node.training.gradients import FastestFormat, in_bfloat16
+from node.training.initial_model import initial_model
+from node.training.trainer import TrainingState
 from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
 

@@ -25,11 +25,11 @@ from rich.table import Table
 from rich.text import Text
 from torch import Tensor
 
-from node.events import count, duration, size
+from node.events.log import count, duration, size
 from node.simulation.scenario import Scenario
 from node.simulation.toy import Problem
 from protocol.errors import UserError
-from protocol.memory import Counts, MemoryTransport
+from protocol.simulated.network import Counts, MemoryTransport
 
 MAX_ROWS = 12
 """Largest number of rows in a table."""

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, TypeAdapter, ValidationError, model_validator
 
-from model.config import PRESETS
+from model.presets import PRESETS
 from protocol.errors import UserError, first_problem
 from protocol.manifest import PipelineSpec, Section, SyncSpec
 

@@ -24,13 +24,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from model.config import PRESETS
-from node.assignment import StageView, choose_stage
-from node.events import EventLog
+from model.presets import PRESETS
+from node.events.log import EventLog
+from node.pipeline.assignment import StageView, choose_stage
 from node.pipeline.steps import PipelineSteps
-from node.rounds import InnerSteps, RoundLoop
-from node.service import Resources
-from node.session import Session
 from node.simulation.report import Tally
 from node.simulation.scenario import LineClass, Scenario, read_matrix
 from node.simulation.toy import (
@@ -44,11 +41,14 @@ from node.simulation.toy import (
     ToySteps,
     ToyTrainer,
 )
+from node.swarm.service import Resources
+from node.swarm.session import Session
+from node.training.rounds import InnerSteps, RoundLoop
 from protocol import directory
 from protocol.blobs import BlobStore
 from protocol.identity import Identity, PeerId
 from protocol.manifest import DataSpec, InitialStateSpec, InnerSpec, Manifest, SignedManifest, TokenizerSpec
-from protocol.memory import Chance, LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
+from protocol.simulated.network import Chance, LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
 
 SETTLE_S = 5.0
 """Time before training begins, in which the first peers publish their records."""

@@ -20,18 +20,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from model.data import RoundBatches
+from model.data.shards import RoundBatches
 from model.optim import InnerOptimizer
 from model.transformer import KeyValueCache, Stage
-from node.compute import Compute
-from node.data import BatchSource
+from node.machine.compute import Compute
 from node.pipeline.messages import ActivationCodec
 from node.pipeline.trainer import StageTrainer
-from node.rounds import InnerSteps
 from node.simulation.scenario import Scenario
-from node.trainer import StepStats, TrainingState
+from node.training.batches import BatchSource
+from node.training.rounds import InnerSteps
+from node.training.trainer import StepStats, TrainingState
 from protocol.manifest import Manifest
-from protocol.memory import StubPayload
+from protocol.simulated.network import StubPayload
 
 STEP_TOKENS = 1000
 LEARNING_RATE = 0.02

@@ -11,7 +11,7 @@ from averaging.exchange import PROTOCOL, Ack, Answer, Contribution, Exchange, Of
 from averaging.replica import Update
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId, RunId
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
 from protocol.transport import Stream
 from protocol.wire import read_bulk, read_message, write_bulk, write_message
 

@@ -15,8 +15,8 @@ from averaging.exchange import PROTOCOL, Exchange, Propose
 from averaging.link_capacity import PROBE_ROUNDS
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
-from protocol.libp2p import Libp2pTransport
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryStream
+from protocol.libp2p.transport import Libp2pTransport
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryStream
 from protocol.transport import Stream
 from protocol.wire import read_message, write_message
 from tests.averaging.swarm import RUN, Actor, identities, make_update, open_swarm

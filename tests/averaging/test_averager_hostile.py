@@ -9,7 +9,7 @@ from averaging.averager import MAX_HELD, OFFER_TIMEOUT_S, ExchangeResult, Propos
 from averaging.exchange import PROTOCOL, Ack, Answer, Offer, Propose, Terms
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId, RunId
-from protocol.memory import MemoryTransport
+from protocol.simulated.network import MemoryTransport
 from protocol.wire import read_message, write_message
 from tests.averaging.swarm import RUN, Actor, Averagers, identities, make_update, open_swarm
 from tests.protocol.samples import Log, offenders, stall, virtual

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import torch
 
-from model.data import RoundBatches
+from model.data.shards import RoundBatches
+from model.formats.weights import initialise
 from model.optim import CLIP_NORM, MUON_MOMENTUM, build_optimizer, set_learning_rate, state_bytes_per_parameter
 from model.transformer import Transformer
-from model.weights import initialise
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
 from tests.benchmarks.small_model import MODEL, SEQUENCE_TOKENS, SEQUENCES, benchmark_rate, heldout_loss, texts
 

@@ -32,7 +32,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.data import RoundBatches, Tokens, heldout_batches
+from model.data.shards import RoundBatches, Tokens, heldout_batches
 from model.transformer import Stage
 from node.pipeline.messages import ActivationCodec
 from node.pipeline.routing import Holder, StageMap

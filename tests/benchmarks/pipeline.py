@@ -51,10 +51,10 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from node.pipeline.planner import lower_bound, make_plan, search, solve, transfer_factor, with_slower_links
-from node.pipeline.plans import SPREAD, closing_s, live_case
-from node.pipeline.problem import Case, Plan, orders
-from node.pipeline.simulate import expected_s
+from node.pipeline.planning.live_planner import SPREAD, closing_s, live_case
+from node.pipeline.planning.planner import lower_bound, make_plan, search, solve, transfer_factor, with_slower_links
+from node.pipeline.planning.problem import Case, Plan, orders
+from node.pipeline.planning.simulate import expected_s
 from protocol.directory import PeerRecord
 from protocol.identity import PeerId
 from protocol.manifest import PipelineSpec

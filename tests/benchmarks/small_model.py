@@ -10,9 +10,9 @@ import functools
 
 import torch
 
-from model.config import PRESETS
-from model.corpus import iter_stdlib
-from model.data import Tokens, build_dataset, decode_tokens, heldout_batches
+from model.data.corpus import iter_stdlib
+from model.data.shards import Tokens, build_dataset, decode_tokens, heldout_batches
+from model.presets import PRESETS
 from model.tokenizer import Tokenizer, train_tokenizer
 from model.transformer import Transformer
 

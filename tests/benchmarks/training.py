@@ -37,13 +37,13 @@ import torch
 from torch import Tensor
 
 from kernels import compiled
-from model.config import PRESETS
-from model.data import RoundBatches, ShardIndex, decode_tokens
-from node.compute import reuse_freed_memory
-from node.gradients import possible_formats
-from node.memory import LOADED_LATER_BYTES
-from node.peer import PeerOptions
-from node.trainer import Recipe, Trainer
+from model.data.shards import RoundBatches, ShardIndex, decode_tokens
+from model.presets import PRESETS
+from node.machine.capacity import LOADED_LATER_BYTES
+from node.machine.compute import reuse_freed_memory
+from node.peer.peer import PeerOptions
+from node.training.gradients import possible_formats
+from node.training.trainer import Recipe, Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.manifest import InnerSpec, Manifest, ModelSpec

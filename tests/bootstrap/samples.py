@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from bootstrap.status import swarm_status
+from bootstrap.document import swarm_status
 from bootstrap.store import StatusStore
 from protocol.directory import ExchangeNote, PeerRecord
 from protocol.identity import PeerId

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import BrowserContext, Page, ViewportSize, async_playwright, expect
 
-from bootstrap.status import swarm_status
+from bootstrap.document import swarm_status
 from bootstrap.store import StatusStore
 from bootstrap.web import CONTENT_SECURITY_POLICY, serve_web
 from tests.bootstrap.samples import NOW_S, busy_store, document_of, manifest, note, record, staged_document

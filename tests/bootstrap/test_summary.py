@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bootstrap.status import (
+from bootstrap.document import (
     FORGET_AFTER_S,
     MAX_DOCUMENT_BYTES,
     MAX_PEERS,

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from prometheus_client.parser import text_string_to_metric_families
 
-from bootstrap.status import parse_document, swarm_status
+from bootstrap.document import parse_document, swarm_status
 from bootstrap.web import CONTENT_SECURITY_POLICY, MAX_HEADER_BYTES, serve_web
 from protocol.errors import UserError
 from tests.bootstrap.samples import NOW_S, busy_store, document_of, manifest, peer_id, record

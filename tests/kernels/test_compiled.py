@@ -14,8 +14,8 @@ import torch
 
 from kernels import compiled
 from kernels.compiled import Compiler, compilable
-from model.config import PRESETS
-from node.events import describe
+from model.presets import PRESETS
+from node.events.log import describe
 from tests.model.shapes import small_model
 
 pytestmark = [pytest.mark.net, pytest.mark.filterwarnings("ignore::DeprecationWarning")]  # of torch's compiler

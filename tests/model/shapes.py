@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
+from model.formats.weights import initialise
 from model.transformer import Stage, Transformer
-from model.weights import initialise
 from protocol.manifest import ModelSpec
 
 TEXTS = [

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from model.formats.weights import initialise
 from model.transformer import Stage, Transformer, stage_layers
-from model.weights import initialise
 from protocol.errors import DataError
 from protocol.manifest import ModelSpec
 from tests.model.shapes import SIX_LAYERS, run_path

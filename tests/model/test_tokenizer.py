@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from model.corpus import iter_stdlib, sample_texts
+from model.data.corpus import iter_stdlib, sample_texts
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from protocol.errors import DataError
 from tests.model.shapes import TEXTS

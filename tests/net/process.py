@@ -22,7 +22,7 @@ import psutil
 
 from node.__main__ import main
 from node.pipeline.steps import PipelineSteps
-from node.rounds import BatchSteps
+from node.training.rounds import BatchSteps
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 1100.0
@@ -62,7 +62,7 @@ def _with_pause(step: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
 
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["pytest", "node.cli", "node.terminal"])
+FORKS.set_forkserver_preload(["pytest", "node.cli.app", "node.cli.terminal"])
 
 
 class Fork:

@@ -16,13 +16,13 @@ import psutil
 import pytest
 import torch
 
-from model.weights import decode_weights
-from node.forecast import MEMORY_MARGIN
-from node.initial_model import initial_model
-from node.peer import PeerOptions
+from model.formats.weights import decode_weights
+from node.peer.peer import PeerOptions
+from node.training.initial_model import initial_model
+from node.training.memory_estimate import MEMORY_MARGIN
 from protocol.identity import Identity
-from protocol.libp2p import Libp2pTransport
-from protocol.libp2p_daemon import DaemonConfig
+from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.transport import Libp2pTransport
 from protocol.manifest import Manifest
 from tests.net.faulty import faulty_main, give_order
 from tests.net.process import Event, NodeProcess

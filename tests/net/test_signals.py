@@ -13,7 +13,7 @@ import psutil
 import pytest
 import typer
 
-from node.cli import app
+from node.cli.app import app
 from tests.net.process import Fork, main_with_pauses
 from tests.net.swarm import LISTEN, RealSwarm, peer_in, status_until
 
@@ -110,7 +110,7 @@ def demo_with_stubs() -> None:
         typer.main.get_command(app).commands[name].make_context(name, options)  # type: ignore[attr-defined]
         return ["sh", "-c", STUB, "stub", name]
 
-    with patch("node.demo._llm_node", start):
+    with patch("node.cli.demo._llm_node", start):
         main_with_pauses()
 
 
@@ -133,7 +133,7 @@ def demo_interrupted_at_a_start() -> None:
         sys.stdout.flush()
         raise KeyboardInterrupt
 
-    with patch("node.demo.Child", interrupt):
+    with patch("node.cli.demo.Child", interrupt):
         demo_with_stubs()
 
 

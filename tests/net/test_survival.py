@@ -1,7 +1,7 @@
 """Training continues when the bootstrap node or a peer is killed, when peers leave and come back, and after attacks.
 
 All tests use real processes over libp2p. They wait for events and never for a fixed time.
-tests/protocol/test_libp2p_dht.py has the attacks on the DHT.
+tests/protocol/libp2p/test_dht.py has the attacks on the DHT.
 """
 
 import asyncio
@@ -13,12 +13,12 @@ import psutil
 import pytest
 
 from averaging.exchange import PROTOCOL, Offer, Propose
-from bootstrap.status import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_document
+from bootstrap.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_document
 from protocol.directory import validate_entry
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
-from protocol.libp2p import Libp2pTransport
-from protocol.libp2p_daemon import DaemonConfig
+from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.transport import Libp2pTransport
 from protocol.transport import Stream
 from protocol.wire import read_frame, write_frame, write_message
 from tests.net.process import NodeProcess, has_averaged

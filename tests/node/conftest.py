@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from model.data import Tokens, decode_tokens
-from node.trainer import Trainer
+from model.data.shards import Tokens, decode_tokens
+from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.manifest import Manifest

@@ -3,9 +3,9 @@
 import shutil
 from pathlib import Path
 
-from model.checkpoint import save_checkpoint
-from node.home import Home, keep_manifest
-from node.trainer import Trainer
+from model.formats.checkpoint import save_checkpoint
+from node.machine.home import Home, keep_manifest
+from node.training.trainer import Trainer
 from tests.node.runs import Run
 
 

@@ -6,7 +6,7 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from node.publish import RunRequest, make_run
+from node.organiser.new_run import RunRequest, make_run
 from protocol.blobs import BlobStore
 from protocol.identity import Identity
 from protocol.manifest import Manifest, SignedManifest

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from protocol.identity import Identity
-from protocol.memory import MemoryNetwork, MemoryTransport
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.transport import Transport, Validator
 
 

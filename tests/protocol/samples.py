@@ -16,7 +16,7 @@ from protocol.directory import MAX_ROUND, PeerRecord
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.manifest import Manifest
-from protocol.memory import LinkSpec, MemoryNetwork, run_virtual
+from protocol.simulated.network import LinkSpec, MemoryNetwork, run_virtual
 from protocol.transport import Stream
 
 Log = pytest.LogCaptureFixture

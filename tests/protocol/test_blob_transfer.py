@@ -27,7 +27,7 @@ from protocol.blob_transfer import (
 from protocol.blobs import LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList
 from protocol.errors import StreamClosedError, TransportError, UserError
 from protocol.identity import PeerId
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
 from protocol.transport import Handler, Stream
 from protocol.wire import Value, pack, read_message, write_bulk, write_frame, write_message
 from tests.protocol.samples import Log, bomb, eventually, now_s, offenders, set_link, stall, virtual

@@ -26,7 +26,7 @@ from protocol.directory import (
 )
 from protocol.errors import ProtocolError, StreamClosedError
 from protocol.identity import PeerId, RunId
-from protocol.memory import MemoryNetwork, MemoryTransport
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.transport import MAX_VALUE_BYTES, Dht, DhtEntry, is_admissible
 from protocol.wire import encode_message, pack
 from tests.protocol.samples import RUN, SENT_AT_S, damaged, fuzz, identity, largest_record, record, virtual

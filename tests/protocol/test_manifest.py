@@ -28,7 +28,7 @@ from protocol.manifest import (
     fetch_manifest,
     publish_manifest,
 )
-from protocol.memory import MemoryNetwork, MemoryTransport, run_virtual
+from protocol.simulated.network import MemoryNetwork, MemoryTransport, run_virtual
 from protocol.transport import Handler, Stream
 from protocol.wire import MAX_MESSAGE_BYTES, write_frame
 from tests.protocol.samples import damaged, fuzz, identity, manifest, stall

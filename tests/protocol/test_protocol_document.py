@@ -6,7 +6,7 @@ from pathlib import Path
 
 from averaging.exchange import payload_hash
 from averaging.pairing import priority
-from bootstrap.status import MAX_DOCUMENT_BYTES
+from bootstrap.document import MAX_DOCUMENT_BYTES
 from protocol.blob_transfer import BlobReply, BlobRequest
 from protocol.blobs import LEAF_BYTES, LeafList
 from protocol.directory import bucket_key

@@ -8,7 +8,7 @@ import pytest
 
 from protocol.directory import Directory, pack_record, validate_entry
 from protocol.identity import RunId
-from protocol.memory import MemoryNetwork, MemoryTransport
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.speed_groups import UPDATE_S, SpeedGroups
 from tests.protocol.samples import RUN, SENT_AT_S, identity, record, virtual
 

@@ -24,7 +24,7 @@ from protocol.directory import unpack_record, validate_entry
 from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError
 from protocol.identity import RunId
 from protocol.manifest import SignedManifest
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
 from protocol.transport import Stream
 from protocol.wire import Message, Value, decode_message, pack, unpack
 from tests.protocol.samples import RUN, ByteStream, bomb, damaged, fuzz, identity, stall

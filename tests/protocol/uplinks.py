@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from protocol.identity import PeerId
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryStream, MemoryTransport
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryStream, MemoryTransport
 
 SLICE_S = 0.02
 """A stream sends for this long before the next stream of the same peer has its turn."""

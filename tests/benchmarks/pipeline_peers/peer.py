@@ -18,20 +18,20 @@ from unittest.mock import patch
 import torch
 import uvloop
 
-from node.compute import ThreadCompute
-from node.events import EventLog
+from node.events.log import EventLog
+from node.machine.compute import ThreadCompute
 from node.pipeline.messages import ActivationCodec
 from node.pipeline.microbatches import StageTerms
+from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
-from node.pipeline.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.steps import Iterations
 from node.pipeline.trainer import StageTrainer
-from node.service import HEARTBEAT_S
+from node.swarm.service import HEARTBEAT_S
 from protocol.directory import PeerRecord
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
-from protocol.libp2p import Libp2pTransport
+from protocol.libp2p.transport import Libp2pTransport
 from protocol.manifest import Manifest
 from protocol.transport import Stream
 from protocol.wire import read_bulk, write_bulk
@@ -230,5 +230,5 @@ async def main(folder: Path, host: str) -> None:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     # With the usual priority, since the passes must have the given duration.
-    with patch("node.compute.NICENESS", 0), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with patch("node.machine.compute.NICENESS", 0), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main(Path(sys.argv[1]), sys.argv[2]))

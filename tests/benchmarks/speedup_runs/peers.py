@@ -10,15 +10,15 @@ from unittest import mock
 
 from torch import Tensor
 
-from node.events import EventLog
-from node.peer import Peer, PeerOptions
-from node.service import Resources
-from node.trainer import Trainer
+from node.events.log import EventLog
+from node.peer.peer import Peer, PeerOptions
+from node.swarm.service import Resources
+from node.training.trainer import Trainer
 from protocol.directory import validate_entry
 from protocol.identity import Identity
-from protocol.memory import MemoryTransport, run_virtual
+from protocol.simulated.network import MemoryTransport, run_virtual
 from tests.benchmarks.speedup_runs.setup import Result, Setup
-from tests.node.swarm import StepCompute
+from tests.node.virtual_swarm import StepCompute
 from tests.protocol.uplinks import SharedUplinks
 
 P = ParamSpec("P")
@@ -35,7 +35,7 @@ LOSS_CHECK_STEPS = 1 / 12
 def train_peers(setup: Setup) -> Result:
     """Let the peers of a row train until the run ends."""
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
-    with mock.patch("node.rounds.EVALUATION_SHARE", 0.0):
+    with mock.patch("node.training.rounds.EVALUATION_SHARE", 0.0):
         return run_virtual(_Swarm(setup).train())
 
 

@@ -2,8 +2,8 @@
 
 import torch
 
-from model.data import RoundBatches, ShardIndex, decode_tokens
-from node.trainer import Trainer
+from model.data.shards import RoundBatches, ShardIndex, decode_tokens
+from node.training.trainer import Trainer
 from protocol.identity import BlobId
 from tests.benchmarks.rivals import diloco
 from tests.benchmarks.speedup_runs.setup import Result, Setup

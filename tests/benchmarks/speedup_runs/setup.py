@@ -9,10 +9,10 @@ from pathlib import Path
 
 from torch import Tensor
 
-from model.corpus import iter_stdlib
-from model.data import decode_tokens
-from node.publish import RunRequest, make_run
-from node.trainer import Recipe, Trainer
+from model.data.corpus import iter_stdlib
+from model.data.shards import decode_tokens
+from node.organiser.new_run import RunRequest, make_run
+from node.training.trainer import Recipe, Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.manifest import SignedManifest

@@ -21,8 +21,8 @@ from averaging.averager import Averager
 from averaging.replica import Replica
 from kernels.native import in_huge_pages
 from protocol.identity import Identity, PeerId, RunId
-from protocol.libp2p import Libp2pTransport
-from protocol.libp2p_daemon import Libp2pStream
+from protocol.libp2p.daemon import Libp2pStream
+from protocol.libp2p.transport import Libp2pTransport
 from protocol.transport import Stream
 from tests.averaging.replicas import TrustingAdmission
 from tests.benchmarks.sync_peers.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until

@@ -13,23 +13,23 @@ from typing import Any, ParamSpec, Self, TypeVar
 import torch
 from torch import Tensor
 
+from model.formats.weights import initialise
 from model.transformer import Stage, Transformer
-from model.weights import initialise
-from node.events import EventLog
+from node.events.log import EventLog
 from node.pipeline.messages import ActivationCodec
 from node.pipeline.microbatches import StageTerms
-from node.pipeline.problem import Case, Plan
+from node.pipeline.planning.problem import Case, Plan
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
 from node.pipeline.trainer import StageWorker
 from protocol.directory import PeerRecord, SnapshotRef, SwarmView
 from protocol.identity import Identity, PeerId, RunId
 from protocol.manifest import Manifest
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
 from protocol.transport import Transport
 from tests.model.shapes import SIX_LAYERS
-from tests.node.pipeline import referee
-from tests.node.swarm import VirtualCompute
+from tests.node.pipeline.planning import referee
+from tests.node.virtual_swarm import VirtualCompute
 
 P = ParamSpec("P")
 T = TypeVar("T")

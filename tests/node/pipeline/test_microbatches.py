@@ -9,7 +9,7 @@ from node.pipeline.messages import NOTICE_PROTOCOL, TASK_PROTOCOL, Notice, Reply
 from node.pipeline.microbatches import MAX_LEAD, MicrobatchLostError, Scheduler
 from node.pipeline.routing import Holder
 from protocol.errors import StreamClosedError
-from protocol.memory import LinkSpec, run_virtual
+from protocol.simulated.network import LinkSpec, run_virtual
 from protocol.transport import Stream
 from protocol.wire import read_message, write_bulk, write_message
 from tests.model.shapes import run_path

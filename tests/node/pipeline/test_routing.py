@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.pipeline.problem import is_order
+from node.pipeline.planning.problem import is_order
 from node.pipeline.routing import (
     ENOUGH_TRANSFERS,
     FRESH_S,
@@ -19,7 +19,7 @@ from node.pipeline.routing import (
 )
 from protocol.directory import MAX_LINKS
 from protocol.errors import LlmNodeError
-from protocol.memory import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
 from protocol.wire import write_message
 from tests.node.pipeline.stages import peer_id
 from tests.protocol.samples import Log, offenders, set_link, virtual

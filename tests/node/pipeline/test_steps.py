@@ -12,19 +12,19 @@ import numpy as np
 import pytest
 import torch
 
-from model.data import Tokens
+from model.data.shards import Tokens
+from model.formats.weights import initialise
 from model.transformer import Transformer
-from model.weights import initialise
-from node.assignment import Balance
-from node.pipeline.plans import LivePlanner
+from node.pipeline.assignment import Balance
+from node.pipeline.planning.live_planner import LivePlanner
 from node.pipeline.steps import Iterations, heldout_microbatches
 from node.pipeline.trainer import StageTrainer
-from node.state_sync import StateSync
+from node.state.snapshots import StateSync
 from protocol.errors import TransportError
-from protocol.memory import LinkSpec, run_virtual
+from protocol.simulated.network import LinkSpec, run_virtual
 from tests.node.pipeline.stages import Pipeline
 from tests.node.runs import Run, changed, tiny_run
-from tests.node.swarm import VirtualSwarm
+from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import set_link, virtual
 
 NAMES = ("a", "b", "c", "d", "e", "f")

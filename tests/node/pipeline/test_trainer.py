@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor
 
+from model.formats.weights import initialise
 from model.transformer import Stage, recompute_layers
-from model.weights import initialise
 from node.pipeline.messages import ActivationCodec
 from node.pipeline.trainer import StageTrainer, StageWorker, Visit
 from protocol.errors import ProtocolError

@@ -9,13 +9,13 @@ import pytest
 
 from averaging.averager import Averager, ExchangeResult
 from averaging.replica import Update
-from model.config import PRESETS
+from model.presets import PRESETS
 from node.simulation.report import Tally
 from node.simulation.scenario import Scenario
 from node.simulation.swarm import Swarm, simulate
 from node.simulation.toy import STEP_TOKENS
 from protocol.errors import UserError
-from tests.node.test_cli import done, invoke, refused
+from tests.node.cli.test_app import done, invoke, refused
 
 LATENCY_S, BYTES_PER_S = 0.02, 2e6
 Json = dict[str, Any]

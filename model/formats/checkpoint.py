@@ -1,0 +1,199 @@
+"""Checkpoints that survive a crash at any moment, a full disk and damaged files.
+
+Each checkpoint is one file in the safetensors format, `<number>-<SHA-256>.checkpoint`. The number is its *generation*.
+The file gets this name when all its content is on the disk, so the hash in the name shows whether it was damaged later.
+Loading uses the newest undamaged file. Saving keeps the new file and the newest older one, and removes all others.
+"""
+
+import errno
+import hashlib
+import json
+import logging
+import os
+import re
+import shutil
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from mmap import ACCESS_COPY, mmap
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from model.formats.weights import decode_tensors, encode_chunks
+from protocol.errors import CheckpointError
+
+HASH = "{sha256}"
+"""`write_durably` replaces this part of a file's name."""
+_LOG = logging.getLogger(__name__)
+_NAME = re.compile(r"\d{8}(-[0-9a-f]{64}\.checkpoint|\.json)")
+"""Checkpoints of earlier versions were a JSON file, which lists the files with tensors."""
+_META = "~meta"
+"""Name of the tensor that contains the caller's values in JSON. It comes last, so that all others stay aligned."""
+
+
+def write_durably(path: Path, pieces: Iterable[bytes | bytearray | memoryview]) -> Path:
+    """Write a file that is either complete or unchanged after a crash.
+
+    The content goes to a temporary file, which is flushed to disk and then renamed.
+
+    Args:
+        path: the file; an existing one is replaced. If its name contains `HASH`, this becomes the SHA-256 of the content.
+        pieces: the content in order.
+
+    Returns:
+        The path of the new file.
+
+    Raises:
+        OSError: the file could not be written and is unchanged. The temporary file is removed.
+    """
+    temporary, digest = path.with_name(path.name + ".tmp"), hashlib.sha256()
+    try:
+        with temporary.open("wb") as file:
+            for piece in pieces:
+                file.write(piece)
+                digest.update(piece)
+            file.flush()
+            os.fsync(file.fileno())
+        path = path.with_name(path.name.replace(HASH, digest.hexdigest()))
+        os.replace(temporary, path)
+    except OSError:
+        temporary.unlink(missing_ok=True)
+        raise
+    try:
+        descriptor = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)  # so that the new name survives a power cut
+        finally:
+            os.close(descriptor)
+    except OSError as error:  # the file is complete, and some file systems cannot flush a folder
+        _LOG.warning("could not flush the folder %s to disk: %s", path.parent, error)
+    return path
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoadedCheckpoint:
+    """A loaded checkpoint.
+
+    Args:
+        tensors: by name. They are read from the file when they are used, and must not be changed.
+        meta: the caller's values.
+        generation: its number. The next save must use the next number.
+    """
+
+    tensors: dict[str, Tensor]
+    meta: dict[str, Any]
+    generation: int
+
+
+def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[str, Any], *, generation: int) -> None:
+    """Write a checkpoint, and remove all others except the newest older one.
+
+    Args:
+        folder: created if missing.
+        tensors: by name; they must not change during the call.
+        meta: any values that JSON can hold.
+        generation: number of this checkpoint, from 0; one more than that of the last one loaded or saved.
+
+    Raises:
+        CheckpointError: the disk is full or not writable. The previous checkpoint is unchanged.
+    """
+    assert 0 <= generation < 10**8
+    assert _META not in tensors
+    values = bytearray(json.dumps(dict(meta), allow_nan=False).encode())
+    contents = {**tensors, _META: torch.frombuffer(values, dtype=torch.uint8)}
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for interrupted in folder.glob("*.tmp"):
+            interrupted.unlink()
+        if 0 < shutil.disk_usage(folder).free < sum(tensor.nbytes for tensor in contents.values()):  # some drives say 0
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # do not fill the disk first
+        saved = write_durably(folder / f"{generation:08d}-{HASH}.checkpoint", encode_chunks(contents))
+    except OSError as error:
+        raise CheckpointError(
+            f"checkpoint {generation} could not be written to {folder}: {error.strerror or error}; "
+            "free some space or correct the folder's permissions; the previous checkpoint is untouched"
+        ) from error
+    try:
+        _remove_others(saved)
+    except OSError as error:  # the new checkpoint is complete, and the next save tries again
+        _LOG.warning("could not remove old checkpoints from %s: %s", folder, error)
+
+
+def load_newest(folder: Path) -> LoadedCheckpoint | None:
+    """Load the newest undamaged checkpoint; None if there are no checkpoints. Damaged ones are logged as errors.
+
+    A training peer may save to the same folder during this call and remove the files that were found. Then the folder
+    is searched again.
+
+    Raises:
+        CheckpointError: all checkpoints are damaged, or the folder cannot be read.
+    """
+    found: list[Path] | None = None
+    problems: list[str] = []
+    try:
+        while (paths := _checkpoints(folder)) != found:
+            found, problems = paths, []
+            for path in paths:
+                try:
+                    loaded = _load(path)
+                except CheckpointError as error:
+                    problems.append(str(error))
+                else:
+                    for problem in problems:
+                        _LOG.error("%s; using the one before it", problem)
+                    return loaded
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise CheckpointError(
+            f"checkpoint folder {folder} cannot be read: {error.strerror}; correct its permissions"
+        ) from None
+    if not problems:
+        return None
+    raise CheckpointError(
+        f"no checkpoint in {folder} can be loaded ({problems[0]}); move the folder away to start afresh"
+    )
+
+
+def _checkpoints(folder: Path) -> list[Path]:
+    """All finished checkpoints, newest first."""
+    return sorted((path for path in folder.iterdir() if _NAME.fullmatch(path.name)), reverse=True)
+
+
+def _load(path: Path) -> LoadedCheckpoint:
+    generation, tensors = int(path.name[:8]), dict[str, Tensor]()
+    try:
+        if path.suffix == ".json":
+            sha256, _, body = path.read_bytes().partition(b"\n")
+            if hashlib.sha256(body).hexdigest().encode() != sha256:
+                raise ValueError("the description is damaged")
+            description = json.loads(body)
+            for file in description["files"]:
+                tensors |= _tensors_in(path.with_name(file["name"]), file["sha256"])
+            meta = description["meta"]
+        else:
+            tensors = _tensors_in(path, path.stem[9:])
+            meta = json.loads(tensors.pop(_META).numpy().tobytes())
+    except OSError as error:
+        raise CheckpointError(f"checkpoint {generation} cannot be read: {error.strerror}") from None
+    except ValueError:
+        raise CheckpointError(f"checkpoint {generation} is damaged") from None
+    return LoadedCheckpoint(tensors=tensors, meta=meta, generation=generation)
+
+
+def _tensors_in(path: Path, sha256: str) -> dict[str, Tensor]:
+    with path.open("rb") as file:
+        if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
+            raise ValueError("the file has another hash")
+        # The system reads a mapped file when needed, and can drop it again when memory is short.
+        return decode_tensors(memoryview(mmap(file.fileno(), 0, access=ACCESS_COPY)))
+
+
+def _remove_others(saved: Path) -> None:
+    """Remove all checkpoints but this one and the newest older one, and files that an interrupted save has left."""
+    older = [path.name[:8] for path in _checkpoints(saved.parent) if path.name[:8] < saved.name[:8]]
+    for path in saved.parent.glob("[0-9]" * 8 + "[-.]*"):
+        if path != saved and (path.name[:8] not in older[:1] or path.suffix == ".tmp"):
+            path.unlink()

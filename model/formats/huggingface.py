@@ -1,0 +1,394 @@
+"""Models in Hugging Face's format: reads published models, and exports ours.
+
+An exported folder can be loaded with AutoModelForCausalLM and AutoTokenizer, without custom code. Our parameters have
+the same names as in `transformers`, so weights need no conversion. JSON files beside them describe the model's shape and
+the tokenizer.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, get_args
+
+import torch
+from pydantic import ValidationError
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from model.formats.checkpoint import write_durably
+from model.formats.weights import encode_chunks, encode_weights, file_number
+from model.lora import SCALE, AdaptedLinear
+from model.tokenizer import END_TOKENS, PADDING, Tokenizer
+from model.transformer import Transformer
+from protocol.errors import CheckpointError, DataError, first_problem
+from protocol.manifest import Family, ModelSpec
+
+_DESCRIPTION_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json")
+_CHAT_TEMPLATE_FILE = "chat_template.jinja"
+_WEIGHT_FILES = "model*.safetensors"
+_WEIGHT_INDEX = "model.safetensors.index.json"
+_WEIGHT_TYPES = torch.float32, torch.float16, torch.bfloat16
+_LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
+"""The only stretched rotary embedding that model/transformer.py computes."""
+_LONGEST_CONTEXT = 131_072
+"""The manifest allows no longer context. Models with a longer one are used up to here."""
+
+_BYTE_FF = "ÿ"
+"""How byte-level tokenizers write byte 0xFF, which never occurs in UTF-8."""
+
+
+# ---- reading
+
+
+def download(name: str, *, with_weights: bool = True) -> Path:
+    """Download a model from the Hugging Face Hub, or find it among earlier downloads.
+
+    Args:
+        name: such as `Qwen/Qwen3-0.6B`.
+        with_weights: whether to download the weights too, and not only the model's shape and tokenizer.
+
+    Returns:
+        The folder with its files.
+
+    Raises:
+        DataError: there is no such model, it may not be downloaded, or the download failed.
+    """
+    from huggingface_hub import snapshot_download  # imported here because it takes a second and is seldom needed
+    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
+
+    patterns = [*_DESCRIPTION_FILES, _CHAT_TEMPLATE_FILE, *([_WEIGHT_FILES, _WEIGHT_INDEX] if with_weights else [])]
+    try:
+        return Path(snapshot_download(name, allow_patterns=patterns))
+    except GatedRepoError:
+        raise DataError(
+            f"{name} needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`"
+        ) from None
+    except (RepositoryNotFoundError, HFValidationError):
+        raise DataError(f"{name} is neither a folder nor a model on the Hugging Face Hub; check its spelling") from None
+    except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
+        reason = (str(error) or type(error).__name__).splitlines()[0]
+        raise DataError(
+            f"cannot download {name} from the Hugging Face Hub ({reason}); try again later, or name a folder"
+        ) from None
+
+
+def read_config(folder: Path) -> ModelSpec:
+    """The shape of a published model.
+
+    Raises:
+        DataError: config.json is missing or damaged, or the model has parts that model/transformer.py does not compute.
+    """
+    document = {name: value for name, value in _read_json(folder / "config.json").items() if value is not None}
+    _check_is_supported(folder, document)
+    rope = _rope(document)
+    try:
+        context = min(int(document["max_position_embeddings"]), _LONGEST_CONTEXT)
+        if document.get("sliding_window") and (
+            document["model_type"] == "mistral" or document.get("use_sliding_window")
+        ):
+            # We compute full attention, which is the same as long as the text fits into one window.
+            context = min(context, int(document["sliding_window"]))
+        return ModelSpec(
+            family=document["model_type"],
+            vocab_size=int(document["vocab_size"]),
+            hidden_size=int(document["hidden_size"]),
+            intermediate_size=int(document["intermediate_size"]),
+            num_layers=int(document["num_hidden_layers"]),
+            num_heads=int(document["num_attention_heads"]),
+            num_kv_heads=int(document.get("num_key_value_heads", document["num_attention_heads"])),
+            head_size=int(document.get("head_dim", 0)),
+            max_sequence_tokens=context,
+            rope_theta=float(rope["rope_theta"]),
+            rope_factor=float(rope["factor"]) if rope["rope_type"] == "llama3" else 1.0,
+            norm_eps=float(document["rms_norm_eps"]),
+            tie_embeddings=bool(document.get("tie_word_embeddings")),
+        )
+    except KeyError as error:
+        raise DataError(f"{folder}/config.json has no {error.args[0]}; download the model again") from None
+    except ValidationError as error:
+        raise DataError(f"{first_problem(error, f'{folder}/config.json', remedy='')}; use another model") from None
+    except (TypeError, ValueError) as error:
+        raise DataError(f"{folder}/config.json has a wrong value ({error}); download the model again") from None
+
+
+def _check_is_supported(folder: Path, document: Mapping[str, Any]) -> None:
+    family, rope = document.get("model_type"), _rope(document)
+    if family not in get_args(Family):
+        raise DataError(f"{folder} has a model of type {family}; use one of {', '.join(get_args(Family))}")
+    is_known_rope = rope["rope_type"] == "default" or rope.items() >= ({"rope_type": "llama3"} | _LLAMA3_ROPE).items()
+    unsupported = {
+        "quantization_config": document.get("quantization_config"),
+        "hidden_act": document.get("hidden_act", "silu") != "silu",
+        "attention_bias": document.get("attention_bias"),
+        "mlp_bias": document.get("mlp_bias"),
+        f"rope type {rope['rope_type']}": not is_known_rope,
+    }
+    if names := [name for name, is_used in unsupported.items() if is_used]:
+        raise DataError(f"{folder}/config.json has a setting that is not supported ({names[0]}); use another model")
+
+
+def _rope(document: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings of the rotary embedding. Versions of transformers write them under different names."""
+    rope = document.get("rope_scaling") or document.get("rope_parameters") or {}  # as in transformers
+    if not isinstance(rope, dict):
+        return {"rope_type": rope}
+    return {"rope_type": rope.get("type", "default"), "rope_theta": document.get("rope_theta", 10_000.0)} | rope
+
+
+def read_tokenizer(folder: Path) -> tuple[bytes, str]:
+    """The tokenizer.json of a published model, and the name of the token that ends a text.
+
+    Some files say that texts are cut or padded to a certain length. This is removed, so that whole texts are encoded.
+
+    Raises:
+        DataError: a file is missing, or names no token that ends a text.
+    """
+    if not (end := _special_token(folder, "eos_token")):
+        raise DataError(f"{folder}/tokenizer_config.json has no eos_token; add one, or use another model")
+    document = _read_json(folder / "tokenizer.json") | {"truncation": None, "padding": None}
+    return json.dumps(document, ensure_ascii=False).encode(), end
+
+
+def read_chat_template(folder: Path) -> str:
+    """How a published chat model writes conversations, as a Jinja template; empty if it has none."""
+    template = _chat_template(folder)
+    for name in ("bos_token", "eos_token"):  # exported tokenizers may have others
+        if name in template and (token := _special_token(folder, name)):
+            template = f"{{% set {name} = {json.dumps(token, ensure_ascii=False)} %}}{template}"
+    return template
+
+
+def _special_token(folder: Path, name: str) -> str:
+    token = _read_json(folder / "tokenizer_config.json").get(name)
+    token = token.get("content") if isinstance(token, dict) else token
+    return token if isinstance(token, str) else ""
+
+
+def _chat_template(folder: Path) -> str:
+    if (folder / _CHAT_TEMPLATE_FILE).is_file():
+        return (folder / _CHAT_TEMPLATE_FILE).read_text(encoding="utf-8", errors="replace")
+    found = _read_json(folder / "tokenizer_config.json").get("chat_template")
+    if isinstance(found, list):  # several templates with names
+        found = next((each.get("template") for each in found if each.get("name") == "default"), None)
+    return found if isinstance(found, str) else ""
+
+
+def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -> Iterator[bytes]:
+    """Read the weights of a published model.
+
+    Args:
+        in_16_bits: round fp32 weights to bf16, which halves the files.
+
+    Yields:
+        Safetensors files: one with embedding, final norm and head, then one per layer (see `file_number`).
+
+    Raises:
+        DataError: weights are missing, damaged or quantised, or do not belong to such a model.
+    """
+    with torch.device("meta"):
+        shapes = {name: parameter.shape for name, parameter in Transformer(config).named_parameters()}
+    found = _open_weights(folder)
+    embedding, head = "model.embed_tokens.weight", "lm_head.weight"
+    if config.tie_embeddings and head in found:
+        file = found.pop(head)
+        if embedding in found and not torch.equal(file.get_tensor(head), found[embedding].get_tensor(embedding)):
+            raise DataError(
+                f"{folder} has a head of its own, but config.json says that it is the embedding; set "
+                "tie_word_embeddings to false there"
+            )
+    if missing := sorted(shapes.keys() - found.keys()):
+        raise DataError(f"{folder} has no weights for {missing[0]}; download {_WEIGHT_FILES} again")
+    if unknown := sorted(found.keys() - shapes.keys()):
+        raise DataError(
+            f"{folder} has weights that a {config.family} model does not have ({unknown[0]}); use another model"
+        )
+    for number in range(1 + config.num_layers):
+        weights = {name: found[name].get_tensor(name) for name in shapes if file_number(name) == number}
+        for name, tensor in weights.items():
+            if tensor.shape != shapes[name]:
+                raise DataError(f"{folder}: {name} has another shape than in config.json; download the model again")
+            if tensor.dtype not in _WEIGHT_TYPES:
+                raise DataError(
+                    f"{folder}: {name} has type {tensor.dtype}; use a model in float32, float16 or bfloat16"
+                )
+            if not bool(tensor.isfinite().all()):
+                raise DataError(f"{folder}: {name} has values that are not finite; use another model")
+            if in_16_bits and tensor.dtype == torch.float32:
+                weights[name] = tensor.bfloat16()
+        yield encode_weights(weights)
+
+
+def _open_weights(folder: Path) -> dict[str, Any]:
+    """For the name of each tensor, the open file that contains it."""
+    try:
+        files: list[Any] = [safe_open(path, framework="pt") for path in _weight_files(folder)]
+    except (OSError, SafetensorError) as error:
+        raise DataError(f"the weights in {folder} cannot be read ({error}); download the model again") from None
+    if not files:
+        raise DataError(f"{folder} has no {_WEIGHT_FILES}; use a model with weights in this format")
+    # Old Llama models also have the angles of the rotary embedding, which are computed here.
+    return {name: file for file in files for name in file.keys() if not name.endswith("rotary_emb.inv_freq")}  # noqa: SIM118
+
+
+def _weight_files(folder: Path) -> list[Path]:
+    """The files that transformers reads. Others may be left over from an earlier version of the model."""
+    if (folder / "model.safetensors").is_file():
+        return [folder / "model.safetensors"]
+    if (folder / _WEIGHT_INDEX).is_file():
+        return [folder / name for name in sorted(set(_read_json(folder / _WEIGHT_INDEX)["weight_map"].values()))]
+    return sorted(folder.glob(_WEIGHT_FILES))
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    try:
+        document = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError, RecursionError):
+        raise DataError(f"{path} is missing or cannot be read; use a Hugging Face model that has this file") from None
+    return document if isinstance(document, dict) else {}
+
+
+# ---- export
+
+
+def export_huggingface(
+    folder: Path,
+    *,
+    config: ModelSpec,
+    weights: Mapping[str, Tensor],
+    tokenizer: bytes,
+    end_of_text: str,
+    chat_template: str = "",
+) -> None:
+    """Write config.json, generation_config.json, model.safetensors, tokenizer.json and tokenizer_config.json.
+
+    Args:
+        folder: made if missing; files of these names are replaced.
+        weights: the model's state dict.
+        tokenizer: the bytes of its tokenizer.json.
+        end_of_text: the token that ends a text.
+        chat_template: see `read_chat_template`.
+
+    Raises:
+        DataError: the tokenizer does not belong to the model.
+        CheckpointError: the folder cannot be written.
+    """
+    loaded = Tokenizer(tokenizer, end_of_text=end_of_text)
+    if loaded.vocab_size > config.vocab_size:
+        raise DataError(
+            f"the tokenizer has {loaded.vocab_size} tokens and the model {config.vocab_size}; "
+            "use the run's own tokenizer"
+        )
+    document = json.loads(tokenizer)
+    begin_id = next(iter(loaded.encode("")), loaded.eot_id)  # Llama's tokenizers begin each text with a token
+    padding_id = _padding_id(document, begin_id=begin_id, end_id=loaded.eot_id, chat_template=chat_template)
+    special_ids = {"bos": begin_id, "eos": loaded.eot_id, "pad": padding_id}
+    names = {token["id"]: token["content"] for token in document["added_tokens"]}
+    token_ids: dict[str, Any] = {f"{kind}_token_id": number for kind, number in special_ids.items()}
+    if len(loaded.end_ids) > 1:
+        token_ids["eos_token_id"] = sorted(loaded.end_ids)
+    token_names = {f"{kind}_token": names.get(number, end_of_text) for kind, number in special_ids.items()}
+    template = {"chat_template": chat_template} if chat_template else {}
+    documents = {
+        "config.json": _model_config(config) | token_ids,
+        "generation_config.json": token_ids,
+        "tokenizer.json": document,
+        "tokenizer_config.json": _tokenizer_config(config) | token_names | template,
+    }
+    _write(folder, "model.safetensors", weights, documents)
+
+
+def export_adapters(folder: Path, model: Transformer) -> None:
+    """Write the adapters as a folder that `peft` can load on top of the published model.
+
+    Raises:
+        CheckpointError: the folder cannot be written.
+    """
+    weights = {f"base_model.model.{name}.weight": p for name, p in model.named_parameters() if ".lora_" in name}
+    layers = {name: module for name, module in model.named_modules() if isinstance(module, AdaptedLinear)}
+    rank = next(iter(layers.values())).lora_A.shape[0]
+    settings = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": rank,
+        "lora_alpha": SCALE * rank,
+        "target_modules": sorted({name.rpartition(".")[2] for name in layers}),
+    }
+    _write(folder, "adapter_model.safetensors", weights, {"adapter_config.json": settings})
+
+
+def _write(folder: Path, name: str, weights: Mapping[str, Tensor], documents: Mapping[str, object]) -> None:
+    """Write the weights to the file `name`, and each document as JSON."""
+    if any((folder / other).exists() for other in {"config.json", "adapter_config.json"} - documents.keys()):
+        raise CheckpointError(f"{folder} already contains another kind of model; choose another folder")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        write_durably(folder / name, encode_chunks(weights, metadata={"format": "pt"}))
+        for file, document in documents.items():
+            write_durably(folder / file, [json.dumps(document, indent=2).encode() + b"\n"])
+    except OSError as error:
+        raise CheckpointError(
+            f"cannot export to {folder}: {error.strerror}; free space or name another folder"
+        ) from None
+
+
+def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_template: str) -> int:
+    """The id of the token that pads batches; adds one to `tokenizer` if necessary.
+
+    Most published tokenizers have special tokens besides those that begin and end a text or mark the turns of a chat, so
+    one of them is used. Ours have none, and the model has embeddings for the run's vocabulary only. So a new token
+    replaces the token for byte 0xFF, which never occurs in text.
+    """
+    added = tokenizer["added_tokens"]
+    special = [token for token in added if token["special"] and token["id"] not in (begin_id, end_id)]
+    special = [each for each in special if each["content"] not in END_TOKENS and each["content"] not in chat_template]
+    if special:
+        return int(max(special, key=lambda token: ("pad" in token["content"], token["id"]))["id"])
+    vocabulary = tokenizer["model"]["vocab"]
+    if _BYTE_FF not in vocabulary:
+        return end_id  # not a byte-level tokenizer
+    padding_id = vocabulary[PADDING] = vocabulary.pop(_BYTE_FF)
+    flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
+    added.append({"id": padding_id, "content": PADDING, "special": True, **flags})
+    return int(padding_id)
+
+
+def _model_config(config: ModelSpec) -> dict[str, Any]:
+    rope: dict[str, Any] = {"rope_type": "default"}
+    if config.rope_factor != 1.0:
+        rope = {"rope_type": "llama3", "factor": config.rope_factor} | _LLAMA3_ROPE
+    return {
+        "architectures": [f"{config.family.capitalize()}ForCausalLM"],
+        "model_type": config.family,
+        "vocab_size": config.vocab_size,
+        "hidden_size": config.hidden_size,
+        "intermediate_size": config.intermediate_size,
+        "num_hidden_layers": config.num_layers,
+        "num_attention_heads": config.num_heads,
+        "num_key_value_heads": config.num_kv_heads,
+        "head_dim": config.head_dim,
+        "max_position_embeddings": config.max_sequence_tokens,
+        "rms_norm_eps": config.norm_eps,
+        "tie_word_embeddings": config.tie_embeddings,
+        "hidden_act": "silu",
+        "attention_bias": False,
+        "mlp_bias": False,
+        "sliding_window": config.max_sequence_tokens if config.family == "mistral" else None,
+        # Version 5 of transformers reads rope_parameters and dtype; version 4 reads the other names.
+        "rope_parameters": rope | {"rope_theta": config.rope_theta},
+        "rope_scaling": rope,
+        "rope_theta": config.rope_theta,
+        "dtype": "float32",
+        "torch_dtype": "float32",
+        "transformers_version": "5.0.0",  # without it, 4.57 warns that the tokenizer is wrong
+    }
+
+
+def _tokenizer_config(config: ModelSpec) -> dict[str, Any]:
+    return {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "padding_side": "left",  # generation continues at the right end of each prompt
+        # Without this, version 4 adds token_type_ids, which `generate` refuses.
+        "model_input_names": ["input_ids", "attention_mask"],
+        "model_max_length": config.max_sequence_tokens,
+        "clean_up_tokenization_spaces": False,
+    }

@@ -1,0 +1,140 @@
+"""Runs `llm-node bootstrap` and `llm-node join` in a terminal: event loop, signals and output.
+
+After Ctrl-C, SIGTERM or a closed terminal (SIGHUP) a peer drops the step in progress, saves its state, and announces in
+the directory that it leaves. Before training has begun, the command ends at once. A second Ctrl-C also ends it at once.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import uvloop
+from rich.console import Console
+
+from node.cli.live import BootstrapView, LiveView, print_event, print_json, run_lines, safe_stream, summary_lines
+from node.events.log import EventLog, LogToEvents
+from node.machine.home import Home
+from node.organiser.serve import serve_run
+from node.peer.join import join
+from node.peer.peer import Peer, PeerOptions, Summary
+from protocol.errors import LlmNodeError, first_leaf
+from protocol.libp2p.daemon import DaemonConfig
+
+T = TypeVar("T")
+
+
+def run_bootstrap(
+    home: Home, manifest: Path, config: DaemonConfig, *, http: tuple[str, int] | None, name: str, as_json: bool
+) -> None:
+    """Run a bootstrap node until a signal arrives."""
+    console = Console(file=safe_stream(sys.stdout))
+    view = BootstrapView(console)
+
+    async def main(log: EventLog) -> None:
+        this = asyncio.current_task()
+        assert this is not None
+        _on_signals(this.cancel)
+        with contextlib.suppress(asyncio.CancelledError), contextlib.nullcontext() if as_json else view:
+            await serve_run(home, manifest, config, http=http, name=name, events=log)
+
+    with _event_log() as log:
+        log.listen(partial(print_json, console) if as_json else view)
+        _run(main(log))
+
+
+def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, as_json: bool) -> None:
+    """Take part in a run until it ends or a signal arrives, and print a summary."""
+    console = Console(file=safe_stream(sys.stdout))
+    live = LiveView(console) if console.is_terminal and not as_json else None
+
+    async def main(log: EventLog) -> Summary:
+        this = asyncio.current_task()
+        assert this is not None
+        _on_signals(this.cancel)  # until `on_start` has a peer that can leave properly
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def on_start(peer: Peer) -> None:
+                _on_signals(lambda: _leave(peer, this, log))
+                if not as_json:
+                    _print_lines(console, run_lines(peer.manifest))
+                if live is not None:
+                    await stack.enter_async_context(live.showing(peer))
+
+            return await join(home, config, options, events=log, on_start=on_start)
+
+    with _event_log() as log:
+        log.listen(partial(print_json, console) if as_json else live or partial(print_event, console))
+        summary = _run(main(log))
+        if as_json:
+            log.emit("summary", **asdict(summary))
+        else:
+            _print_lines(console, summary_lines(summary))
+    if summary.is_replaced:
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # the same command joins the new run
+
+
+def _print_lines(console: Console, lines: list[str]) -> None:
+    """Print lines, which are wrapped between words only in a terminal."""
+    console.print("\n".join(lines), markup=False, highlight=False, soft_wrap=not console.is_terminal)
+
+
+@contextlib.contextmanager
+def _event_log() -> Iterator[EventLog]:
+    """An event log that also receives the messages of `logging`, which would otherwise appear on standard error."""
+    log = EventLog()
+    handler = LogToEvents(log)
+    logging.getLogger().addHandler(handler)
+    try:
+        yield log
+    finally:
+        logging.getLogger().removeHandler(handler)
+
+
+def _leave(peer: Peer, joining: asyncio.Task[Any], log: EventLog) -> None:
+    """Save the state and leave the run."""
+    if peer.progress.state == "joining":
+        joining.cancel()
+    else:
+        log.emit("leaving")
+        peer.stop()
+
+
+def _on_signals(leave: Callable[[], object]) -> None:
+    """Call `leave` at the first signal. After that, Ctrl-C ends the process at once, and the other signals are ignored,
+    because a closing terminal sends SIGHUP twice."""
+    is_leaving = False
+
+    def on_signal(number: signal.Signals) -> None:
+        nonlocal is_leaving
+        if not is_leaving:
+            is_leaving = True
+            leave()
+        elif number == signal.SIGINT:
+            Console(file=safe_stream(sys.stdout)).show_cursor()  # the live panel has hidden the cursor
+            os._exit(130)
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # it is ignored under `nohup`
+            asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
+
+
+def _run(main: Coroutine[Any, Any, T]) -> T:
+    """Run `main` on uvloop. An error for the user is raised by itself, not inside an exception group."""
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            return runner.run(main)
+    except BaseExceptionGroup as group:
+        expected, bugs = group.split(LlmNodeError)
+        if expected is None or bugs is not None:
+            raise
+        raise first_leaf(expected) from None
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None

@@ -1,0 +1,260 @@
+"""Loads the trained model of a run, to continue texts with it or to export it for `transformers`.
+
+The model comes from the newest checkpoint in this home: the mean weights of the last rounds if it has them, else those
+after the last averaging. In the home of a bootstrap node, it comes from the copies that this node has collected
+(node/state/archive.py).
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from averaging.replica import FlatParameters
+from model.formats.checkpoint import load_newest
+from model.formats.huggingface import export_adapters, export_huggingface
+from model.lora import MergedWeights
+from model.tokenizer import Tokenizer
+from model.transformer import KeyValueCache, Transformer, stage_layers
+from node.machine.capacity import free_memory_bytes
+from node.machine.home import Home, kept_manifest
+from node.state.archive import ALL_FILE, assemble, read_copies
+from node.training.initial_model import initial_model
+from protocol.blobs import BlobStore
+from protocol.errors import DataError, UserError
+from protocol.manifest import Manifest
+
+_ROWS_AT_ONCE = 8192
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainedModel:
+    """A model and its tokenizer."""
+
+    manifest: Manifest
+    model: Transformer
+    tokenizer: Tokenizer
+    tokenizer_json: bytes
+    round: int
+
+    def sample(self, prompt: str, *, max_tokens: int, temperature: float, top_p: float, seed: int) -> Iterator[str]:
+        """Yield pieces of text that continue `prompt`. No piece ends in the middle of a character."""
+        if 4 * self.manifest.model.num_parameters < free_memory_bytes():
+            self.model.float()  # untrained weights have 16 bits, and would be converted again for each token
+        tokens = self.tokenizer.encode(prompt) or [self.tokenizer.eot_id]
+        num_given = len(tokens)
+        shown = self.tokenizer.decode(tokens)  # Llama's tokenizers omit a space at the beginning, so decode all tokens
+        for token in generate(
+            self.model, tokens, max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed
+        ):
+            if token in self.tokenizer.end_ids:
+                if len(tokens) > num_given:
+                    return
+                continue  # the model took the prompt for a complete document, and begins a new one
+            tokens.append(token)
+            text = self.tokenizer.decode(tokens)
+            if not text.endswith("\N{REPLACEMENT CHARACTER}"):
+                yield text[len(shown) :]
+                shown = text
+
+    def omit_stages(self, stages: Iterable[int]) -> None:
+        """Compute without these stages from now on, as a pipeline does when all peers of a stage have left.
+
+        Raises:
+            UserError: a stage does not exist, or is stage 0, which contains embedding and output head.
+        """
+        num_stages = self.manifest.pipeline.stages
+        wrong = [stage for stage in stages if not 0 < stage < num_stages]
+        if wrong:
+            possible = f"choose from 1 to {num_stages - 1}" if num_stages > 1 else "the model is not split into stages"
+            raise UserError(f"cannot skip stage {wrong[0]} of {self.manifest.name}; {possible}")
+        parts = stage_layers(self.model.config.num_layers, num_stages)
+        for layer in {layer for stage in stages for layer in parts[stage]}:
+            del self.model.model.layers[str(layer)]
+
+    def export(self, folder: Path, *, only_adapters: bool = False) -> None:
+        """Write a Hugging Face model folder, or a folder with the trained adapters for `peft`.
+
+        Raises:
+            CheckpointError: the folder cannot be written.
+            UserError: the run trains no adapters.
+        """
+        if only_adapters:
+            if not self.manifest.inner.lora_rank:
+                raise UserError(f"{self.manifest.name} trains the whole model, not adapters; export without --adapter")
+            export_adapters(folder, self.model)
+            return
+        export_huggingface(
+            folder,
+            config=self.manifest.model,
+            weights=MergedWeights(self.model),
+            tokenizer=self.tokenizer_json,
+            end_of_text=self.manifest.tokenizer.end_of_text,
+            chat_template=self.manifest.tokenizer.chat_template,
+        )
+
+
+def load_run(home: Home, run: str | None) -> tuple[Manifest, Path]:
+    """The manifest and folder of a run in this home.
+
+    Args:
+        run: name of the run or beginning of its id; None for the latest run.
+
+    Raises:
+        UserError: no run fits, or several do.
+    """
+    fitting: list[tuple[Manifest, Path]] = []
+    damaged: list[UserError] = []
+    for folder in home.runs():
+        try:
+            manifest = kept_manifest(folder).manifest
+        except UserError as error:
+            damaged.append(error)
+            continue
+        if run is None or manifest.name == run or manifest.run_id.startswith(run):
+            fitting.append((manifest, folder))
+    if len({manifest.run_id for manifest, _ in fitting}) > 1 and run is not None:
+        ids = ", ".join(manifest.run_id[:12] for manifest, _ in fitting)
+        raise UserError(f"several runs fit {run!r}; choose one of {ids} with --run")
+    if fitting:
+        return fitting[-1]
+    if damaged:
+        raise damaged[-1]
+    named = "" if run is None else f" {run!r}"
+    raise UserError(f"no run{named} in {home.root}; join one first, or choose another home with --home")
+
+
+def load_trained(home: Home, run: str | None) -> TrainedModel:
+    """The newest model of a run.
+
+    Raises:
+        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or there is too little memory.
+    """
+    manifest, folder = load_run(home, run)
+    store = BlobStore(home.blobs)
+    load = _load_stages if manifest.pipeline.stages > 1 else _load_checkpoint
+    model, round = load(manifest, folder, store)
+    tokenizer_json = store.read(manifest.tokenizer_blob)
+    tokenizer = Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text)
+    model.eval()
+    return TrainedModel(manifest=manifest, model=model, tokenizer=tokenizer, tokenizer_json=tokenizer_json, round=round)
+
+
+def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> tuple[Transformer, int]:
+    """The model in the newest checkpoint, or in the copy of a bootstrap node if that is newer, and its round."""
+    loaded, copy = load_newest(folder / "checkpoints"), read_copies(folder / ALL_FILE).get(0)
+    if copy is not None and (loaded is None or loaded.meta["round"] < copy.round):
+        return _load_stages(manifest, folder, store)
+    if loaded is None:
+        raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
+    model, weights = _empty_model(manifest, store), loaded.tensors.get("mean", loaded.tensors.get("replica.base"))
+    flat = FlatParameters(model)
+    if weights is None or weights.shape != flat.theta.shape:
+        raise UserError(f"the checkpoint in {folder} does not fit run {manifest.name}; move it away and join again")
+    model.load_state_dict(flat.views(weights), strict=False, assign=True)
+    return model, int(loaded.meta["round"])
+
+
+def _load_stages(manifest: Manifest, folder: Path, store: BlobStore) -> tuple[Transformer, int]:
+    """The model that a bootstrap node has collected, and the round of its oldest stage."""
+    if not manifest.inner.lora_rank:
+        _check_memory(manifest, 4 * manifest.model.num_parameters)
+    weights, round = assemble(manifest, folder, store)
+    model = _empty_model(manifest, store)
+    model.load_state_dict(weights, strict=not manifest.inner.lora_rank, assign=True)
+    return model, round
+
+
+def _empty_model(manifest: Manifest, store: BlobStore) -> Transformer:
+    """The run's model without memory for the weights that were trained."""
+    if manifest.inner.lora_rank:
+        _check_memory(manifest, 2 * manifest.model.num_parameters)
+        return initial_model(manifest, None, store)
+    with torch.device("meta"):
+        return Transformer(manifest.model)
+
+
+def _check_memory(manifest: Manifest, needed_bytes: int) -> None:
+    """Check that weights fit into memory. Those in a checkpoint need no check, because they stay on the disk."""
+    if needed_bytes > (free_bytes := free_memory_bytes()):
+        raise UserError(
+            f"the model of {manifest.name} needs {needed_bytes / 2**30:.1f} GiB of memory, and {free_bytes / 2**30:.1f} GiB "
+            "are free; close other programs, or copy this home to a larger machine"
+        )
+
+
+# ---- sampling, one token at a time ----
+
+
+def generate(
+    model: Transformer,
+    prompt_tokens: Sequence[int],
+    *,
+    max_tokens: int,
+    temperature: float = 0.8,
+    top_p: float = 0.95,
+    seed: int = 0,
+) -> Iterator[int]:
+    """Continue a prompt.
+
+    The whole prompt is processed once and fills a key/value cache. After that, only the newest token is processed in each
+    step. When the context is full, the cache is rebuilt from the last half context of the text. So a long pass is needed
+    only once per half context, not for every token.
+
+    Args:
+        prompt_tokens: at least one token. Of a prompt that is longer than the context, only the end is used.
+        max_tokens: number of tokens to yield. Generation does not stop at an end-of-text token; the caller may stop.
+        temperature: 0 always picks the likeliest token.
+        top_p: sample among the likeliest tokens whose probabilities add up to this value.
+
+    Yields:
+        Token ids.
+
+    Raises:
+        DataError: an empty prompt, a token outside the vocabulary, or a setting out of range.
+    """
+    if not prompt_tokens:
+        raise DataError("the prompt is empty; give at least one token")
+    if min(prompt_tokens) < 0 or max(prompt_tokens) >= model.config.vocab_size:
+        raise DataError("the prompt has tokens outside the model's vocabulary; use the run's own tokenizer")
+    if temperature < 0 or not 0 < top_p <= 1:
+        raise DataError("temperature must be at least 0, and top_p above 0 and at most 1")
+    return _continue(model, list(prompt_tokens), max_tokens, (temperature, top_p), torch.Generator().manual_seed(seed))
+
+
+def _continue(
+    model: Transformer, text: list[int], max_tokens: int, sampling: tuple[float, float], source: torch.Generator
+) -> Iterator[int]:
+    context = model.config.max_sequence_tokens
+    pending, cache = text[-context:], None
+    for _ in range(max_tokens):
+        if cache is not None and cache.num_tokens + len(pending) > context:
+            pending, cache = text[-max(1, context // 2) :], None
+        if cache is None:
+            room = min(context, len(pending) + max_tokens)
+            cache = KeyValueCache(model.config, max_tokens=room, device=model.head_weight.device)
+        token = _sample(_next_logits(model, pending, cache), sampling, source)
+        text.append(token)
+        pending = [token]
+        yield token
+
+
+@torch.no_grad()
+def _next_logits(model: Transformer, pending: list[int], cache: KeyValueCache) -> Tensor:
+    weight = model.head_weight
+    hidden = model(model.embed(torch.tensor([pending], device=weight.device)), cache)
+    last = model.model.norm(hidden[0, -1]).float()
+    # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
+    return torch.cat([torch.mv(rows.float(), last) for rows in torch.split(weight, _ROWS_AT_ONCE)]).cpu()
+
+
+def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generator) -> int:
+    temperature, top_p = sampling
+    if temperature < 1e-6:  # dividing by it could give infinity
+        return int(logits.argmax())
+    probabilities, order = torch.softmax(logits / temperature, dim=-1).sort(descending=True, stable=True)
+    outside = probabilities.cumsum(0) - probabilities >= top_p  # the likeliest token always stays inside
+    probabilities = probabilities.masked_fill(outside, 0.0)
+    return int(order[torch.multinomial(probabilities, 1, generator=source)])

@@ -1,0 +1,78 @@
+"""The objects that all parts of a training peer use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from averaging.clock import RoundClock
+from node.events.log import EventLog
+from node.machine.compute import Compute
+from node.swarm.progress import Progress
+from node.swarm.service import Resources, Service
+from protocol.identity import Identity
+from protocol.manifest import Manifest, SignedManifest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Session:
+    """One peer's participation in one run.
+
+    Args:
+        manifest: describes the run.
+        service: the peer's network services, directory and blob store.
+        compute: runs all work that uses torch.
+        clock: gives the current round.
+        progress: the peer's counters, which it publishes in its record.
+    """
+
+    manifest: Manifest
+    service: Service
+    compute: Compute
+    clock: RoundClock
+    progress: Progress
+
+    @classmethod
+    def create(
+        cls,
+        signed: SignedManifest,
+        resources: Resources,
+        *,
+        compute: Compute,
+        name: str = "",
+        service_type: Callable[..., Service] = Service,
+    ) -> Session:
+        """Create the service, the clock and the counters of a peer called `name`."""
+        manifest, unix_time = signed.manifest, resources.unix_time
+        progress = Progress(
+            run=manifest.run_id,
+            peer=resources.identity.peer_id,
+            name=name,
+            traffic=resources.transport.traffic,
+            unix_time=unix_time,
+        )
+        return cls(
+            manifest=manifest,
+            service=service_type(signed, resources, record=progress.record),
+            compute=compute,
+            clock=RoundClock(
+                round_s=manifest.sync.round_s, has_end=manifest.sync.total_rounds > 0, unix_time=unix_time
+            ),
+            progress=progress,
+        )
+
+    @property
+    def identity(self) -> Identity:
+        """The key of this peer."""
+        return self.service.resources.identity
+
+    @property
+    def events(self) -> EventLog:
+        """The event log of this node."""
+        return self.service.resources.events
+
+    @property
+    def folder(self) -> Path | None:
+        """The folder of the run; None in simulations, which write nothing to disk."""
+        return self.service.resources.folder

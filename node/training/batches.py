@@ -1,0 +1,203 @@
+"""Provides the training batches of each round.
+
+In runs with data of kind `files` or `stdlib`, the tokens are divided into shards of about 1 MiB, which peers download
+from each other when they need them. A hash of run, peer and round determines which shard a peer uses. So no node has to
+distribute work, nothing is reassigned when a peer leaves, and two peers rarely use the same tokens at the same time. A
+fast peer uses several shards in a round, which are called parts. In runs of kind `local`, each volunteer's own files are
+used, which never leave the machine.
+"""
+
+import asyncio
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from model.data.corpus import TextReport, iter_files
+from model.data.shards import RoundBatches, ShardIndex, Tokens, assigned_shard, decode_tokens, token_dtype
+from model.tokenizer import MAX_TOKENIZER_BYTES, Tokenizer
+from node.events.log import EventLog
+from node.swarm.session import Session
+from protocol.blob_transfer import fetch_blob
+from protocol.blobs import BlobDamagedError, BlobStore
+from protocol.errors import TransportError, UserError
+from protocol.identity import BlobId, PeerId
+from protocol.manifest import Manifest
+
+MAX_SHARD_BYTES = 16 << 20
+MAX_INDEX_BYTES = 64 << 20
+MAX_SHARDS = 2000
+"""Number of shards that a peer stores, about 2 GB. In a long run, all shards would fill the volunteer's disk."""
+RETRY_S = 2.0
+"""Time between two attempts to download a shard while no other shard is stored here."""
+
+
+class BatchSource(ABC):
+    """Provides the batches of each round."""
+
+    @abstractmethod
+    async def batches(self, round: int, part: int = 0) -> RoundBatches:
+        """The batches of a part of `round`; the same again after a restart. This may wait for the network."""
+
+    async def prefetch(self, round: int, part: int = 0) -> None:  # noqa: B027  # most sources download nothing
+        """Download the data for `batches` in advance. Network errors are reported as events, not raised."""
+
+
+class LocalSource(BatchSource):
+    """Batches from the volunteer's own files."""
+
+    def __init__(self, tokens: Tokens, *, seed: str, sequence_tokens: int) -> None:
+        self._tokens, self._seed, self._sequence_tokens = tokens, seed, sequence_tokens
+        self.num_sequences = RoundBatches(tokens, seed=0, sequence_tokens=sequence_tokens).num_separate
+
+    async def batches(self, round: int, part: int = 0) -> RoundBatches:
+        return RoundBatches(self._tokens, seed=_seed(self._seed, round, part), sequence_tokens=self._sequence_tokens)
+
+
+class ShardSource(BatchSource):
+    """Batches from shards that are downloaded from other peers, stored on disk, and served to others.
+
+    Raises:
+        UserError: all shards are shorter than one sequence.
+    """
+
+    def __init__(
+        self,
+        index: ShardIndex,
+        *,
+        manifest: Manifest,
+        peer: PeerId,
+        store: BlobStore,
+        fetch: Callable[[BlobId], Any],
+        events: EventLog,
+    ) -> None:
+        self._manifest, self._peer = manifest, peer
+        # The last shard of a run may be shorter than one sequence.
+        self._shards = [BlobId(blob) for blob, tokens in index.entries if tokens > manifest.inner.sequence_tokens]
+        if not self._shards:
+            raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
+        self._store, self._fetch, self._events = store, fetch, events
+        self._run = manifest.run_id
+
+    def shard_of(self, round: int, part: int = 0) -> BlobId:
+        """The shard that this peer uses in a part of `round`."""
+        return self._shards[assigned_shard(self._run, self._peer, round, part, len(self._shards))]
+
+    async def batches(self, round: int, part: int = 0) -> RoundBatches:
+        tokens = decode_tokens(await self._read(self.shard_of(round, part)), self._manifest.model.vocab_size)
+        seed = _seed(f"{self._run}{self._peer}", round, part)
+        return RoundBatches(tokens, seed=seed, sequence_tokens=self._manifest.inner.sequence_tokens)
+
+    async def prefetch(self, round: int, part: int = 0) -> None:
+        if not part:  # once per round is enough
+            await asyncio.to_thread(self._remove_oldest)
+        blob = self.shard_of(round, part)
+        if not self._store.has(blob):
+            try:
+                await self._fetch(blob)
+            except (TransportError, UserError) as error:
+                self._events.emit("prefetch_failed", shard=blob[:12], round=round, reason=str(error))
+
+    async def _read(self, wanted: BlobId) -> bytes:
+        """Read the wanted shard, or another one if the wanted shard is not stored here. Training waits for the network
+        only while no shard is stored at all."""
+        failed: set[BlobId] = set()
+        here = [wanted] if self._store.has(wanted) else await asyncio.to_thread(self._shards_here)
+        blob = wanted if wanted in here or not here else here[int(wanted[:8], 16) % len(here)]
+        if blob != wanted:
+            self._events.emit("shard_late", shard=wanted[:12])
+        while True:
+            try:
+                if not self._store.has(blob):
+                    await self._fetch(blob)
+                return await asyncio.to_thread(self._store.read, blob)
+            except BlobDamagedError as error:  # the store has removed it, so the next pass downloads it again
+                self._events.emit("blob_damaged", blob=blob[:12], reason=str(error))
+            except (TransportError, UserError) as error:
+                failed.add(blob)
+                usable = [entry for entry in await asyncio.to_thread(self._shards_here) if entry not in failed]
+                self._events.emit("shard_unavailable", shard=blob[:12], reason=str(error), fallback=bool(usable))
+                if usable:
+                    blob = usable[int(wanted[:8], 16) % len(usable)]
+                else:
+                    failed.clear()
+                    blob = wanted
+                    await asyncio.sleep(RETRY_S)
+
+    def _remove_oldest(self) -> None:
+        if self._peer == self._manifest.organiser:  # other peers may not have these shards
+            return
+        with suppress(OSError, UserError):  # the disk cannot be written, or another thread has removed a shard
+            here = sorted(self._shards_here(), key=lambda shard: self._store.path(shard).stat().st_mtime)
+            for shard in here[:-MAX_SHARDS]:
+                self._store.remove(shard)
+
+    def _shards_here(self) -> list[BlobId]:
+        stored = set(self._store.blobs())  # one look at the disk, because there may be thousands of shards
+        return [shard for shard in self._shards if shard in stored]
+
+
+async def open_source(session: Session, *, local_data: Path | None) -> tuple[BatchSource, Tokens]:
+    """Download the data that training needs before the first step.
+
+    Args:
+        local_data: folder of the volunteer's own text, for a run of kind `local`.
+
+    Returns:
+        The batch source and the held-out tokens [T].
+
+    Raises:
+        UserError, DataError: a `local` run without `--data`, a folder without usable text, or blobs that contradict the
+            manifest.
+        TransportError: no peer can provide the data at the moment.
+    """
+    manifest, service, events = session.manifest, session.service, session.events
+    store, peer = service.store, session.identity.peer_id
+
+    async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
+        await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)
+
+    async def read(blob: BlobId, max_bytes: int) -> bytes:
+        try:
+            if store.has(blob):
+                return await asyncio.to_thread(store.read, blob)
+        except BlobDamagedError as error:
+            events.emit("blob_damaged", blob=blob[:12], reason=str(error))
+        await fetch(blob, max_bytes)
+        return await asyncio.to_thread(store.read, blob)
+
+    # The tokenizer is also downloaded if it is not used here, so that other peers can get it from this one.
+    tokenizer_json = await read(manifest.tokenizer_blob, MAX_TOKENIZER_BYTES)
+    heldout = decode_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest.model.vocab_size)
+    if local_data is not None and manifest.data.index is not None:
+        raise UserError(f"{manifest.name} trains on public text; join without --data")
+    if manifest.data.index is None:
+        if local_data is None:
+            raise UserError("this run trains on each volunteer's own files; name a folder of text with --data FOLDER")
+        report = TextReport()
+        tokenizer = Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text)
+        tokens = await asyncio.to_thread(_tokenise, local_data, tokenizer, report, manifest.tokenizer.chat_template)
+        events.emit("text_read", summary=str(report))
+        if len(tokens) <= manifest.inner.sequence_tokens:
+            raise UserError(f"{local_data} contains only {len(tokens)} tokens of text; add more files")
+        source: BatchSource = LocalSource(
+            tokens, seed=f"{manifest.run_id}{peer}", sequence_tokens=manifest.inner.sequence_tokens
+        )
+    else:
+        index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
+        source = ShardSource(index, manifest=manifest, peer=peer, store=store, fetch=fetch, events=events)
+    return source, heldout
+
+
+def _tokenise(folder: Path, tokenizer: Tokenizer, report: TextReport, chat_template: str) -> Tokens:
+    dtype = token_dtype(tokenizer.vocab_size)
+    documents = iter_files(folder, report, chat_template=chat_template)
+    return np.concatenate([np.asarray([*tokenizer.encode(text), tokenizer.eot_id], dtype) for text in documents])
+
+
+def _seed(text: str, round: int, part: int) -> int:
+    return int.from_bytes(hashlib.sha256(f"{text}/{round}/{part}".encode()).digest()[:8], "big")

@@ -1,0 +1,137 @@
+"""The model at the start of a run: with random weights, or with those of a published model.
+
+Random weights are computed by each peer. Those of a published model are distributed as blobs, at first by the
+organiser's node, later also by peers that have them.
+"""
+
+from typing import overload
+
+import torch
+
+from model.formats.weights import decode_weights, file_number, initialise, weights_sha256
+from model.lora import add_adapters
+from model.transformer import Stage, Transformer, recompute_layers
+from node.machine.capacity import has_own_memory
+from node.swarm.service import Service
+from protocol.blob_transfer import fetch_blob
+from protocol.blobs import BlobStore
+from protocol.errors import UserError
+from protocol.identity import BlobId
+from protocol.manifest import Manifest
+
+Device = torch.device | str
+
+
+def model_shapes(manifest: Manifest, stage: int | None) -> Stage:
+    """The whole model (`stage` None) or one stage, without memory for its weights."""
+    with torch.device("meta"):
+        model = _new_model(manifest, stage)
+        if manifest.inner.lora_rank:
+            add_adapters(model, manifest.inner.lora_rank)
+    return model
+
+
+def _new_model(manifest: Manifest, stage: int | None) -> Stage:
+    return Transformer(manifest.model) if stage is None else Stage(manifest.model, stage, manifest.pipeline.stages)
+
+
+def max_weights_bytes(manifest: Manifest) -> int:
+    """Size limit of a file with weights of this run: 4 bytes per parameter, and 1 MiB for the header."""
+    num_parameters = manifest.model.num_parameters
+    if manifest.inner.lora_rank:  # on a small model, adapters can be larger than the model itself
+        num_parameters = sum(parameter.numel() for parameter in model_shapes(manifest, None).parameters())
+    return 4 * num_parameters + (1 << 20)
+
+
+async def fetch_initial_files(manifest: Manifest, service: Service, stage: int | None) -> None:
+    """Download the files that `initial_model` needs and that are not here yet.
+
+    Raises:
+        TransportError: no peer provides them at the moment.
+    """
+    if not (files := manifest.initial_state.files):
+        return
+    numbers = sorted({file_number(name) for name, _ in model_shapes(manifest, stage).named_parameters()})
+    missing = [BlobId(files[number]) for number in numbers if not service.store.has(BlobId(files[number]))]
+    if missing:
+        service.events.emit("fetching_weights", files=len(missing))
+    for blob in missing:
+        await fetch_blob(
+            blob,
+            transport=service.transport,
+            store=service.store,
+            donors=service.donors,
+            max_bytes=max_weights_bytes(manifest),
+        )
+
+
+@overload
+def initial_model(
+    manifest: Manifest, stage: None, store: BlobStore | None, *, device: Device = "cpu", saves_memory: bool = False
+) -> Transformer: ...
+
+
+@overload
+def initial_model(
+    manifest: Manifest, stage: int, store: BlobStore | None, *, device: Device = "cpu", saves_memory: bool = False
+) -> Stage: ...
+
+
+def initial_model(
+    manifest: Manifest,
+    stage: int | None,
+    store: BlobStore | None,
+    *,
+    device: Device = "cpu",
+    saves_memory: bool = False,
+) -> Stage:
+    """The whole model (`stage` None) or one stage, with the weights and adapters with which the run starts.
+
+    Args:
+        store: has the files that `fetch_initial_files` downloads; not needed for random weights.
+        device: the device of the model.
+        saves_memory: compute layers again in the backward pass. If only adapters are trained, also keep the weights of
+            the layers in 4 bits instead of 16. Otherwise, a whole model on a graphics card gets 16 bits per weight
+            instead of 32. In main memory that would save nothing, because averaging needs the weights in 32 bits.
+
+    Raises:
+        UserError: random weights differ from those of the organiser, or a file is damaged.
+        CheckpointError: a file does not fit the model.
+    """
+    state, rank = manifest.initial_state, manifest.inner.lora_rank
+    if state.files:
+        assert store is not None
+        with torch.device("meta"):  # memory is allocated only for the weights that are read
+            model = _new_model(manifest, stage).requires_grad_(not rank)
+        _read_weights(model, manifest, store, device=device, fixed_bits=4 if saves_memory else 16)
+    else:
+        model = _new_model(manifest, stage)
+    if rank or not state.files:
+        initialise(model, state.seed)
+    if stage is None and state.sha256 and weights_sha256(dict(model.named_parameters())) != state.sha256:
+        raise UserError(
+            "the initial weights made on this machine do not fit initial_state.sha256 in the manifest; "
+            "the organiser must run `llm-node init` again after changing the model"
+        )
+    if saves_memory:
+        recompute_layers(model)
+        if stage is None and not rank and has_own_memory(device):
+            for parameter in model.parameters():
+                parameter.data = parameter.data.bfloat16()
+    return model.to(device)
+
+
+def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, *, device: Device, fixed_bits: int) -> None:
+    """Read the weights of a published model file by file, and add adapters if the run trains only these."""
+    rank = manifest.inner.lora_rank
+    all_shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
+    for number in sorted({file_number(name) for name in all_shapes}):
+        shapes = {name: shape for name, shape in all_shapes.items() if file_number(name) == number}
+        data = store.read(BlobId(manifest.initial_state.files[number]))
+        weights = decode_weights(data, shapes, keep_16_bits=True)
+        for name, tensor in weights.items():  # copied, because they share the memory of the file
+            keeps_16_bits = rank and tensor.ndim == 2
+            weights[name] = tensor.to(device, tensor.dtype if keeps_16_bits else torch.float32, copy=True)
+        model.load_state_dict(weights, strict=False, assign=True)
+        if rank and number:
+            add_adapters(model.get_submodule(f"model.layers.{number - 1}"), rank, fixed_bits=fixed_bits)

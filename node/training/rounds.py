@@ -1,0 +1,350 @@
+"""Trains in rounds of a fixed length, and averages the weights with other peers after each round.
+
+    train in round r ──► pack ──► train in round r + 1 ─────────────────────────► pack ──► …
+                           └─ exchange weights with partners ─► average between two steps
+
+The exchange runs in the background while training continues. If it is not finished when the next round ends, it is
+given up, and the peer keeps its own weights. A step that is in progress at the end of a round continues in the next one.
+So peers whose steps take longer than a round also exchange on time.
+
+To follow a whole round, read after this file: round_clock, trainer and gradients in node/; data, transformer and optim in
+model/; averager, pairing, exchange, replica and admission in averaging/; lattice and outer_step in kernels/.
+"""
+
+import asyncio
+import logging
+import math
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+
+from averaging.averager import Averager, ExchangeResult
+from averaging.clock import SUSPENDED_S
+from averaging.replica import Outcome, Update
+from model.data.shards import RoundBatches
+from node.machine.compute import Compute
+from node.swarm.session import Session
+from node.training.batches import BatchSource
+from node.training.trainer import StepStats, Trainer, TrainingState
+from protocol.directory import GONE_AFTER_S, ExchangeNote, SwarmView, bucket_to_visit
+from protocol.errors import OutOfMemoryError, UserError
+from protocol.identity import PeerId
+from protocol.manifest import MIN_AUTO_PARTNERS
+
+logger = logging.getLogger(__name__)
+
+EVALUATION_SHARE = 0.02
+"""Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
+or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
+FIRST_EVALUATION_SHARE = 0.5
+"""The first measurement may take this share of a round, because all later ones are compared with it."""
+RETRY_S = 300.0
+"""How long a peer waits if another program has taken so much memory that not even one sequence fits, such as a game."""
+MIN_EXCHANGE_SHARE = 0.5
+"""An exchange always gets at least this share of a round, even if a long step has delayed its start."""
+
+MAX_AHEAD = 7
+"""A fast peer downloads up to this many shards in advance, besides the next one. It may use one per second."""
+MANY_TIMEOUTS, TIMEOUT_PAUSE = 5, 8
+"""After timeouts in this many rounds in a row, a peer exchanges only in every eighth round, because each failed attempt
+also costs another peer a partner."""
+
+
+class InnerSteps(ABC):
+    """Takes inner steps, either on this peer's own batches (`BatchSteps`) or in a pipeline (`PipelineSteps`).
+
+    A peer that leaves cancels the step in progress. The weights must then be those before or after the whole step.
+    """
+
+    heldout_tokens = 0
+    """Number of tokens on which `evaluate` measures the loss."""
+
+    @abstractmethod
+    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
+        """Take one inner step on the round's batches; returns its statistics and the seconds that it took."""
+
+    @abstractmethod
+    async def evaluate(self) -> float | None:
+        """Measure the held-out loss; None if this peer does not measure it or fails to."""
+
+
+class BatchSteps(InnerSteps):
+    """Trains the whole model on this peer's own batches."""
+
+    def __init__(self, trainer: Trainer, compute: Compute) -> None:
+        self._trainer, self._compute = trainer, compute
+        self.heldout_tokens = trainer.manifest.data.heldout_tokens
+        self._is_cancelled = self._has_trained = False
+
+    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
+        assert batches is not None
+        while True:
+            try:
+                result = await self._try_step(batches)
+            except OutOfMemoryError:
+                if not self._has_trained:
+                    raise
+                logger.warning("another program needs the memory; trying again in five minutes")
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._has_trained = True
+                return result
+
+    async def _try_step(self, batches: RoundBatches) -> tuple[StepStats, float]:
+        parts, total_s = self._trainer.step(batches, must_pause=self._must_pause), 0.0
+        while True:
+            try:
+                stats, seconds = await self._compute.timed(next, parts)
+            except asyncio.CancelledError:
+                self._is_cancelled = True  # the thread must not begin another part of the step
+                raise
+            total_s += seconds
+            if stats is not None:
+                return stats, total_s
+            await self._compute.let_others_run()  # run all waiting calls now, because each pause of a step is costly
+
+    def _must_pause(self) -> bool:
+        return self._is_cancelled or self._compute.is_awaited
+
+    async def evaluate(self) -> float | None:
+        weights = self._trainer.flat.views(self._trainer.result)
+        try:
+            return await self._compute.run(self._trainer.evaluate, weights)
+        except UserError:  # another program has taken the memory
+            return None
+
+
+class RoundLoop:
+    """Trains, and averages the weights after each round.
+
+    Args:
+        session: the objects that all parts of the peer use.
+        trainer: the training state.
+        steps: takes the inner steps.
+        source: provides the batches; None if the steps need none.
+        view: the peers that train the same model or stage.
+        after_round: called with the round's number after each exchange, to save checkpoints and publish snapshots.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        *,
+        trainer: TrainingState,
+        steps: InnerSteps,
+        source: BatchSource | None,
+        view: SwarmView,
+        after_round: Callable[[int], Awaitable[None]],
+    ) -> None:
+        self._session, self._trainer, self._steps = session, trainer, steps
+        self._source, self._view, self._after_round = source, view, after_round
+        self._averager = new_averager(session, trainer)
+        self._step: asyncio.Task[tuple[StepStats, float]] | None = None
+        """The step in progress."""
+        self._evaluation_s = 0.0
+        """How long the last measurement of the held-out loss took."""
+        self.batches: RoundBatches | None = None
+        self._num_timeouts, self._next_exchange_round = 0, 0
+        """Number of rounds in a row whose exchanges took too long, and the round in which this peer exchanges again."""
+        self._part, self._prefetched = 0, 0
+        """The current part of the round's data, and the last one whose download was started (see node/training/batches.py)."""
+        self._downloads: list[asyncio.Task[None]] = []
+
+    async def run(self, *, cursor: int | None = None, max_rounds: int = 0) -> None:
+        """Train until the run ends or `max_rounds` rounds are done.
+
+        If this is cancelled, the training state is still valid, because no change to it is interrupted. The step in
+        progress is dropped.
+
+        Args:
+            cursor: position in the data of the first round, from a checkpoint; None to start at its beginning.
+            max_rounds: end after this many rounds; 0 for no limit.
+        """
+        session, trainer, clock = self._session, self._trainer, self._session.clock
+        self._start_clock(trainer.round)
+        present = min(int(clock.position), session.manifest.sync.total_rounds or sys.maxsize)
+        if trainer.round < present:  # the others have gone on since this peer's checkpoint
+            trainer.round, cursor = present, None
+        self._update_progress()
+        exchange: asyncio.Task[None] | None = None
+        async with self._averager, asyncio.TaskGroup() as tasks:
+            await session.service.beat()  # from now on, other peers can choose this one as a partner
+            while not self._is_over(max_rounds):
+                if self._source is not None:
+                    self.batches = await self._source.batches(trainer.round, 0)
+                    self._part = self._prefetched = 0
+                    if cursor is not None:
+                        self.batches.cursor, cursor = cursor, None
+                    self._downloads = [tasks.create_task(self._source.prefetch(trainer.round + 1))]
+                await self._train_until_round_ends(tasks)
+                if exchange is not None:
+                    await exchange
+                    # Python 3.11 can lose a cancellation if a task group in the exchange fails at the same moment.
+                    if (this := asyncio.current_task()) is not None and this.cancelling():
+                        raise asyncio.CancelledError
+                for download in self._downloads:
+                    download.cancel()
+                exchange = tasks.create_task(self._average(await self._close_round()))
+            if self._step is not None:
+                self._step.cancel()
+
+    def _start_clock(self, round: int) -> None:
+        """Take over the time of the other trainers. If they have all left, go on after the last round that the organiser's
+        node knows. So a peer that was away at the end of a run does not train the rest alone."""
+        organiser = self._session.service.directory.peers.get(PeerId(self._session.manifest.organiser))
+        round = max(round, organiser.round if organiser is not None else 0)
+        is_online = bool(self._session.service.directory.peers)
+        self._session.clock.start(round, self._view.trainers, is_online=is_online)
+
+    def _is_over(self, max_rounds: int) -> bool:
+        total = self._session.manifest.sync.total_rounds
+        has_done_enough = bool(max_rounds) and self._session.progress.rounds_done >= max_rounds
+        return has_done_enough or (bool(total) and self._trainer.round >= total)
+
+    async def _train_until_round_ends(self, tasks: asyncio.TaskGroup) -> None:
+        """Take steps until the round ends. A step that is not finished by then continues in the next round."""
+        trainer, clock, progress = self._trainer, self._session.clock, self._session.progress
+        while True:
+            # If the swarm is rounds behind, because other peers have started the run again, go back to their round.
+            clock.follow(self._view.trainers)
+            trainer.round = min(trainer.round, int(clock.position) + 1)
+            if (left_s := clock.left_s(trainer.round)) <= 0.0:
+                return
+            if self._step is None:
+                await self._prepare_data(tasks)
+                trainer.position = clock.position
+                self._step = tasks.create_task(self._steps.step(self.batches))
+            await asyncio.wait((self._step,), timeout=left_s)
+            if not self._step.done():
+                continue
+            stats, seconds = self._step.result()
+            self._step = None
+            now_s = asyncio.get_running_loop().time()
+            progress.count_step(loss=stats.loss, tokens=stats.tokens, seconds=seconds, now_s=now_s)
+            loss = round(stats.loss, 4) if math.isfinite(stats.loss) else None
+            self._session.events.emit("step", round=trainer.round, step=progress.step, loss=loss)
+            if progress.first_val_loss is None and trainer.steps_in_round == 1:
+                await self._evaluate(trainer.round)
+
+    async def _prepare_data(self, tasks: asyncio.TaskGroup) -> None:
+        """Go on to the next shard when this one is used up. Otherwise a fast peer would train on the same text many times
+        in a round."""
+        if self._source is None or self.batches is None:
+            return
+        if self.batches.used_share >= 1.0:
+            self.batches = await self._source.batches(self._trainer.round, self._part + 1)
+            self._part += 1
+            self._prefetched = max(self._part, self._prefetched)
+        elif self.batches.used_share >= 0.5:
+            num_ahead = 1 + min(self._part, MAX_AHEAD)
+            while self._prefetched < self._part + num_ahead:
+                self._prefetched += 1
+                self._downloads.append(tasks.create_task(self._source.prefetch(self._trainer.round, self._prefetched)))
+
+    async def _close_round(self) -> Update:
+        """Pack the weights and begin the next round. A slow peer skips rounds that the others have finished meanwhile."""
+        session, trainer = self._session, self._trainer
+        if session.clock.left_s(trainer.round) < -SUSPENDED_S:
+            # Other peers may have been suspended too. Wait until all records from before have expired, so that no peer
+            # takes over an old start time.
+            session.progress.run_started_at_s = None
+            await asyncio.sleep(GONE_AFTER_S)
+            await self._view.refresh()
+            self._start_clock(trainer.round + 1)
+        next_round = max(int(session.clock.position), trainer.round + 1)
+        if total := session.manifest.sync.total_rounds:
+            next_round = min(next_round, total)
+        num_divergences = trainer.num_divergences
+        update = await session.compute.run(trainer.end_round, next_round)
+        if trainer.num_divergences > num_divergences:
+            session.events.emit("diverged", round=update.round)
+        session.progress.rounds_done += 1
+        self._update_progress()
+        return update
+
+    async def _average(self, update: Update) -> None:
+        """Exchange the packed weights with partners, average them, and measure the held-out loss."""
+        session, trainer = self._session, self._trainer
+        min_s = MIN_EXCHANGE_SHARE * session.manifest.sync.round_s
+        deadline_s = asyncio.get_running_loop().time() + max(session.clock.left_s(update.round + 1), min_s)
+        results = await self._exchange(update, deadline_s=deadline_s)
+        outcome = await session.compute.run(trainer.apply, [each.remote for each in results if each.remote is not None])
+        for note in (exchange_note(each, outcome, round=update.round) for each in results):
+            session.progress.count_exchange(note)
+            session.events.emit("exchange", **note.model_dump())
+        self._count_timeouts(results, round=update.round)
+        await self._evaluate(update.round + 1)
+        await self._after_round(update.round)
+
+    def _count_timeouts(self, results: list[ExchangeResult], *, round: int) -> None:
+        """Warn and exchange less often if all exchanges have timed out in many rounds in a row."""
+        endings = {each.outcome for each in results} - {"alone"}
+        if not endings:
+            return
+        self._num_timeouts = self._num_timeouts + 1 if endings == {"timeout"} else 0
+        if self._num_timeouts >= MANY_TIMEOUTS:
+            self._next_exchange_round = (round // TIMEOUT_PAUSE + 1) * TIMEOUT_PAUSE
+        if self._num_timeouts == MANY_TIMEOUTS:
+            bits_per_s = 8 * self._trainer.replica.payload_bytes / self._session.manifest.sync.round_s
+            self._session.events.emit("connection_slow", mbit_per_s=round_to(bits_per_s / 1e6, 2))
+
+    async def _exchange(self, update: Update, *, deadline_s: float) -> list[ExchangeResult]:
+        if self._session.manifest.sync.partners == 0:
+            return []
+        if update.round < self._next_exchange_round:
+            self._averager.pause(next_round=self._next_exchange_round)
+            return []
+        own, run = self._session.identity.peer_id, self._session.manifest.run_id
+        await self._view.refresh(extra=bucket_to_visit(run, update.round, own))
+        progress, similar = self._session.progress, self._session.service.speed_groups.trainers
+        candidates = {peer: record for peer, record in similar.items() if record.stage == progress.stage}
+        candidates |= self._view.trainers
+        speeds = {peer: record.tokens_per_s for peer, record in candidates.items()} | {own: progress.tokens_per_s}
+        return await self._averager.exchange(update, candidates=candidates, speeds=speeds, deadline_s=deadline_s)
+
+    async def _evaluate(self, round: int) -> None:
+        """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
+        after the last round."""
+        loop, manifest, progress = asyncio.get_running_loop(), self._session.manifest, self._session.progress
+        is_last = bool(manifest.sync.total_rounds) and round >= manifest.sync.total_rounds
+        # A forward pass takes about a third of a training step.
+        expected_s = self._evaluation_s or self._steps.heldout_tokens / max(3 * progress.tokens_per_s, 1e-9)
+        num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
+        share = EVALUATION_SHARE if progress.first_val_loss is not None else FIRST_EVALUATION_SHARE
+        if expected_s > share * num_rounds * manifest.sync.round_s and not is_last:
+            return
+        started_s = loop.time()
+        loss = await self._steps.evaluate()
+        self._evaluation_s = loop.time() - started_s
+        if loss is not None:
+            progress.count_validation(loss, round)
+            self._session.events.emit("validation", round=round, loss=round_to(loss))
+
+    def _update_progress(self) -> None:
+        progress, clock = self._session.progress, self._session.clock
+        progress.round, progress.step = self._trainer.round, self._trainer.steps_in_round
+        progress.tokens, progress.run_started_at_s = self._trainer.tokens, clock.started_at_s
+
+
+def new_averager(session: Session, trainer: TrainingState) -> Averager:
+    """Create the averager that exchanges the trainer's weights with the run's number of partners per round."""
+    partners = max(session.manifest.num_partners, 1)
+    return Averager(
+        transport=session.service.transport,
+        identity=session.identity,
+        run=session.manifest.run_id,
+        payload_bytes=trainer.replica.payload_bytes,
+        partners=partners,
+        num_optional=partners - MIN_AUTO_PARTNERS if session.manifest.sync.partners == "auto" else 0,
+    )
+
+
+def exchange_note(result: ExchangeResult, outcome: Outcome, *, round: int) -> ExchangeNote:
+    """Describe the result of an exchange for this peer's record and the event log."""
+    kind = result.outcome if result.remote is None else outcome.verdicts[result.remote.peer].kind
+    return ExchangeNote(round=round, partner=result.partner, outcome=kind, seconds=round_to(result.seconds, 3))
+
+
+def round_to(value: float, digits: int = 4) -> float:
+    """Round `value` to this many decimal places. In this module, variables named `round` hide the built-in function."""
+    return float(f"{value:.{digits}f}")

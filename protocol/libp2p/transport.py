@@ -1,0 +1,342 @@
+"""The real network: libp2p streams and a DHT, through hivemind's go-libp2p daemon (p2pd).
+
+Each `Libp2pTransport` has its own p2pd process and exchanges the bytes of each stream with it through a Unix socket.
+The streams are plain libp2p streams, so any libp2p implementation can open them. Peers are reached at the addresses in
+their signed records, at the addresses given at the start, or through libp2p's own routing.
+
+The transport regularly dials known peers that are missing in its routing table. So it stays connected after p2pd was
+restarted, and finds the other peers again after a split network has healed.
+"""
+
+import asyncio
+import logging
+import math
+import re
+import time
+from collections import OrderedDict
+from itertools import islice
+from typing import Self
+
+from protocol.errors import DeadlineError, PeerUnreachableError, StreamClosedError, TransportError, UserError
+from protocol.identity import Identity, PeerId
+from protocol.libp2p.addresses import is_loopback, is_public, split_address
+from protocol.libp2p.daemon import Daemon, DaemonConfig, DaemonProcess, Libp2pStream
+from protocol.libp2p.dht import Libp2pDht
+from protocol.libp2p.hivemind import PeerID
+from protocol.libp2p.launch import allow_many_files
+from protocol.transport import Handler, Incoming, Stream, Tasks, Traffic, Transport, Validator
+
+logger = logging.getLogger(__name__)
+
+_CONNECT_TIMEOUT_S = 15.0
+_JOIN_TIMEOUT_S = 5.0
+_UPKEEP_INTERVAL_S = 5.0
+_LONELY_UPKEEP_INTERVAL_S = 1.0
+"""The interval while the routing table is empty."""
+_RELAY_PATIENCE_S, _RENEWAL_INTERVAL_S = 60.0, 3600.0
+"""If a peer behind a router has had no relay address for a minute, p2pd is started again, at most once an hour."""
+_MAX_CLOCK_DIFFERENCE_S = 90.0
+"""With a larger difference, the records of other peers seem to have expired, or to expire impossibly late."""
+_NUM_RECONNECTS = 4
+"""Maximum number of known peers that are dialled in each interval, besides the initial peers."""
+_MAX_KNOWN_PEERS = 4096
+_MAX_ADDRESSES_PER_PEER = 8
+
+# The relay's messages are protobuf. They are written as bytes here, because all peer ids have the same length.
+HOP, _STOP = "/libp2p/circuit/relay/0.2.0/hop", "/libp2p/circuit/relay/0.2.0/stop"
+_RESERVE = b"\x08\x00"
+_CONNECT = re.compile(rb"\x08\x01\x12.{1,2}\x0a\x26(.{38}).*", re.DOTALL)  # followed by the peer's addresses, if any
+_CONNECT_FROM = b"\x08\x00\x12\x28\x0a\x26"
+_ACCEPTED = b"\x08\x01\x20\x64"
+# Field 5 is the status: 100 accepted, 200 refused, 203 not reachable, 204 no reservation.
+_OK, _REFUSED, _UNREACHABLE, _NOT_RESERVED = b"\x28\x64", b"\x28\xc8\x01", b"\x28\xcb\x01", b"\x28\xcc\x01"
+_MAX_MESSAGE_BYTES = 4096
+_RELAY_TIMEOUT_S = 15.0
+_RESERVATION_S = 3600
+_MAX_RESERVATIONS = 100_000
+
+
+class Libp2pTransport(Transport):
+    """A peer of the real network.
+
+    Args:
+        identity: this peer's key. It must be stored in a file, because p2pd reads it, too.
+        validator: checks DHT records; None accepts all.
+
+    Raises:
+        UserError: an address is malformed.
+    """
+
+    dht: Libp2pDht
+
+    def __init__(self, *, identity: Identity, config: DaemonConfig, validator: Validator | None) -> None:
+        assert identity.path is not None, "p2pd reads the key from its file"
+        self.peer_id = identity.peer_id
+        self.traffic = Traffic()
+        self.incoming = Incoming()
+        self._known: OrderedDict[PeerId, list[str]] = OrderedDict()
+        """Addresses from the records of peers, without the peer id. The peers dialled or updated last are at the
+        end."""
+        self._initial: dict[PeerId, list[str]] = {}
+        for address in config.initial_peers:
+            path, peer = split_address(address)
+            if peer != self.peer_id:
+                self._initial.setdefault(peer, []).append(path)
+        self._process = DaemonProcess(identity.path, config)
+        self.daemon = Daemon(self._process, traffic=self.traffic, on_stream=self._accept, on_respawn=self._reconnect)
+        self._relay_service = Incoming(per_peer=256, in_total=8192)
+        """Connections that this node relays. They stay open for long, and each pair of peers behind routers needs one, so
+        the limits are higher."""
+        if config.relay_service:
+            allow_many_files()  # each relayed connection needs two
+            self._relay_service.handlers[HOP] = Relay(self.daemon).serve
+        self.dht = Libp2pDht(self.daemon, validator)
+        self._tasks, self._registrations = Tasks(), Tasks()
+        self._is_running = False
+        self._relay: PeerId | None = None
+        """The relay for this peer. `_relayed_at_s` is the loop time at which it last worked, or since which we wait for it."""
+        self._relayed_at_s = self._renewed_at_s = -math.inf
+
+    async def addresses(self) -> list[str]:
+        await self._ready()
+        addresses = await self.daemon.host_addresses()
+        for address in addresses:
+            relay, circuit, _ = address.partition("/p2p-circuit")
+            if circuit:
+                self._relay, self._relayed_at_s = PeerId(relay.rpartition("/")[2]), asyncio.get_running_loop().time()
+        return addresses
+
+    def use_relay(self, peer: PeerId) -> None:
+        """Ask `peer` to relay if this machine is behind a router. Its address may become known later."""
+        self._relay, self._relayed_at_s = peer, asyncio.get_running_loop().time()
+
+    def handle(self, protocol: str, handler: Handler) -> None:
+        super().handle(protocol, handler)
+        if self._is_running:
+            self._registrations.spawn(self.daemon.serve(protocol))
+
+    async def connect(self, address: str) -> PeerId:
+        path, peer = split_address(address)
+        if peer == self.peer_id:
+            raise PeerUnreachableError(f"{address} is this peer's own address")
+        try:
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                await self._ready()
+                await self.daemon.connect(peer, [path], timeout_s=_CONNECT_TIMEOUT_S)
+        except TimeoutError:
+            raise PeerUnreachableError(f"{peer} does not answer at {path}") from None
+        await self.learn(peer, [address])
+        difference_s = abs(await self.dht.clock_difference_s(peer))
+        if difference_s > _MAX_CLOCK_DIFFERENCE_S:
+            raise UserError(
+                f"the clocks of this machine and of {address} differ by {difference_s / 60:.0f} minutes; set the wrong "
+                "one by network time"
+            )
+        await self.dht.join(peer)
+        return peer
+
+    async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = 10.0) -> Stream:
+        if peer == self.peer_id:
+            raise PeerUnreachableError("a peer cannot open a stream to itself")
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._ready()
+                if peer in self._known:
+                    await self._try_connect(peer, timeout_s)
+                return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)
+        except TimeoutError:
+            raise DeadlineError(f"no stream to {peer} within {timeout_s:g} s") from None
+
+    async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:
+        paths: dict[str, str] = {}
+        for address in addresses[:_MAX_ADDRESSES_PER_PEER]:
+            try:
+                path, named = split_address(address)
+            except UserError:
+                continue
+            if named == peer != self.peer_id:
+                paths[address] = path
+        if paths:
+            self._known.pop(peer, None)
+            self._known[peer] = list(paths.values())
+            if len(self._known) > _MAX_KNOWN_PEERS:
+                self._known.popitem(last=False)
+        return list(paths)
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.daemon.start()
+            await self.dht.start()
+            # Without a handler for HOP, p2pd answers with its own relay, which cuts connections after 128 KiB.
+            for protocol in [HOP, *self.incoming.handlers]:
+                await self.daemon.serve(protocol)
+            self._is_running = True
+            if self._initial:
+                await self._reconnect()
+        except BaseException:
+            await self.__aexit__()
+            raise
+        self._tasks.spawn(self._upkeep())
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        self._is_running = False
+        for tasks in (self._tasks, self._registrations, self.incoming.tasks, self._relay_service.tasks):
+            await tasks.end()
+        await self.daemon.shutdown()
+        for _ in range(10):  # hivemind's tasks fail without p2pd; let the event loop run until they have ended
+            await asyncio.sleep(0)
+
+    def _accept(self, protocol: str, stream: Stream) -> None:
+        (self._relay_service if protocol == HOP else self.incoming).accept(protocol, stream)
+
+    async def _ready(self) -> None:
+        if self._registrations:
+            await asyncio.wait(self._registrations)
+        await self.daemon.ready.wait()
+
+    def _paths(self, peer: PeerId) -> list[str]:
+        """Addresses of a peer. Those that the user gave are included, because a record may be out of date."""
+        return list(dict.fromkeys([*self._known.get(peer, []), *self._initial.get(peer, [])]))
+
+    async def _try_connect(self, peer: PeerId, timeout_s: float) -> bool:
+        try:
+            await self.daemon.connect(peer, self._paths(peer), timeout_s=timeout_s)
+        except PeerUnreachableError as error:
+            logger.debug("%s", error)
+            return False
+        return True
+
+    async def _reconnect(self) -> None:
+        """Dial some known peers that are missing in the routing table, and join the DHT through them."""
+        if not self._is_running:  # p2pd died while this transport was starting
+            return
+        known = list(islice(self._known, _NUM_RECONNECTS))
+        for peer in known:
+            self._known.move_to_end(peer)  # so that the next call dials other peers
+
+        async def join_through(peer: PeerId) -> None:
+            # p2pd continues to dial after we stop waiting. If it gave up as early as we do, it would refuse for some
+            # time to dial that peer again.
+            if await self._try_connect(peer, _CONNECT_TIMEOUT_S):
+                await self.dht.join(peer)
+
+        missing = [peer for peer in dict.fromkeys([*self._initial, *known]) if not self.dht.knows(peer)]
+        try:
+            async with asyncio.timeout(_JOIN_TIMEOUT_S):
+                await asyncio.gather(*map(join_through, missing))
+        except TimeoutError:
+            logger.debug("no longer waiting for known peers to answer")
+
+    async def _upkeep(self) -> None:
+        while True:
+            await asyncio.sleep(_UPKEEP_INTERVAL_S if self.dht.num_neighbours else _LONELY_UPKEEP_INTERVAL_S)
+            self.daemon.forget_ended_calls()
+            self.dht.tidy()
+            if self.daemon.ready.is_set():
+                try:
+                    await self._reconnect()
+                    await self._renew_relay()
+                except TransportError as error:
+                    logger.debug("%s", error)
+
+    async def _renew_relay(self) -> None:
+        """Start p2pd again if it has no relay address although the relay can be reached.
+
+        p2pd never asks a relay that it did not know when it started. If a relay was offline, p2pd waits up to an hour before
+        it asks again (go-libp2p 0.32.1). Without a relay, two peers behind home routers cannot reach each other.
+        """
+        if any(is_public(address) or is_loopback(address) for address in await self.addresses()):
+            return  # a relay is not needed
+        now_s = asyncio.get_running_loop().time()
+        is_due = now_s > max(self._relayed_at_s + _RELAY_PATIENCE_S, self._renewed_at_s + _RENEWAL_INTERVAL_S)
+        if self._relay is None or not is_due:
+            return
+        direct = [path for path in self._paths(self._relay) if is_public(path) and "/p2p-circuit" not in path]
+        if direct and await self._try_connect(self._relay, _CONNECT_TIMEOUT_S):
+            self._process.relays = [f"{path}/p2p/{self._relay}" for path in direct]
+            self._relay, self._renewed_at_s = None, now_s
+            self._process.terminate()  # `Daemon` then starts it again
+
+
+# ---- the relay ----
+
+
+class Relay:
+    """Relays connections between peers that cannot reach each other directly. Peers reserve a place here, and others can
+    then connect to them through this node. This is the "hop" side of libp2p's circuit relay v2
+    (https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md).
+
+    Why not p2pd's own relay: p2pd starts a second relay with default limits, which usually replaces the configured one.
+    It ends each connection after 128 KiB or two minutes, so no exchange of weights can pass.
+    """
+
+    def __init__(self, daemon: Daemon) -> None:
+        self._daemon = daemon
+        self._reservations: dict[PeerId, float] = {}
+        """When each reservation expires, in Unix time."""
+
+    async def serve(self, stream: Stream) -> None:
+        """Answer one request. If it asks for a connection, pass on all data until one of the two peers closes it."""
+        assert isinstance(stream, Libp2pStream)
+        async with asyncio.timeout(_RELAY_TIMEOUT_S):
+            request = await _read(stream)
+        match = _CONNECT.fullmatch(request)
+        target = None if match is None else PeerId(PeerID(match[1]).to_base58())
+        if request == _RESERVE:
+            await _answer(stream, self._reserve(stream.peer))
+        elif target is None or self._reservations.get(target, 0.0) < time.time():
+            await _answer(stream, _NOT_RESERVED)
+        else:
+            await self._connect(stream, target)
+
+    def _reserve(self, peer: PeerId) -> bytes:
+        now_s = time.time()
+        self._reservations = {each: end_s for each, end_s in self._reservations.items() if end_s > now_s}
+        if len(self._reservations) >= _MAX_RESERVATIONS and peer not in self._reservations:
+            return _REFUSED
+        expires_at_s = int(now_s) + _RESERVATION_S
+        self._reservations[peer] = expires_at_s
+        varint = bytes(expires_at_s >> 7 * place & 127 | (place < 4) << 7 for place in range(5))
+        return b"\x1a\x06\x08" + varint + _OK  # field 3: the reservation with its expiry
+
+    async def _connect(self, stream: Libp2pStream, target: PeerId) -> None:
+        try:
+            other = await self._daemon.open_stream(target, _STOP, timeout_s=_RELAY_TIMEOUT_S)
+        except PeerUnreachableError:
+            await _answer(stream, _UNREACHABLE)
+            return
+        async with other:
+            async with asyncio.timeout(_RELAY_TIMEOUT_S):
+                await _write(other, _CONNECT_FROM + PeerID.from_base58(stream.peer).to_bytes())
+                is_accepted = await _read(other) == _ACCEPTED
+            await _answer(stream, _OK if is_accepted else _UNREACHABLE)
+            if is_accepted:
+                try:
+                    async with asyncio.TaskGroup() as directions:
+                        directions.create_task(_forward(stream, other))
+                        directions.create_task(_forward(other, stream))
+                except* StreamClosedError:
+                    pass
+
+
+async def _forward(source: Libp2pStream, target: Stream) -> None:
+    """Pass on all data. Ends with a StreamClosedError."""
+    while True:
+        await target.write(await source.read_some())
+
+
+async def _read(stream: Stream) -> bytes:
+    """Read a message. Its length comes first, in one or two bytes."""
+    (length,) = await stream.read_exactly(1)
+    if length >= 128:
+        length += ((await stream.read_exactly(1))[0] - 1) * 128
+    return await stream.read_exactly(min(length, _MAX_MESSAGE_BYTES))
+
+
+async def _write(stream: Stream, message: bytes) -> None:
+    await stream.write(bytes([len(message)]) + message)
+
+
+async def _answer(stream: Stream, status: bytes) -> None:
+    await _write(stream, b"\x08\x02" + status)

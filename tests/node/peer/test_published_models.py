@@ -1,0 +1,246 @@
+"""Runs that continue from a published model, with all its weights or with adapters only."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from model.data.shards import decode_tokens, heldout_batches
+from model.formats.checkpoint import save_checkpoint
+from model.formats.huggingface import read_chat_template
+from model.optim import InnerOptimizer
+from model.tokenizer import train_tokenizer
+from node.machine.home import Home, keep_manifest
+from node.organiser.new_run import RunRequest, make_run
+from node.pipeline.trainer import StageTrainer
+from node.results.trained_model import load_trained
+from node.training.initial_model import max_weights_bytes
+from node.training.memory_estimate import MEMORY_MARGIN, Forecast
+from node.training.trainer import Recipe, Trainer
+from protocol.blobs import BlobStore
+from protocol.errors import UserError
+from protocol.identity import BlobId
+from protocol.manifest import Manifest, SignedManifest
+from tests.net.swarm import RealSwarm
+from tests.node.runs import ORGANISER, TINY, Run, write_corpus
+
+END = "<|end|>"
+SETTINGS = {name: value for name, value in TINY.items() if not name.startswith("model.")}
+
+
+def published(folder: Path) -> Path:
+    """The folder of a small random model of the family Qwen 3, whose tokenizer ends texts with its own token."""
+    import transformers  # slow
+
+    torch.manual_seed(0)
+    texts = [path.read_text() for path in sorted(write_corpus(folder / "corpus").iterdir())]
+    data = train_tokenizer(texts, 300).decode().replace("<|endoftext|>", END)
+    (folder / "tokenizer.json").write_text(data)
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_file=str(folder / "tokenizer.json"), eos_token=END)
+    config = transformers.Qwen3Config(
+        vocab_size=320,  # larger than the tokenizer's
+        hidden_size=32,
+        intermediate_size=64,
+        num_hidden_layers=4,
+        num_attention_heads=4,
+        num_key_value_heads=2,
+        head_dim=16,
+        max_position_embeddings=64,
+        tie_word_embeddings=True,
+    )
+    model: Any = transformers.AutoModelForCausalLM.from_config(config)
+    model.save_pretrained(folder / "model")
+    tokenizer.chat_template = "{{ messages }}"
+    tokenizer.save_pretrained(folder / "model")
+    return folder / "model"
+
+
+def run_from(folder: Path, **changes: Any) -> Run:
+    """A run that continues from `published`. `changes` are fields of the request or, with `__`, settings."""
+    settings = {name.replace("__", "."): changes.pop(name) for name in list(changes) if "__" in name}
+    request: dict[str, Any] = {
+        "name": "published",
+        "organiser": ORGANISER.peer_id,
+        "model": str(published(folder)),
+        "data": str(folder / "corpus"),
+        "heldout_tokens": 256,
+        "overrides": SETTINGS | settings,
+    }
+    store = BlobStore(folder / "blobs")
+    return SignedManifest.sign(make_run(RunRequest(**request | changes), store), ORGANISER), store
+
+
+def heldout_loss(model: Any, manifest: Manifest, store: BlobStore) -> float:
+    """The held-out loss of a model of transformers."""
+    tokens = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
+    total, count = 0.0, 0
+    with torch.no_grad():
+        for batch in heldout_batches(tokens, sequence_tokens=manifest.inner.sequence_tokens, num_sequences=4):
+            total += float(model(batch, labels=batch).loss) * len(batch)
+            count += len(batch)
+    return total / count
+
+
+def test_unusable_text_is_found_before_the_weights_are_read(tmp_path: Path) -> None:
+    (tmp_path / "empty").mkdir()
+    with pytest.raises(UserError, match="holds no text"):
+        run_from(tmp_path, data=str(tmp_path / "empty"))
+    assert BlobStore(tmp_path / "blobs").blobs() == []
+
+
+def test_a_chat_model_can_be_trained_on_conversations_alone(tmp_path: Path) -> None:
+    (tmp_path / "chats").mkdir()
+    lines = [json.dumps({"messages": [{"role": "user", "content": f"What is {n} + 1?"}]}) for n in range(99)]
+    (tmp_path / "chats" / "a.jsonl").write_text("\n".join(lines))
+    assert run_from(tmp_path, data=str(tmp_path / "chats"))[0].manifest.data.train_tokens > 1000
+
+
+@pytest.mark.parametrize("rank", [0, 4])
+def test_peers_begin_with_the_loss_of_the_published_model(tmp_path: Path, rank: int) -> None:
+    from transformers import AutoModelForCausalLM
+
+    signed, store = run_from(tmp_path, inner__lora_rank=rank)
+    heldout = decode_tokens(store.read(BlobId(signed.manifest.data.heldout)), signed.manifest.model.vocab_size)
+    expected = heldout_loss(AutoModelForCausalLM.from_pretrained(tmp_path / "model"), signed.manifest, store)
+    assert Trainer(signed.manifest, heldout=heldout, store=store).evaluate() == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("rank", [0, pytest.param(4, marks=pytest.mark.slow)])
+def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) -> None:
+    """Real processes lower its loss, and the result works in transformers."""
+    from transformers import AutoModelForCausalLM
+
+    model = str(published(tmp_path))
+    settings = SETTINGS | {"sync.total_rounds": 4, "inner.warmup_rounds": 0.0, "inner.lora_rank": rank}
+    with RealSwarm(tmp_path, settings, model=model) as swarm:
+        bootstrap = swarm.bootstrap()
+        peers = [swarm.join(f"peer-{number}", f"--peer={bootstrap.address}") for number in range(3)]
+        losses = [peer.wait_for("summary")["val_loss_end"] for peer in peers]
+        done = swarm.command("export", str(tmp_path / "exported"), f"--home={peers[0].home}")
+        assert done.returncode == 0, done.stderr
+    manifest = Manifest.from_toml((tmp_path / "run.toml").read_text())
+    store = BlobStore(Home.at(tmp_path / "bootstrap").blobs)
+    before, after = (
+        heldout_loss(AutoModelForCausalLM.from_pretrained(folder), manifest, store)
+        for folder in (model, tmp_path / "exported")
+    )
+    assert losses == pytest.approx([after] * 3, abs=1e-4)
+    assert after < before - 0.05
+
+
+@pytest.mark.parametrize("rank", [0, 4])
+def test_each_stage_needs_only_the_files_of_its_own_layers(tmp_path: Path, rank: int) -> None:
+    signed, store = run_from(tmp_path, pipeline__stages=3, inner__lora_rank=rank)
+    manifest, files = signed.manifest, signed.manifest.initial_state.files
+    assert manifest.pipeline.skip_ratio == 0.0, "a published model has not learnt to do without some layers"
+    whole = Trainer(manifest, heldout=np.zeros(256, np.uint16), store=store).model.state_dict()
+    own_files = ([0, 1], [2], [3, 4])
+    found: dict[str, torch.Tensor] = {}
+    for stage, own in enumerate(own_files):
+        some = BlobStore(tmp_path / str(stage))
+        assert [some.put(store.read(BlobId(files[number]))) for number in own] == [files[number] for number in own]
+        found |= StageTrainer(manifest, stage=stage, store=some).worker.stage.state_dict()
+    assert found.keys() == whole.keys()
+    assert all(torch.equal(found[name], whole[name]) for name in whole)
+
+
+def test_a_model_on_the_hub_is_checked_before_its_weights_are_downloaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[str] = []
+
+    def download(name: str, *, allow_patterns: list[str]) -> str:
+        asked.extend(allow_patterns)
+        return str(tmp_path)
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2"}))
+    request = RunRequest(name="run", organiser=ORGANISER.peer_id, model="a/b", data="stdlib")
+    with pytest.raises(UserError, match=r"^a/b has a model of type gpt2; use one of llama"):
+        make_run(request, BlobStore(tmp_path / "blobs"))
+    assert asked
+    assert not any(pattern.endswith("safetensors") for pattern in asked)
+
+
+def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
+    signed, _ = run_from(tmp_path, inner__sequence_tokens=64, inner__step_sequences=8)
+    needed = int(Forecast(signed.manifest).needed_bytes() * MEMORY_MARGIN)
+    assert Forecast(signed.manifest, needed + 1).fits()
+    assert not Forecast(signed.manifest, needed - 1).fits()
+    assert Forecast(signed.manifest, needed - 1).problem() is None
+
+
+def test_saving_memory_helps_on_graphics_cards_too(tmp_path: Path) -> None:
+    signed, _ = run_from(tmp_path)
+    normal, saving = (Forecast(signed.manifest, device="cuda").needed_bytes(saves_memory=s) for s in (False, True))
+    assert saving < 0.5 * normal
+
+
+def test_a_peer_that_saves_memory_has_the_fixed_weights_in_4_bits(tmp_path: Path) -> None:
+    signed, store = run_from(tmp_path, inner__lora_rank=4)
+    heldout = np.arange(256, dtype=np.uint16)
+    normal, saving = (
+        Trainer(signed.manifest, heldout=heldout, store=store, recipe=Recipe(saves_memory=s)) for s in (False, True)
+    )
+    assert saving.evaluate() == pytest.approx(normal.evaluate(), abs=0.02)
+    assert saving.evaluate() != normal.evaluate(), "4 bits are less exact than 16"
+    assert type(saving.optimizer) is InnerOptimizer, "the state of the small adapters needs little memory"
+
+
+def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:
+    signed, store = run_from(tmp_path, inner__lora_rank=256)
+    trainer = Trainer(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
+    assert len(trainer.snapshot()) < max_weights_bytes(signed.manifest)
+
+
+def test_from_scratch_takes_only_shape_and_tokenizer(tmp_path: Path) -> None:
+    signed, _ = run_from(tmp_path, from_scratch=True)
+    assert signed.manifest.model.family == "qwen3"
+    assert signed.manifest.tokenizer.end_of_text == END
+    assert not signed.manifest.initial_state.files
+
+
+def test_settings_that_contradict_the_weights_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"model\.num_layers cannot be changed"):
+        run_from(tmp_path, model__num_layers=2)
+    with pytest.raises(UserError, match="lora_rank needs the weights of a published model"):
+        run_from(tmp_path, from_scratch=True, inner__lora_rank=4)
+    for name in ("nowhere", ""):
+        with pytest.raises(UserError, match=f"no model '{name}'"):
+            run_from(tmp_path, model=name)
+
+
+def test_a_model_that_is_too_large_for_a_run_is_refused_with_a_remedy(tmp_path: Path) -> None:
+    from transformers import Qwen3Config
+
+    config = Qwen3Config(hidden_size=32, vocab_size=300_000)
+    config.save_pretrained(tmp_path / "large")
+    with pytest.raises(UserError, match=r"vocab_size: .*; use another model"):
+        run_from(tmp_path, model=str(tmp_path / "large"))
+
+
+@pytest.mark.parametrize("stages", [1, 3])
+def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tmp_path: Path, stages: int) -> None:
+    signed, store = run_from(tmp_path, pipeline__stages=stages, inner__lora_rank=4)
+    home = Home.at(tmp_path)
+    folder = home.run(signed.manifest.run_id)
+    keep_manifest(folder, signed)
+    if stages == 1:
+        trainer = Trainer(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
+        tensors, meta = trainer.checkpoint(None)
+        save_checkpoint(folder / "checkpoints", tensors, meta, generation=1)
+    else:
+        states = [StageTrainer(signed.manifest, stage=stage, store=store).snapshot() for stage in range(stages)]
+        refs = {n: {"round": 1, "root": store.put(data)} for n, data in enumerate(states)}
+        (folder / "stages.json").write_text(json.dumps(refs))
+    trained = load_trained(home, None)
+    trained.export(tmp_path / "adapters", only_adapters=True)
+    trained.export(tmp_path / "whole")
+    assert read_chat_template(tmp_path / "whole") == "{{ messages }}"
+    assert isinstance("".join(trained.sample("def ", max_tokens=5, temperature=0.0, top_p=1.0, seed=0)), str)
+    again, _ = run_from(tmp_path, model=str(tmp_path / "whole"), inner__lora_rank=4)
+    assert again.manifest.initial_state.files == signed.manifest.initial_state.files, "new adapters change nothing"

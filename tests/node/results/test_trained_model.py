@@ -1,0 +1,200 @@
+"""Sampling from a trained model and exporting it, also from a home with damaged or missing files."""
+
+import json
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tokenizers
+import torch
+from safetensors.torch import load_file
+
+from model.tokenizer import Tokenizer
+from node.machine.home import Home, keep_manifest
+from node.results.trained_model import generate, load_run, load_trained
+from node.training.trainer import Trainer
+from protocol.blobs import BlobStore
+from protocol.errors import CheckpointError, DataError, UserError
+from protocol.manifest import SignedManifest
+from tests.model.shapes import small_config, small_model
+from tests.node.homes import left_home
+from tests.node.runs import ORGANISER, Run
+from tests.protocol.samples import flip_bit
+
+
+@pytest.fixture
+def home(tmp_path: Path, run: Run, trainer: Trainer) -> Home:
+    """A home with two checkpoints of the tiny run."""
+    return left_home(tmp_path / "home", run, trainer)
+
+
+def sample(home: Home, prompt: str = "def ", **changes: Any) -> str:
+    options: dict[str, Any] = {"max_tokens": 20, "temperature": 0.8, "top_p": 0.95, "seed": 0} | changes
+    return "".join(load_trained(home, None).sample(prompt, **options))
+
+
+def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, trainer: Trainer) -> None:
+    trained = load_trained(home, None)
+    assert trained.round == 2
+    loaded = torch.cat([p.detach().reshape(-1) for p in trained.model.parameters()])
+    assert torch.equal(loaded, trainer.replica.base)
+
+
+def test_samples_have_at_most_max_tokens_tokens(home: Home) -> None:
+    trained = load_trained(home, None)
+    pieces = list(trained.sample("x", max_tokens=30, temperature=1.5, top_p=1.0, seed=3))
+    assert 0 < len(pieces) <= 30
+    assert not any(piece.endswith("\N{REPLACEMENT CHARACTER}") for piece in pieces), "no piece ends inside a character"
+
+
+@pytest.mark.parametrize("prompt", ["", "ü€\N{GRINNING FACE}", "\0", "x" * 5000], ids=["empty", "emoji", "0", "long"])
+def test_any_text_can_be_a_prompt(home: Home, prompt: str) -> None:
+    assert isinstance(sample(home, prompt), str)
+
+
+def test_a_space_between_prompt_and_sample_is_kept_with_the_tokenizers_of_llama(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokenizer = tokenizers.SentencePieceBPETokenizer()
+    tokenizer.train_from_iterator(["once upon a time"], special_tokens=["</s>"], show_progress=False)
+    loaded = Tokenizer(tokenizer.to_str().encode(), end_of_text="</s>")
+    trained = replace(load_trained(home, None), tokenizer=loaded)
+    monkeypatch.setattr("node.results.trained_model.generate", lambda *_args, **_more: iter(loaded.encode("a time")))
+    pieces = trained.sample("once upon", max_tokens=9, temperature=0.0, top_p=1.0, seed=0)
+    assert "".join(pieces) == " a time"
+
+
+def test_the_exported_weights_are_those_of_the_model(home: Home, tmp_path: Path) -> None:
+    trained = load_trained(home, None)
+    trained.export(tmp_path / "out")
+    files = sorted(path.name for path in (tmp_path / "out").iterdir())
+    assert files == [
+        "config.json",
+        "generation_config.json",
+        "model.safetensors",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ]
+    exported = load_file(tmp_path / "out" / "model.safetensors")
+    assert all(torch.equal(exported[name], p) for name, p in trained.model.named_parameters())
+    assert json.loads((tmp_path / "out" / "config.json").read_text())["hidden_size"] == 32
+    trained.export(tmp_path / "out")  # an existing export can be replaced
+
+
+def test_an_export_to_a_path_that_is_a_file_is_refused(home: Home, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    with pytest.raises((UserError, CheckpointError), match="another folder"):
+        load_trained(home, None).export(tmp_path / "file")
+
+
+# ---- choosing the run
+
+
+def test_a_run_is_found_by_its_name_or_the_beginning_of_its_id(home: Home, run: Run) -> None:
+    manifest = run[0].manifest
+    for name in (None, "tiny", manifest.run_id, manifest.run_id[:8]):
+        assert load_run(home, name)[0] == manifest
+    for name in ("tin", manifest.run_id[1:]):
+        with pytest.raises(UserError, match="no run"):
+            load_run(home, name)
+
+
+def test_two_runs_with_the_same_name_must_be_chosen_by_id(home: Home, run: Run) -> None:
+    other = SignedManifest.sign(
+        run[0].manifest.model_copy(update={"inner": run[0].manifest.inner.model_copy(update={"lr": 0.5})}), ORGANISER
+    )
+    keep_manifest(home.run(other.manifest.run_id), other)
+    with pytest.raises(UserError, match=f"several runs.*{other.manifest.run_id[:12]}"):
+        load_run(home, "tiny")
+    assert load_run(home, other.manifest.run_id)[0] == other.manifest
+    assert load_run(home, run[0].manifest.run_id)[0] == run[0].manifest
+
+
+def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run: Run) -> None:
+    broken = home.root / "runs" / ("ab" * 32)
+    broken.mkdir()
+    (broken / "manifest.bin").write_bytes(b"garbage")
+    assert load_run(home, None)[0] == run[0].manifest
+    shutil.rmtree(home.root / "runs" / run[0].manifest.run_id)
+    with pytest.raises(UserError, match="damaged"):
+        load_run(home, None)
+
+
+# ---- damage
+
+
+def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, trainer: Trainer) -> None:
+    with pytest.raises(UserError, match="no checkpoint yet"):
+        load_trained(left_home(tmp_path, run, trainer, num_checkpoints=0), None)
+
+
+def test_a_checkpoint_copied_from_a_run_with_another_model_is_refused(home: Home, run: Run) -> None:
+    spec = run[0].manifest.model.model_copy(update={"num_layers": 2})
+    other = SignedManifest.sign(run[0].manifest.model_copy(update={"model": spec}), ORGANISER)
+    keep_manifest(home.run(other.manifest.run_id), other)
+    target = home.root / "runs" / other.manifest.run_id / "checkpoints"
+    shutil.copytree(home.root / "runs" / run[0].manifest.run_id / "checkpoints", target)
+    with pytest.raises(UserError, match="does not fit"):
+        load_trained(home, other.manifest.run_id)
+
+
+@pytest.mark.parametrize("damage", [flip_bit, Path.unlink], ids=["damaged", "lost"])
+def test_a_damaged_or_lost_tokenizer_is_an_error_with_a_remedy(
+    home: Home, run: Run, damage: Callable[[Path], object]
+) -> None:
+    damage(BlobStore(home.blobs).path(run[0].manifest.tokenizer_blob))
+    with pytest.raises(UserError, match="fetch it") as caught:
+        load_trained(home, None)
+    assert "\n" not in str(caught.value)
+
+
+# ---- sampling ----
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_greedy_generation_takes_the_most_likely_token_each_time(dtype: torch.dtype) -> None:
+    model, text = small_model(), [5, 9, 77]
+    model.model.embed_tokens.to(dtype)  # also the output head; fixed weights have 16 bits
+    got = list(generate(model, text, max_tokens=12, temperature=0))
+    for _ in range(12):
+        with torch.no_grad():
+            text = [*text, int(model.logits(torch.tensor([text]))[0, -1].argmax())]
+    assert got == text[3:]
+
+
+def test_the_same_seed_gives_the_same_text() -> None:
+    model = small_model()
+    first = list(generate(model, [1], max_tokens=20, seed=3))
+    assert first == list(generate(model, [1], max_tokens=20, seed=3))
+    assert first != list(generate(model, [1], max_tokens=20, seed=4))
+
+
+@pytest.mark.parametrize("settings", [{"temperature": 1.0, "top_p": 1e-6}, {"temperature": 1e-300}])
+def test_with_a_very_small_top_p_or_temperature_generation_is_greedy(settings: dict[str, Any]) -> None:
+    model = small_model()
+    greedy = list(generate(model, [1, 2], max_tokens=8, temperature=0))
+    assert list(generate(model, [1, 2], max_tokens=8, **settings)) == greedy
+
+
+def test_beyond_the_context_length_generation_continues_from_the_last_half() -> None:
+    config = small_config(context=16)
+    model = small_model(config)
+    prompt = [i % 300 for i in range(40)]
+    got = list(generate(model, prompt, max_tokens=50, temperature=0))
+    assert len(got) == 50
+    with torch.no_grad():
+        assert got[0] == int(model.logits(torch.tensor([prompt[-16:]]))[0, -1].argmax())
+        text = [*prompt, got[0]]
+        assert got[1] == int(model.logits(torch.tensor([text[-8:]]))[0, -1].argmax())
+
+
+@pytest.mark.parametrize(
+    ("prompt", "settings"),
+    [([], {}), ([300], {}), ([-1], {}), ([1], {"temperature": -0.1}), ([1], {"top_p": 0.0}), ([1], {"top_p": 1.1})],
+)
+def test_invalid_settings_are_refused_before_generation_starts(prompt: list[int], settings: dict[str, Any]) -> None:
+    with pytest.raises(DataError):
+        generate(small_model(), prompt, max_tokens=1, **settings)

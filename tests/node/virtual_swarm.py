@@ -1,0 +1,241 @@
+"""Peers on a simulated network in virtual time: complete ones in `VirtualSwarm`, and nodes without a trainer, whose records
+are made by the tests."""
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar, cast
+
+import torch
+
+from node.events.log import EventLog
+from node.machine.compute import Compute
+from node.machine.home import Home, keep_manifest
+from node.organiser.serve import serve
+from node.peer.peer import Peer, PeerOptions, Summary
+from node.swarm.service import Resources
+from node.swarm.session import Session
+from protocol.blob_transfer import serve_blobs
+from protocol.blobs import BlobStore
+from protocol.directory import PeerRecord, SnapshotRef, validate_entry
+from protocol.identity import Identity, PeerId
+from protocol.manifest import SignedManifest
+from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
+from tests.node.runs import ORGANISER, Run
+from tests.protocol.samples import identity, record
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Recorded = list[tuple[str, dict[str, Any]]]
+
+
+def recording() -> tuple[EventLog, Recorded]:
+    """An event log, and a list to which all its events are added, each with its fields."""
+    log, recorded = EventLog(), Recorded()
+    log.listen(lambda event, fields: recorded.append((event, fields)))
+    return log, recorded
+
+
+class VirtualCompute(Compute):
+    """Runs functions directly. Each call takes `seconds_per_call` of the event loop's virtual time."""
+
+    def __init__(self, *, seconds_per_call: float) -> None:
+        self._seconds = seconds_per_call
+
+    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result = function(*args, **kwargs)
+        await asyncio.sleep(self._seconds)
+        return result
+
+
+class StepCompute(VirtualCompute):
+    """A training step takes `step_s` of virtual time, any other call `call_s`."""
+
+    def __init__(self, step_s: float, call_s: float) -> None:
+        super().__init__(seconds_per_call=call_s)
+        self._step_s = step_s
+
+    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result = await super().run(function, *args, **kwargs)
+        is_speed = getattr(function, "__name__", "") == "measure_forward"
+        return cast(T, self._step_s) if is_speed else result  # the real time depends on the machine
+
+    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+        result = function(*args, **kwargs)
+        await asyncio.sleep(self._step_s)
+        return result, self._step_s
+
+
+class VirtualSwarm:
+    """Complete peers. Each has a name and a folder.
+
+    Args:
+        run: the signed manifest, and a store with the run's blobs.
+        folder: where the folders of the peers are created.
+    """
+
+    def __init__(self, run: Run, folder: Path) -> None:
+        self.signed, self._blobs = run
+        self._folder = folder
+        self.network = MemoryNetwork(link=LinkSpec(latency_s=0.01, bytes_per_s=1e7))
+        self.peers: dict[str, Peer] = {}
+        self.recorded: dict[str, Recorded] = {}
+        self.summaries: dict[str, Summary] = {}
+
+    def train(self, *names: str, **options: Any) -> None:
+        """Run these peers together until all have left."""
+
+        async def story() -> None:
+            async with asyncio.TaskGroup() as tasks:
+                self.start(tasks, *names, **options)
+
+        run_virtual(story())
+
+    def start(self, tasks: asyncio.TaskGroup, *names: str, **options: Any) -> None:
+        """Run these peers until they leave."""
+        for name in names:
+            tasks.create_task(self.live(name, **options))
+
+    def stop(self, *names: str) -> None:
+        """Let these peers leave; without names, all."""
+        for name in names or self.peers:
+            self.peers[name].stop()
+
+    async def live(self, name: str, *, step_s: float = 1.0, call_s: float = 0.05, **options: Any) -> Summary:
+        """Run a peer until it leaves. `step_s` and `call_s` are those of StepCompute, `options` those of PeerOptions."""
+        folder = self.folder(name)
+        events, recorded = recording()
+        self.recorded.setdefault(name, recorded)
+        if self.recorded[name] is not recorded:
+            events.listen(lambda event, fields: self.recorded[name].append((event, fields)))
+        events.write_to(folder / "events.jsonl")
+        own = Identity.generate(name.encode().ljust(32, b"."))
+        async with MemoryTransport(self.network, own.peer_id, validator=validate_entry) as transport:
+            resources = Resources(
+                identity=own,
+                transport=transport,
+                store=self.store(name),
+                events=events,
+                folder=folder,
+                unix_time=self.network.now_s,
+            )
+            self.peers[name] = peer = Peer(
+                self.signed,
+                resources,
+                compute=StepCompute(step_s, call_s),
+                options=PeerOptions(name=name, threads=1, **{"precision": "fp32"} | options),
+            )
+            self.summaries[name] = await peer.run()
+            return self.summaries[name]
+
+    @contextlib.asynccontextmanager
+    async def organiser(self) -> AsyncIterator[Home]:
+        """Run the organiser's bootstrap node inside the block. Yields its home."""
+        home = Home.at(self.folder("organiser"))
+        folder = home.run(self.signed.manifest.run_id)
+        keep_manifest(folder, self.signed)
+        async with MemoryTransport(self.network, ORGANISER.peer_id, validator=validate_entry) as transport:
+            resources = Resources(
+                identity=ORGANISER,
+                transport=transport,
+                store=self.store("organiser"),
+                events=EventLog(),
+                folder=folder,
+                unix_time=self.network.now_s,
+            )
+            serving = asyncio.create_task(serve(self.signed, resources, http=None, name="organiser"))
+            yield home
+            serving.cancel()
+            await asyncio.wait([serving])
+
+    def store(self, name: str) -> BlobStore:
+        """A peer's own copy of the run's blobs."""
+        path = self.folder(name) / "blobs"
+        if not path.exists():
+            shutil.copytree(self._blobs.root, path)
+        return BlobStore(path)
+
+    def folder(self, name: str) -> Path:
+        """The folder of a peer."""
+        path = self._folder / name
+        path.mkdir(exist_ok=True)
+        return path
+
+    async def until(self, name: str, event: str, **fields: Any) -> None:
+        """Wait until a peer has emitted an event with these values among its fields."""
+        while not any(fields.items() <= recorded.items() for recorded in self.events(name, event)):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+    def events(self, name: str, event: str) -> list[dict[str, Any]]:
+        """The fields of all events of one kind that a peer emitted."""
+        return [fields for kind, fields in self.recorded.get(name, []) if kind == event]
+
+    def weights(self, name: str) -> torch.Tensor:
+        """A copy of a peer's weights, fp32 [P]."""
+        trainer = self.peers[name].trainer
+        assert trainer is not None
+        return trainer.replica.base.clone()
+
+
+# ---- nodes without a trainer
+
+
+@dataclass(frozen=True, kw_only=True)
+class Node:
+    """The network connection and the blob store of a peer. Other nodes can download its blobs."""
+
+    identity: Identity
+    transport: MemoryTransport
+    store: BlobStore
+
+    @property
+    def peer(self) -> PeerId:
+        return self.identity.peer_id
+
+
+@contextlib.asynccontextmanager
+async def neighbourhood(folder: Path, num_nodes: int) -> AsyncIterator[list[Node]]:
+    """Nodes on one network. Most tests test the first and use the others as its peers."""
+    network = MemoryNetwork(link=LinkSpec(latency_s=0.01, bytes_per_s=1e8))
+    async with contextlib.AsyncExitStack() as stack:
+        nodes = []
+        for number in range(num_nodes):
+            own = identity(number)
+            transport = MemoryTransport(network, own.peer_id, validator=validate_entry)
+            await stack.enter_async_context(transport)
+            store = BlobStore(folder / f"blobs-{number}")
+            serve_blobs(transport, store)
+            nodes.append(Node(identity=own, transport=transport, store=store))
+        yield nodes
+
+
+def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: Path | None) -> Session:
+    """A session on this node, for testing single parts of a peer. Its service is not started."""
+    resources = Resources(
+        identity=node.identity,
+        transport=node.transport,
+        store=node.store,
+        events=events,
+        folder=folder,
+        unix_time=node.transport.network.now_s,
+    )
+    session = Session.create(signed, resources, compute=VirtualCompute(seconds_per_call=0.1))
+    session.progress.state = "training"
+    return session
+
+
+def reference(round: int, data: bytes, *holders: Node) -> SnapshotRef:
+    """Store a snapshot at these nodes, and return its reference."""
+    (root,) = {holder.store.put(data) for holder in holders}
+    return SnapshotRef(round=round, root=root)
+
+
+def trainers(offers: dict[int, list[SnapshotRef]], *, round: int = 8) -> dict[PeerId, PeerRecord]:
+    """Records of training peers. `offers` holds the snapshots that each lists, by the number of its identity."""
+    return {
+        identity(number).peer_id: record(identity(number), round=round, snapshots=refs)
+        for number, refs in offers.items()
+    }
