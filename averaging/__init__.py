@@ -1,0 +1,5 @@
+"""Averaging weights with other peers at the end of each round.
+
+Start with replica.py, which has the averaging rule. Then read averager.py, which finds partners and gets their weights.
+exchange.py and pairing.py are its state machines, without input or output.
+"""

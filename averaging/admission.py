@@ -54,8 +54,8 @@ DIVERGED_EXCHANGES = 4
 DIVERGED_PARTNERS = 2
 """Number of different partners in these exchanges. With only one partner, either of the two may have diverged."""
 WEAK_EVIDENCE = 1 / 4
-"""Weight of an exchange as evidence that we have diverged, if the payload was unreadable or the partner passed the test on
-text. The partner may be healthy: perhaps it rounded too finely, or has trained much more than we have."""
+"""Weight of an exchange as evidence that we have diverged, if the payload was unreadable or the partner passed the
+loss check. The partner may be healthy: perhaps it rounded too finely, or has trained much more than we have."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +109,7 @@ class Admission:
             peer: the partner.
             distance: L2 norm of its weights minus ours; infinite if the payload is unreadable.
             own: distance that our own training moved our weights in this round.
-            proven: the distance by which the partner may move our weights if it passed the test on a short text, else 0.
+            proven: the distance by which the partner may move our weights if it passed the loss check, else 0.
         """
         if not distance < math.inf:
             self._far_in_a_row.append((peer, WEAK_EVIDENCE))
@@ -137,7 +137,7 @@ class Admission:
         return Verdict(kind="clipped" if scale < 1.0 else "averaged", weight=weight)
 
     def plausible_distance(self) -> float:
-        """The largest distance by which a partner may move our weights after the test on a short text.
+        """The largest distance by which a partner may move our weights after the loss check.
 
         Infinite until HISTORY partners were accepted, because distances grow quickly at the beginning of a run.
         """
@@ -154,7 +154,7 @@ class Admission:
         Args:
             own: our tokens in this round.
             claims: the numbers of tokens that the partners report.
-            proven: the partners that passed the test on a short text.
+            proven: the partners that passed the loss check.
         """
         own = max(own, 1)
         believed = {peer: max(1, tokens if peer in proven else min(tokens, own)) for peer, tokens in claims.items()}
@@ -191,7 +191,8 @@ class Admission:
             KeyError: the state is of another version; nothing is changed.
         """
         distances, motions, newness = (_recent(state[name]) for name in ("distances", "motions", "newness"))
-        meetings, num_accepted = [(peer, is_far) for peer, is_far in state["meetings"]], dict(state["num_accepted"])
+        meetings = [(peer, is_far) for peer, is_far in state["meetings"]]
+        num_accepted = dict(state["num_accepted"])
         self._distances, self._motions, self._newness, self._num_accepted = distances, motions, newness, num_accepted
         self._meetings = deque(meetings, maxlen=RECENT_MEETINGS)
         self._far_in_a_row.clear()

@@ -18,8 +18,8 @@ import math
 import statistics
 from collections.abc import Callable, Mapping
 
-from protocol.directory import PeerRecord
 from protocol.identity import PeerId
+from protocol.records import PeerRecord
 
 USUAL_DELAY_S = 12.0
 """A record may be this old when it is read. A larger difference means that a clock is wrong."""
@@ -39,7 +39,8 @@ class RoundClock:
     def __init__(self, *, round_s: float, has_end: bool, unix_time: Callable[[], float]) -> None:
         self.started_at_s: float | None = None
         """When round 0 began, in Unix time as corrected from the other peers; None until it is known."""
-        self._round_s, self._unix_time = round_s, unix_time
+        self._round_s = round_s
+        self._unix_time = unix_time
         self._tolerance_s = round_s if has_end else math.inf
         self._is_certain = False
         self._correction_s = 0.0
@@ -72,7 +73,8 @@ class RoundClock:
         if self.started_at_s is not None and self._is_certain:
             self.started_at_s = _median_with_own(self.started_at_s, starts_s, tolerance=self._tolerance_s)
         elif starts_s:
-            own_s, self.started_at_s = self.started_at_s, statistics.median_low(starts_s)
+            own_s = self.started_at_s
+            self.started_at_s = statistics.median_low(starts_s)
             # If two peers have no confirmed start time, each copies the other's until both are equal.
             self._is_certain = own_s is None or abs(self.started_at_s - own_s) <= self._round_s
 

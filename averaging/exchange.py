@@ -12,9 +12,9 @@ mean of all peers. So each side confirms the partner's payload in an Ack, and co
 partner's Ack arrives. After an earlier failure, it discards the payload. No protocol can guarantee that the last Ack
 arrives. If it is lost, one side averages and the other does not, but no side uses a part of a payload.
 
-averaging/averager.py sends and receives the bytes. Each message is one method call here and one row of TRANSITIONS. A
-received message without a row raises ProtocolError and ends the exchange. A local call without a row is a bug and
-raises AssertionError.
+averaging/search.py and averaging/transfer.py send and receive the bytes. Each message is one method call here and one
+row of TRANSITIONS. A received message without a row raises ProtocolError and ends the exchange. A local call without a
+row is a bug and raises AssertionError.
 """
 
 import hashlib
@@ -225,7 +225,8 @@ class Exchange:
     def propose(self, contribution: Contribution, expected_turn: int, *, speed_gap: int = 0) -> Propose:
         """Start as the proposer. `expected_turn` and `speed_gap` are the fields of `Propose`."""
         self._step(Event.SEND_PROPOSE)
-        self._contribution, self._expected_turn = contribution, expected_turn
+        self._contribution = contribution
+        self._expected_turn = expected_turn
         return Propose(
             run=self._terms.run,
             turn=contribution.turn,
@@ -241,7 +242,8 @@ class Exchange:
         reject it.
         """
         self._allow(Event.RECEIVE_PROPOSE)
-        self._partner_nonce, self.partner_turn = message.nonce, message.turn
+        self._partner_nonce = message.nonce
+        self.partner_turn = message.turn
         self._step(Event.RECEIVE_PROPOSE)
 
     def accept(self, contribution: Contribution) -> Answer:
@@ -270,7 +272,8 @@ class Exchange:
         self._require(message.accepted == (message.reason is None), "only a rejection must have a reason")
         if message.accepted:
             self._require(message.turn == self._expected_turn, "acceptance for another turn than proposed")
-            self._partner_nonce, self.partner_turn = message.nonce, message.turn
+            self._partner_nonce = message.nonce
+            self.partner_turn = message.turn
         self._step(event)
         return message.accepted
 

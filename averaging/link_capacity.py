@@ -27,7 +27,8 @@ class LinkCapacity:
     """
 
     def __init__(self, *, most: int, num_optional: int) -> None:
-        self._most, self._num_optional = most, num_optional
+        self._most = most
+        self._num_optional = num_optional
         self._num_payloads = math.inf
 
     def num_partners(self, round: int) -> int:

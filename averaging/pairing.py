@@ -20,7 +20,7 @@ could wait for each other in a cycle. So a proposal contains the proposer's spee
 Some candidates are tried only if no others are left: those that must finish a turn first, those that have not answered
 for a long time, and those with which a pairing has failed. After a proposal from such a candidate, it is a normal one.
 
-`Matcher` does no input or output. averaging/averager.py tells it what has happened and performs the returned actions.
+`Matcher` does no input or output. averaging/search.py tells it what has happened and performs the returned actions.
 """
 
 import hashlib
@@ -159,7 +159,8 @@ class Matcher:
 
     def accepted(self) -> None:
         """Our proposal was accepted."""
-        self.phase, self.partner = Phase.PAIRING, self._take_sent().peer
+        self.phase = Phase.PAIRING
+        self.partner = self._take_sent().peer
 
     def rejected(self, reason: RejectReason, turn: int) -> list[Action]:
         """Our proposal was rejected. `turn` is the earliest turn in which the candidate can accept a proposal."""
@@ -168,7 +169,8 @@ class Matcher:
         is_possible = reason == "other-turn" or (reason in ("matched", "busy") and turn <= self.turn)
         is_inconsistent = turn == sent.expected_turn or candidate.num_proposals >= 2 * self._max_lag + 4
         candidate.is_out = not is_possible or is_inconsistent or abs(turn - self.turn) > self._max_lag
-        candidate.turn, candidate.is_last_resort = turn, reason != "other-turn"
+        candidate.turn = turn
+        candidate.is_last_resort = reason != "other-turn"
         return self._decide()
 
     def unreachable(self) -> list[Action]:
@@ -196,7 +198,9 @@ class Matcher:
             return [Reject(peer, "unknown", self.turn)]
         if abs(turn - self.turn) > self._max_lag:
             return [Reject(peer, "too-far", self.turn)]
-        candidate.turn, candidate.is_last_resort, candidate.is_out = turn, False, False
+        candidate.turn = turn
+        candidate.is_last_resort = False
+        candidate.is_out = False
         candidate.speed_gap = min(candidate.speed_gap, speed_gap)
         if self.phase in (Phase.MATCHED, Phase.OVER):
             waits_for_next_turn = turn > self.turn and expected_turn == self.turn + 1
@@ -230,7 +234,8 @@ class Matcher:
         candidate.num_failures += 1
         candidate.is_last_resort = True
         self._proposers.discard(self.partner)
-        self.phase, self.partner = Phase.SEARCHING, None
+        self.phase = Phase.SEARCHING
+        self.partner = None
         return self._decide()
 
     def close(self) -> list[Action]:
@@ -249,12 +254,15 @@ class Matcher:
         if best is None:
             self.phase = Phase.OVER
             return [StayAlone(), *self._reject_all("busy")]
-        sent, has_proposed = self._sent, best in self._proposers
+        sent = self._sent
+        has_proposed = best in self._proposers
         if sent is not None and sent.peer == best and (not has_proposed or (sent.is_on_its_way and self.me < best)):
             return []  # if both peers have proposed, the proposal of the smaller id counts
         actions: list[Action] = [] if sent is None else [Withdraw(sent.peer)]
         if has_proposed:
-            self.phase, self.partner, self._sent = Phase.PAIRING, best, None
+            self.phase = Phase.PAIRING
+            self.partner = best
+            self._sent = None
             return [*actions, Accept(best)]
         candidate = self._candidates[best]
         candidate.num_proposals += 1
@@ -283,5 +291,6 @@ class Matcher:
         return not candidate.is_last_resort, is_same_round, similarity, drawn
 
     def _reject_all(self, reason: RejectReason) -> list[Action]:
-        peers, self._proposers = sorted(self._proposers), set()
+        peers = sorted(self._proposers)
+        self._proposers = set()
         return [Reject(peer, reason, self.turn + 1) for peer in peers]

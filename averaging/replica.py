@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from averaging.admission import Admission, Verdict
 from averaging.swarm_size import SwarmSize
 from kernels import lattice, outer_step
-from kernels.native import in_huge_pages
+from kernels.huge_pages import in_huge_pages
 from protocol.identity import PeerId
 
 OUTER_MOMENTUM = 0.85
@@ -37,14 +37,14 @@ _LAG_WEIGHT = 0.5
 """Weight of a partner whose round is one before or after ours."""
 
 _MANY_TOKENS = 2.0
-"""A partner that reports more than this many times our tokens is tested on text (see `Replica._proven`)."""
+"""A partner that reports more than this many times our tokens must pass a loss check (see `Replica._proven`)."""
 
 _NOISE = 0.03
-"""In that test, the loss may rise by this share, because the loss on a short text is noisy. It is multiplied by
+"""In the loss check, the loss may rise by this share, because the loss on a short text is noisy. It is multiplied by
 the swarm's factor for the learning rate, because larger steps make the weights of honest partners noisier, too."""
 
 _MAX_DISTANCE = 8.0
-"""Partners that are farther away than this many times the norm of our weights are not tested. In the first rounds, the
+"""Partners that are farther away than this many times the norm of our weights get no loss check. In the first rounds, the
 weights of a fast peer become several times as large as those of a slow one."""
 
 # The 4-bit format needs the expected distance to a partner.
@@ -56,45 +56,6 @@ honest ones undo that."""
 
 _PIECE = 1 << 20
 """Number of weights that are processed at a time. All at once would need memory for copies of the model."""
-
-
-class FlatParameters:
-    """All trained parameters of a module as one contiguous vector θ.
-
-    The parameters become views of θ. So the optimizer writes into θ, and adding a correction to θ changes the model at
-    once. Copying all parameters out and back in each round would need a second copy of the model.
-
-    Args:
-        module: its trained parameters must have one type and be on one device. Do not move it to another device
-            afterwards.
-
-    Raises:
-        ValueError: there are no trained parameters, or they have several types or are on several devices.
-    """
-
-    def __init__(self, module: nn.Module) -> None:
-        parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}  # tied parameters once
-        if not parameters:
-            raise ValueError("module has no parameters to train")
-        kinds = {(parameter.device, parameter.dtype) for parameter in parameters.values()}
-        if len(kinds) > 1:
-            raise ValueError("parameters must have one type and be on one device")
-        self._shapes = {name: parameter.shape for name, parameter in parameters.items()}
-        numel = sum(shape.numel() for shape in self._shapes.values())
-        device, dtype = kinds.pop()
-        self.theta = in_huge_pages(torch.empty(numel, device=device, dtype=dtype))
-        for name, view in self.views(self.theta).items():
-            view.copy_(parameters[name].detach())
-            parameters[name].data = view
-
-    def views(self, flat: Tensor) -> dict[str, Tensor]:
-        """The parameters by name as views of any vector that is laid out like θ.
-
-        Raises:
-            RuntimeError: `flat` has another length.
-        """
-        pieces = torch.split(flat, [shape.numel() for shape in self._shapes.values()])
-        return {name: piece.view(shape) for (name, shape), piece in zip(self._shapes.items(), pieces, strict=True)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,7 +132,9 @@ class Replica:
     def __init__(
         self, theta: Tensor, *, admission: Admission, loss: Callable[[Tensor], float | None] = lambda weights: None
     ) -> None:
-        self.theta, self.admission, self._loss = theta, admission, loss
+        self.theta = theta
+        self.admission = admission
+        self._loss = loss
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """θ at the end of the last round, until `apply` replaces it by the mean; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize()
@@ -302,23 +265,24 @@ class Replica:
         return _Measured(partner, payload, squares, math.sqrt(float(squares.clamp(min=0.0).double().sum())))
 
     def _proven(self, own: Update, partners: Sequence[_Measured]) -> dict[PeerId, float]:
-        """Test the partners that are beyond the limit or report many more tokens than we do.
+        """Run the loss check for the partners that are beyond the limit or report many more tokens than we do.
 
         Partners pass if the mean of their weights and ours does not have a higher loss on a short text than ours. They
-        are tested together first, because that is quicker and less noisy. If that fails, each is tested alone.
+        are checked together first, because that is quicker and less noisy. If that fails, each is checked alone.
 
         Returns:
             For each partner that has passed, the distance by which it may move our weights.
         """
-        limit, many = self.admission.limit(self._motion), _MANY_TOKENS * max(own.tokens, 1)
-        tested = [each for each in partners if each.distance > limit or each.update.tokens > many]
-        norm = float(torch.linalg.vector_norm(self.base)) if tested else 0.0
-        tested = [each for each in tested if 0.0 < each.distance <= _MAX_DISTANCE * norm]
-        if not tested:
+        limit = self.admission.limit(self._motion)
+        many = _MANY_TOKENS * max(own.tokens, 1)
+        checked = [each for each in partners if each.distance > limit or each.update.tokens > many]
+        norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
+        checked = [each for each in checked if 0.0 < each.distance <= _MAX_DISTANCE * norm]
+        if not checked:
             return {}
         # A pipeline stage has no loss. If it has never trained, it accepts any distance.
         if (before := self._loss(self.base)) is None:
-            return {} if limit else {each.peer: each.distance for each in tested}
+            return {} if limit else {each.peer: each.distance for each in checked}
         most = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
         highest_loss = (1.0 + _NOISE * self.swarm_size.gains.learning_rate) * before
 
@@ -330,9 +294,9 @@ class Replica:
             after = self._loss(mean)
             return after is not None and after < highest_loss
 
-        if not pass_together(tested):
-            tested = [each for each in tested if len(tested) > 1 and pass_together([each])]
-        return {each.peer: min(each.distance, most) for each in tested}
+        if not pass_together(checked):
+            checked = [each for each in checked if len(checked) > 1 and pass_together([each])]
+        return {each.peer: min(each.distance, most) for each in checked}
 
     def _shares(self, own: Update, partners: Sequence[_Measured], *, proven: Collection[PeerId]) -> dict[PeerId, float]:
         """Each partner's share of the mean: in proportion to its tokens, and less if it is in another round."""
@@ -353,7 +317,7 @@ class Replica:
         return mean
 
     def _move_to(self, mean: Tensor) -> None:
-        """Like `outer_step.step`, for any θ. In pieces, because a card may have no room for a second copy of the model."""
+        """Like `outer_step.step`, for any θ. In pieces, because a GPU may have no room for a second copy of the model."""
         vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, mean))
         for theta, base, new in zip(*vectors, strict=True):
             outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
@@ -363,9 +327,9 @@ class Replica:
         """Update each block's expected distance: 1.7 times the measured distance, or, if the block is unreadable, twice
         the distance that the partner expected.
 
-        The change per exchange is limited. A rise is not limited if the partner has passed the test on text and its update
-        is not scaled down. Otherwise fast peers could not read the payloads of a
-        slow peer until it has averaged with several of them.
+        The change per exchange is limited. A rise is not limited if the partner has passed the loss check and its update
+        is not scaled down. Otherwise fast peers could not read the payloads of a slow peer until it has averaged with
+        several of them.
         """
         distance = self._distance
         found = _HEADROOM * (partner.squares / lattice.block_sizes(self.theta.numel())).sqrt()

@@ -25,7 +25,8 @@ from protocol.identity import PeerId
 REMEMBERED_ROUNDS = 8
 """A partner counts for this many rounds. So with fewer partners per round, a large swarm counts as smaller. This is
 intended, since its weights mix more slowly."""
-MAX_SIZE, MAX_SLOWNESS = 32.0, 8.0
+MAX_SIZE = 32.0
+MAX_SLOWNESS = 8.0
 MAX_CHANGE = math.sqrt(2.0)
 """Largest factor by which the size and the slowness change in one round."""
 _MAX_LEARNING_RATE_FACTOR = 2.0

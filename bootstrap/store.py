@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from protocol.directory import ExchangeOutcome, Loss, PeerRecord, Round
 from protocol.errors import UserError
 from protocol.identity import PeerId
+from protocol.records import ExchangeOutcome, Loss, PeerRecord, Round
 from protocol.wire import Count
 
 _SCHEMA = """

@@ -3,18 +3,17 @@
     GET /                 the page
     GET /static/*         its script, style and chart library; only listed files are served
     GET /api/v1/status    the status document as JSON
-    GET /metrics          the same numbers for Prometheus
+    GET /metrics          the same numbers for Prometheus (bootstrap/metrics.py)
 
 Requests cannot change anything, so there is no authentication. Methods other than GET and HEAD are refused, headers are
 limited to 8 KiB and must arrive within 5 s. Peers choose the names in the document. So the page writes them with
-`textContent` only, and a Content-Security-Policy also forbids inline scripts. In `/metrics`, the labels are peer ids and
-not names, because a peer could otherwise create any number of time series by changing its name.
+`textContent` only, and a Content-Security-Policy also forbids inline scripts.
 """
 
 import errno
 import logging
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -22,11 +21,9 @@ from typing import Any
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Handler
-from prometheus_client import Metric, generate_latest
-from prometheus_client.core import GaugeMetricFamily
-from prometheus_client.registry import Collector
 
 from bootstrap.document import encode_document
+from bootstrap.metrics import encode_metrics
 from protocol.errors import UserError
 
 MAX_HEADER_BYTES = 8192
@@ -130,13 +127,14 @@ class _Site:
     async def _status(self, _request: web.Request) -> web.StreamResponse:
         document = self._get_document()
         if document is not self._document:  # each document is encoded once
-            self._document, self._json = document, encode_document(document)
+            self._document = document
+            self._json = encode_document(document)
         response = web.Response(body=self._json, content_type="application/json", charset="utf-8")
         response.enable_compression()  # with 300 peers, the document has 120 kB
         return response
 
     async def _metrics(self, _request: web.Request) -> web.StreamResponse:
-        text = generate_latest(_DocumentCollector(self._get_document()))
+        text = encode_metrics(self._get_document())
         return web.Response(body=text, headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"})
 
 
@@ -152,56 +150,3 @@ async def _refuse_unwanted(request: web.Request, handler: Handler) -> web.Stream
 
 async def _add_headers(_request: web.Request, response: web.StreamResponse) -> None:
     response.headers.update(_HEADERS)
-
-
-_SWARM_GAUGES = {
-    "peers": "Trainers with a recent record",
-    "training": "Trainers that are training",
-    "round": "Round that half of the trainers have reached",
-    "tokens_per_s": "Tokens trained per second by all live peers",
-    "val_loss": "Mean validation loss in nats per token at the newest measured round",
-    "tokens": "Tokens trained in this run",
-    "exchanges_ok": "Averages since the present peers started; both partners count each",
-    "exchanges_failed": "Exchanges without an average since the present peers started",
-    "sent_bytes": "Payload bytes sent since the present peers started",
-    "received_bytes": "Payload bytes received since the present peers started",
-}
-_STAGE_GAUGES = {
-    "peers": "Trainers of a pipeline stage with a recent record",
-    "microbatches_per_s": "Forward passes per second that the peers of the stage can do together",
-}
-_PEER_GAUGES = {
-    "round": "Round the peer is in",
-    "tokens_per_s": "Tokens trained per second",
-    "train_loss": "Training loss in nats per token",
-    "val_loss": "Validation loss in nats per token",
-    "age_s": "Seconds since the peer's newest record arrived",
-}
-
-
-class _DocumentCollector(Collector):
-    """Translates a status document into metrics."""
-
-    def __init__(self, document: Mapping[str, Any]) -> None:
-        self._document = document
-
-    def collect(self) -> Iterator[Metric]:
-        document = self._document
-        run, swarm, peers = document["run"], document["swarm"], document["peers"]
-        info = GaugeMetricFamily("llm_node_run_info", "The run", labels=["run", "name", "partners"])
-        info.add_metric([run["id"], run["name"], run["partners"]], 1)
-        yield info
-        for field, text in _SWARM_GAUGES.items():
-            if swarm[field] is not None:
-                yield GaugeMetricFamily(f"llm_node_swarm_{field}", text, value=swarm[field])
-        for field, text in _STAGE_GAUGES.items():
-            family = GaugeMetricFamily(f"llm_node_stage_{field}", text, labels=["stage"])
-            for stage in document["stages"]:
-                family.add_metric([str(stage["stage"])], stage[field])
-            yield family
-        for field, text in _PEER_GAUGES.items():
-            family = GaugeMetricFamily(f"llm_node_peer_{field}", text, labels=["peer", "role"])
-            for peer in peers:
-                if peer[field] is not None:
-                    family.add_metric([peer["peer"], peer["role"]], peer[field])
-            yield family

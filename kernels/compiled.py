@@ -34,8 +34,8 @@ logger = logging.getLogger(__name__)
 Arguments = TypeVarTuple("Arguments")
 T = TypeVar("T")
 
-LOOK_S = 60.0
-"""How often to look for frequent calls that have not been compiled yet."""
+POLL_S = 60.0
+"""How often to poll for frequent calls that have not been compiled yet."""
 _TOLERANCE = 0.02
 """Largest relative difference between compiled and plain results. In bfloat16, rounding alone causes up to 0.005."""
 _TORCH_SETTINGS = {"TORCHINDUCTOR_COMPILE_THREADS": "1", "TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS": "0"}
@@ -117,7 +117,7 @@ class Compiler:
 
     def _work(self, stopped: threading.Event, report: Callable[[int], object]) -> None:
         tried = set(_compiled)
-        while not stopped.wait(LOOK_S):
+        while not stopped.wait(POLL_S):
             if not (calls := [call for call in _frequent_calls() if call not in tried]):
                 continue
             device = next(each.device for each in calls[0].arguments if isinstance(each, _Layout))
@@ -188,7 +188,8 @@ def _main() -> None:
     try:
         for number, call in enumerate(pickle.loads((job / "calls").read_bytes())):
             torch.set_num_threads(call.num_threads)
-            plain, path = call.function.__wrapped__, job / f"{number}.compiled"
+            plain = call.function.__wrapped__
+            path = job / f"{number}.compiled"
             compiler: Any = torch.compile(plain, fullgraph=True, dynamic=False)
             compiler.aot_compile((_random_arguments(call), {})).save_compiled_function(str(path))
             if not _is_faster(_load(path), call):

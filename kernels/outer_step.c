@@ -1,8 +1,8 @@
 /* The three operations on all weights that make up an averaging round. kernels/outer_step.py does the same in torch.
 
    Each operation works block by block (256 values; the last block may be shorter). Intermediate results stay in the
-   processor's L1 cache, so each vector is read once and written once. The compiler makes several versions of each
-   operation for different instruction sets, and the loader picks the best one for this processor. All versions give the
+   CPU's L1 cache, so each vector is read once and written once. The compiler makes several versions of each
+   operation for different instruction sets, and the loader picks the best one for this CPU. All versions give the
    same bits: sums have a fixed order, and multiplications and additions are never fused (-ffp-contract=off). */
 
 #include <math.h>
@@ -73,7 +73,7 @@ INLINE float sum_of_squares(const float *restrict x) {
 
 /* ---- memory */
 
-/* Load the block at `begin` + AHEAD into the cache. The processor's own prefetching stops at the end of each page. */
+/* Load the block at `begin` + AHEAD into the cache. The CPU's own prefetching stops at the end of each page. */
 INLINE void prefetch(const float *x, int64_t begin, int64_t end) {
     if (end - begin < AHEAD + BLOCK) return;
     for (int i = 0; i < BLOCK; i += 16) __builtin_prefetch(x + begin + AHEAD + i);

@@ -58,7 +58,8 @@ def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor, *, drif
         squares = _in_pieces(numel, functools.partial(library.llm_node_pack, *_pointers(*vectors), drift))
         return math.sqrt(sum(squares))
     squares_moved = _squares(theta - base)
-    motion, most = _rms(squares_moved, numel), lattice.in_blocks(theta).abs().amax(dim=1)
+    motion = _rms(squares_moved, numel)
+    most = lattice.in_blocks(theta).abs().amax(dim=1)
     drifted = torch.minimum(distance + drift * motion, most)
     grown = torch.where(
         distance > 0.0, torch.maximum(torch.maximum(distance, drifted), motion), _FIRST_DISTANCE * motion
@@ -139,7 +140,9 @@ def _rms(squares: Tensor, numel: int) -> Tensor:
 def _library() -> ctypes.CDLL | None:
     library = library_named("outer_step")
     if library is not None:
-        pointer, number, piece = ctypes.c_void_p, ctypes.c_float, [ctypes.c_int64] * 3
+        pointer = ctypes.c_void_p
+        number = ctypes.c_float
+        piece = [ctypes.c_int64] * 3
         library.llm_node_pack.argtypes = [*[pointer] * 5, number, *piece]
         library.llm_node_pack.restype = ctypes.c_double
         library.llm_node_measure.argtypes = [*[pointer] * 5, *piece]

@@ -4,7 +4,7 @@ Each linear layer of the decoder computes W·x + SCALE·B·(A·x). W is not trai
 the rank. B starts at zero, so the model's first outputs are those of the published model.
 
 W is stored in 16 bits per value, or in 4 if there is little memory (NF4, arXiv 2305.14314). For each product it is
-converted to the type of the computation, and the result is then discarded.
+converted to the dtype of the computation, and the result is then discarded.
 """
 
 import copy
@@ -20,18 +20,18 @@ from model.transformer import Transformer
 SCALE = 2.0
 """Factor of the adapters' part. `peft` calls it `lora_alpha / r`."""
 _BLOCK = 64
-FIXED_WEIGHT_BYTES = {16: 2.0, 4: 0.5 + 4 / _BLOCK}
+FROZEN_WEIGHT_BYTES = {16: 2.0, 4: 0.5 + 4 / _BLOCK}
 """Bytes per weight that is not trained, in 16 and in 4 bits. In 4 bits, 64 weights share a factor in fp32."""
 
 
 class AdaptedLinear(nn.Linear):
-    """A linear layer with fixed weights and a trained adapter.
+    """A linear layer with frozen weights and a trained adapter.
 
     Args:
-        fixed_bits: 4 to compress the fixed weights; 16 to leave them as they are.
+        frozen_bits: 4 to compress the frozen weights; 16 to leave them as they are.
     """
 
-    def __init__(self, layer: nn.Linear, rank: int, *, fixed_bits: int) -> None:
+    def __init__(self, layer: nn.Linear, rank: int, *, frozen_bits: int) -> None:
         nn.Module.__init__(self)
         self.in_features, self.out_features = layer.in_features, layer.out_features
         self.weight, self.bias = layer.weight, layer.bias
@@ -39,15 +39,15 @@ class AdaptedLinear(nn.Linear):
         self.lora_A = nn.Parameter(torch.zeros(rank, layer.in_features, device=device))
         self.lora_B = nn.Parameter(torch.zeros(layer.out_features, rank, device=device))
         self._compression: Any = None
-        if fixed_bits == 4 and layer.weight.numel() % _BLOCK == 0:
+        if frozen_bits == 4 and layer.weight.numel() % _BLOCK == 0:
             from bitsandbytes.functional import quantize_4bit  # takes seconds to load and is seldom needed
 
-            # In rows of 64, because bitsandbytes 0.50 decodes shorter rows wrongly on processors.
+            # In rows of 64, because bitsandbytes 0.50 decodes shorter rows wrongly on CPUs.
             blocks = layer.weight.data.view(-1, _BLOCK)
             packed, self._compression = quantize_4bit(blocks, blocksize=_BLOCK, quant_type="nf4")
             self.weight = nn.Parameter(packed, requires_grad=False)
 
-    def fixed_weight(self, dtype: torch.dtype) -> Tensor:
+    def frozen_weight(self, dtype: torch.dtype) -> Tensor:
         """The fixed weight [out, in] in the given type."""
         if self._compression is None:
             return self.weight.to(dtype)
@@ -61,23 +61,24 @@ class AdaptedLinear(nn.Linear):
 
     def forward(self, input: Tensor) -> Tensor:
         """Transform `input` [..., in_features]."""
-        fixed: Tensor = _FixedProduct.apply(input, self)  # type: ignore[no-untyped-call]
+        fixed: Tensor = _FrozenProduct.apply(input, self)  # type: ignore[no-untyped-call]
         return fixed + F.linear(F.linear(input, self.lora_A), SCALE * self.lora_B, self.bias)
 
 
-class _FixedProduct(torch.autograd.Function):
+class _FrozenProduct(torch.autograd.Function):
     """The product of an input with the fixed weight of a layer. Without this class, autograd would keep every converted
     weight until the backward pass."""
 
     @staticmethod
     def forward(ctx: Any, input: Tensor, layer: AdaptedLinear) -> Tensor:
-        ctx.layer, device = layer, input.device.type
+        ctx.layer = layer
+        device = input.device.type
         dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else input.dtype
-        return F.linear(input, layer.fixed_weight(dtype))
+        return F.linear(input, layer.frozen_weight(dtype))
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
-        return grads[0] @ ctx.layer.fixed_weight(grads[0].dtype), None
+        return grads[0] @ ctx.layer.frozen_weight(grads[0].dtype), None
 
 
 def is_adapted(name: str) -> bool:
@@ -85,20 +86,20 @@ def is_adapted(name: str) -> bool:
     return name.endswith("_proj.weight")
 
 
-def add_adapters(part: nn.Module, rank: int, *, fixed_bits: int = 16) -> None:
+def add_adapters(part: nn.Module, rank: int, *, frozen_bits: int = 16) -> None:
     """Replace the linear layers of a model, except its head, with `AdaptedLinear`, and stop training all other weights.
 
-    The new matrices are zero until `model.weights.initialise` or a snapshot gives them values.
+    The new matrices are zero until `model.initial_weights.initialise` or a snapshot gives them values.
 
     Args:
         part: the whole model, or a part of it.
-        fixed_bits: see `AdaptedLinear`.
+        frozen_bits: see `AdaptedLinear`.
     """
     part.requires_grad_(requires_grad=False)
     for name, module in list(part.named_modules()):
         if isinstance(module, nn.Linear) and is_adapted(f"{name}.weight"):
             parent, _, own_name = name.rpartition(".")
-            setattr(part.get_submodule(parent), own_name, AdaptedLinear(module, rank, fixed_bits=fixed_bits))
+            setattr(part.get_submodule(parent), own_name, AdaptedLinear(module, rank, frozen_bits=frozen_bits))
 
 
 class MergedWeights(Mapping[str, Tensor]):
@@ -115,7 +116,7 @@ class MergedWeights(Mapping[str, Tensor]):
     def __getitem__(self, name: str) -> Tensor:
         module = self._model.get_submodule(name.rpartition(".")[0])
         if isinstance(module, AdaptedLinear) and name.endswith(".weight"):
-            return module.fixed_weight(torch.float32) + SCALE * module.lora_B @ module.lora_A
+            return module.frozen_weight(torch.float32) + SCALE * module.lora_B @ module.lora_A
         return self._weights[name].detach().float()
 
     def __iter__(self) -> Iterator[str]:

@@ -1,12 +1,11 @@
-"""The inner optimizers and the learning rate.
+"""The inner optimizers.
 
 There are three: AdamW (torch's fused kernel), Muon for the weight matrices of the layers with AdamW for all other
-parameters, and one without state for peers with little memory. The learning rate follows the time since the run began,
-not the number of steps, because peers take different numbers of steps per round.
+parameters, and one without state for peers with little memory.
 
 Muon (Jordan et al. 2024) orthogonalises the momentum of each matrix, so that a step is about equally large in all
 directions. Its steps are scaled to the size of AdamW's (arXiv 2502.16982), so both use the same learning rate.
-torch.optim.Muon always computes in bfloat16, which is 200 times slower than fp32 on processors without bfloat16
+torch.optim.Muon always computes in bfloat16, which is 200 times slower than fp32 on CPUs without bfloat16
 instructions. So this module has its own version.
 """
 
@@ -21,9 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim.adamw import adamw
 
-from kernels.native import in_threads
 from kernels.outer_step import write_rounded
-from model.formats.weights import trained_parameters
+from kernels.threads import in_threads
+from model.transformer import trained_parameters
 
 NEWTON_SCHULZ = 3.4445, -4.7750, 2.0315
 """Coefficients a, b and c of the polynomial a·x + b·x³ + c·x⁵, which is applied to the singular values. It is steep at
@@ -36,7 +35,7 @@ MUON_MOMENTUM = 0.9
 """Decay rate of the mean gradient in Muon."""
 ADAMW_RMS = 0.2
 """Typical root mean square of an AdamW step with a learning rate of 1."""
-_MATRICES_AT_ONCE = 8
+_MAX_PARALLEL_MATRICES = 8
 """More threads would need too much memory."""
 _LEAST_NORM = 1e-7
 _ROWS = 4096
@@ -52,7 +51,7 @@ def orthogonalised(matrix: Tensor, *, dtype: torch.dtype) -> Tensor:
 
     Args:
         matrix: [m, n].
-        dtype: type of the computation and of the result.
+        dtype: of the computation and of the result.
     """
     x = matrix.to(dtype, copy=True)
     is_tall = len(x) > x.shape[1]
@@ -64,7 +63,7 @@ def orthogonalised(matrix: Tensor, *, dtype: torch.dtype) -> Tensor:
 
 
 def _polynomial(x: Tensor) -> Tensor:
-    """b·G + c·G² for G = x @ x.T. On processors, numpy takes half the time of torch for such symmetric products, but it
+    """b·G + c·G² for G = x @ x.T. On CPUs, numpy takes half the time of torch for such symmetric products, but it
     uses only one thread (node/__main__.py)."""
     _, b, c = NEWTON_SCHULZ
     if x.device.type != "cpu" or x.dtype != torch.float32 or torch.get_num_threads() > 2:
@@ -106,7 +105,7 @@ class InnerOptimizer:
         for group in self.param_groups:
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
             if group["uses_muon"]:
-                most = 1 if any(parameter.device.type != "cpu" for parameter in parameters) else _MATRICES_AT_ONCE
+                most = 1 if any(parameter.device.type != "cpu" for parameter in parameters) else _MAX_PARALLEL_MATRICES
                 in_threads(functools.partial(self._step_muon, group=group), parameters, most=most)
             else:
                 self._step_adamw(parameters, group)
@@ -191,7 +190,6 @@ class StatelessOptimizer(InnerOptimizer):
 
 CLIP_NORM = 1.0
 """Gradients are scaled down to this global L2 norm."""
-_FALL_SHARE, _FINAL_SHARE = 0.4, 0.1
 _BYTES_ADAMW, _BYTES_MUON = 8.0, 4.0
 
 
@@ -226,22 +224,6 @@ def state_bytes_per_parameter(model: nn.Module, optimizer: str) -> float:
     total = sum(parameter.numel() for parameter in trained_parameters(model).values())
     by_muon = sum(parameter.numel() for parameter in _layer_matrices(model)) if optimizer == "muon" else 0
     return (_BYTES_ADAMW * (total - by_muon) + _BYTES_MUON * by_muon) / total
-
-
-def learning_rate(position: float, peak: float, *, warmup: float, total: float = 0.0) -> float:
-    """The learning rate: a linear rise, a plateau, and in the last two fifths of a finite run a linear fall to a tenth.
-
-    Args:
-        position: rounds since the run began, including the fraction of the present one.
-        peak: learning rate of the plateau.
-        warmup: number of rounds of the rise.
-        total: number of rounds of the run; 0 for a run without end.
-    """
-    rise = min(1.0, max(position, 0.01) / warmup) if warmup else 1.0
-    if not total:
-        return peak * rise
-    left = min(1.0, max(0.0, total - position) / (_FALL_SHARE * total))
-    return peak * rise * (_FINAL_SHARE + (1.0 - _FINAL_SHARE) * left)
 
 
 def set_weight_decay(optimizer: InnerOptimizer, weight_decay: float) -> None:

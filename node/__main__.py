@@ -15,14 +15,14 @@ def main() -> None:
     """Run the command line."""
     if sys.version_info < (3, 11):  # noqa: UP036  # reached when the source tree is run without being installed
         sys.exit(f"llm-node: Python 3.11 or newer is needed, but this is {sys.version.split()[0]}; use a newer Python")
-    # By default torch's threads use the processor while they wait for each other, which makes training much slower
+    # By default torch's threads use the CPU while they wait for each other, which makes training much slower
     # when other programs are busy. GNU's OpenMP can also wait actively for some microseconds, which is a little faster.
     # OpenMP and torch read these variables once, when torch is imported.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     os.environ.setdefault("GOMP_SPINCOUNT", "1000")
     # Each of our threads multiplies its own matrices with numpy (model/optim.py).
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    # NVIDIA's cards compute fp32 products several times as fast if they may round their inputs to TF32.
+    # NVIDIA's GPUs compute fp32 products several times as fast if they may round their inputs to TF32.
     os.environ.setdefault("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
     try:
         from node.cli.app import app
@@ -55,7 +55,7 @@ class _Warnings(logging.StreamHandler[TextIO]):
         self.lines: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        from node.events.log import describe_record
+        from node.events.logged import describe_record
 
         self.lines.append(describe_record(record))
 

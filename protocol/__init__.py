@@ -1,0 +1,5 @@
+"""What peers send to each other, and the networks that carry it. This package does not import torch.
+
+Start with transport.py, the interface that libp2p/ (the real network) and simulated/ implement. manifest.py describes a
+run, directory.py finds its peers, and blobs.py stores its files. docs/PROTOCOL.md has the wire formats.
+"""

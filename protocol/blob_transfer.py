@@ -223,8 +223,11 @@ class _Fetch:
     """One call of `fetch_blob`: runs one task per donor, up to MAX_DONORS at once, until no leaf is missing."""
 
     def __init__(self, blob: BlobId, transport: Transport, store: BlobStore, donors: Donors, max_bytes: int) -> None:
-        self._blob, self._transport, self._store = blob, transport, store
-        self._donors, self._max_bytes = donors, max_bytes
+        self._blob = blob
+        self._transport = transport
+        self._store = store
+        self._donors = donors
+        self._max_bytes = max_bytes
         self._partial: PartialBlob | None = None
         self._queue: LeafQueue | None = None
         self._opening = asyncio.Lock()
@@ -381,5 +384,6 @@ class _Fetch:
             raise ProtocolError(f"leaf {index} does not match its hash")
         self._num_failures[stream.peer] = 0
         if self._queue.done(index):
-            self._has_progress, self._progress_at_s = True, self._now_s()
+            self._has_progress = True
+            self._progress_at_s = self._now_s()
             self._wake()

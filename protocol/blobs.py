@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from protocol.errors import ProtocolError, UserError
+from protocol.files import rename_durably, write_atomically
 from protocol.identity import BlobId
 
 LEAF_BYTES = 1 << 20
@@ -189,27 +190,11 @@ class BlobStore:
             raise UserError(f"a blob has at most {MAX_BLOB_BYTES} bytes; split the data")
         leaves = LeafList.of_leaves(_slices(data))
         if not self.has(leaves.blob):
-            temporary = self.root / f"{secrets.token_hex(8)}.tmp"
+            temporary = self.root / f"{secrets.token_hex(8)}.tmp"  # another thread may store the same blob
             with _disk_errors("keep a blob", self.root):
-                try:
-                    with temporary.open("xb") as file:
-                        file.write(data)
-                        file.flush()
-                        os.fsync(file.fileno())
-                    self._rename_to_id(temporary, leaves)
-                finally:
-                    temporary.unlink(missing_ok=True)
+                write_atomically(self.path(leaves.blob), [data], temporary=temporary)
+            self._cache(leaves)
         return leaves.blob
-
-    def _rename_to_id(self, written: Path, leaves: LeafList) -> None:
-        """Rename a complete, synced file to its blob id, durably. So every file with such a name is complete."""
-        self._cache(leaves)
-        written.replace(self.path(leaves.blob))
-        descriptor = os.open(self.root, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
     def _cache(self, leaves: LeafList) -> None:
         """Store the leaf list beside its blob. A failure does no harm: a missing or damaged list is computed again."""
@@ -257,7 +242,8 @@ class BlobStore:
         """
         with self._reading(blob) as file:
             with suppress(OSError, ProtocolError):
-                hashes, size_bytes = self._leaves_path(blob).read_bytes(), os.fstat(file.fileno()).st_size
+                hashes = self._leaves_path(blob).read_bytes()
+                size_bytes = os.fstat(file.fileno()).st_size
                 return LeafList.checked(blob, size_bytes=size_bytes, hashes=hashes)
             leaves = LeafList.of_leaves(iter(lambda: file.read(LEAF_BYTES), b""))
         if leaves.blob != blob:
@@ -287,7 +273,8 @@ class BlobStore:
         with _disk_errors("keep a blob", self.root):
             with partial.path.open("rb") as file:
                 os.fsync(file.fileno())
-            self._rename_to_id(partial.path, partial.leaves)
+            self._cache(partial.leaves)
+            rename_durably(partial.path, self.path(partial.leaves.blob))
 
     @contextmanager
     def _reading(self, blob: BlobId) -> Iterator[BinaryIO]:

@@ -1,13 +1,13 @@
-"""The directory: which peers take part in a run, and what each says about itself.
+"""The directory: which peers take part in a run.
 
-Every few seconds each peer publishes one signed record in the DHT, under the key `<run>/peers/<level>/<bucket>` and the
-subkey `<peer id>`. Buckets limit the number of records per key: level ℓ has 2^ℓ buckets, and the first ℓ bits of the
-SHA-256 of a peer's id are its bucket. A peer chooses the level ℓ at which its bucket holds about 32 records. It
-publishes and reads at ℓ and ℓ + 1, so peers whose levels differ by one still find each other. A small swarm has one
-bucket. A peer reads its bucket at all levels the first time, while it finds no trainer, and every 20th time. So
-newcomers and separated groups find the other peers. Every peer then also finds the bootstrap nodes, because these
-publish at level 0, too. `survey` reads the buckets of the whole swarm, for the status page. Speed groups
-(protocol/speed_groups.py) work in the same way, with their name instead of `peers` in the key.
+Every few seconds each peer publishes its record (protocol/records.py) in the DHT, under the key
+`<run>/peers/<level>/<bucket>` and the subkey `<peer id>`. Buckets limit the number of records per key: level ℓ has 2^ℓ
+buckets, and the first ℓ bits of the SHA-256 of a peer's id are its bucket. A peer chooses the level ℓ at which its
+bucket holds about 32 records. It publishes and reads at ℓ and ℓ + 1, so peers whose levels differ by one still find
+each other. A small swarm has one bucket. A peer reads its bucket at all levels the first time, while it finds no
+trainer, and every 20th time. So newcomers and separated groups find the other peers. Every peer then also finds the
+bootstrap nodes, because these publish at level 0, too. `survey` reads the buckets of the whole swarm, for the status
+page. Speed groups (protocol/speed_groups.py) work in the same way, with their name instead of `peers` in the key.
 
 A peer counts as gone when its `sequence` has not grown for GONE_AFTER_S on our own clock. Records stay in the DHT a
 minute longer, because the clocks of the machines that set and check the expiry may differ. Peers that are gone are
@@ -25,21 +25,13 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal
-
-from pydantic import Field
 
 from protocol.errors import ProtocolError, TransportError
-from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
-from protocol.transport import MAX_VALUE_BYTES, Dht, DhtEntry
-from protocol.wire import Count, Hash, Message, PeerIdText, decode_message, encode_message
+from protocol.identity import Identity, PeerId, RunId
+from protocol.records import PeerRecord, pack_record, unpack_record
+from protocol.transport import Dht, DhtEntry
 
 logger = logging.getLogger(__name__)
-
-MAX_ROUND = 10**9
-"""More rounds than any run has: 30 years at one per second."""
-MAX_LINKS = 24
-"""Maximum number of links in a record. A record with long addresses has room for fewer."""
 BUCKET_RECORDS = 32
 """A peer goes up a level when its bucket holds more records than this."""
 GONE_AFTER_S = 45.0
@@ -61,142 +53,9 @@ _MAX_SURVEYED = 64
 _MAX_SIGHTINGS = 2048
 """Maximum number of peers in memory. To make room, the peer that has been gone the longest is forgotten, but never a
 live one."""
-_DOMAIN = "record"
 _ALL_PEERS = "peers"
 """Name of the group that contains all peers of a run. For the other groups, see protocol/speed_groups.py."""
 _KEY = re.compile(r"([0-9a-f]{64})/([a-z0-9]{1,8})/(0|[1-9][0-9]?)/(0|[1-9][0-9]{0,5})")
-
-Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
-Loss = Annotated[float, Field(ge=0.0, le=1e6)]
-Seconds = Annotated[float, Field(ge=0.0, le=1e6)]
-UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
-Stage = Annotated[int, Field(ge=0, lt=64)]
-
-
-class SnapshotRef(Message):
-    """A complete training state that this peer has checked and serves to joiners."""
-
-    round: Round
-    root: Hash
-    """Blob id of the snapshot."""
-
-
-ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
-"""averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
-from ours; alone: no partner was free; timeout: the deadline passed; lost: the stream broke, or the partner broke the
-protocol."""
-
-
-class ExchangeNote(Message):
-    """How one recent exchange ended."""
-
-    round: Round
-    partner: PeerIdText | None
-    """None if no partner was found."""
-    outcome: ExchangeOutcome
-    seconds: Seconds
-
-
-class LinkNote(Message):
-    """What a peer has measured of the link from another peer to itself."""
-
-    peer: Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
-    """The last 8 characters of the other peer's id."""
-    latency_s: Annotated[float, Field(ge=0.0, le=60.0)]
-    """Half of the shortest round trip."""
-    bytes_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
-    """0 if not measured yet."""
-
-
-class PeerRecord(Message, extra="ignore"):
-    """What one peer says about itself at one moment; at most 4 KiB when signed.
-
-    Unknown fields are ignored, so that peers see those with a newer version of llm-node.
-    """
-
-    run: Hash
-    peer: PeerIdText
-    sequence: Count
-    """Grows with every record of this identity, also after restarts. The record with the higher number is the newer
-    one, whatever their times say."""
-    role: Literal["trainer", "bootstrap"]
-    state: Literal["joining", "training", "leaving", "serving"]
-    """joining: fetches the model; training; leaving: about to stop; serving: a bootstrap node."""
-    name: Annotated[str, Field(max_length=32)] = ""
-    """Chosen by the owner. Show it as plain text only."""
-    version: Annotated[str, Field(max_length=32)] = ""
-    addresses: list[Annotated[str, Field(max_length=256)]] = Field(default=[], max_length=8)
-    """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
-    sent_at_s: UnixTime
-    """When this record was made, by the peer's clock. It also limits the expiry of the DHT entry (`validate_entry`)."""
-
-    stage: Stage | None = None
-    """The pipeline stage that this peer holds; None for a whole replica."""
-    next_stage: Stage | None = None
-    """The stage that this peer will hold after the current iteration; None if it keeps its stage."""
-    iteration: Round = 0
-    """Current iteration of the pipeline."""
-    forward_s: Seconds = 0.0
-    """Time of this stage's forward pass for one microbatch; 0 if not measured yet."""
-    backward_s: Seconds = 0.0
-    """The same for the backward pass."""
-    loss_s: Seconds = 0.0
-    """The same for the output head and the loss, at stage 0."""
-    links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
-    plan: Round = 0
-    """Number of the newest pipeline plan that this peer has; 0 for none."""
-    round: Round = 0
-    step: Count = 0
-    """Steps trained in this round."""
-    run_started_at_s: UnixTime | None = None
-    """When round 0 began, as far as this peer knows; None before it trains."""
-    tokens: Count = 0
-    """Tokens that this peer has trained in this run."""
-    tokens_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
-    train_loss: Loss | None = None
-    val_loss: Loss | None = None
-    """Loss on the held-out data after `val_round` rounds, in nats per token."""
-    val_round: Round | None = None
-    sent_bytes: Count = 0
-    received_bytes: Count = 0
-    exchanges_ok: Count = 0
-    exchanges_failed: Count = 0
-    recent: list[ExchangeNote] = Field(default=[], max_length=4)
-    """The last exchanges, newest last."""
-    snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
-    """Newest last."""
-    wants_state: bool = False
-    """This peer has no model to start from, and asks other peers to publish a snapshot now."""
-
-
-# ---- records as DHT entries ----
-
-
-def pack_record(record: PeerRecord, identity: Identity) -> bytes:
-    """Our own record, signed: 64 bytes of signature, then the record as a msgpack map."""
-    assert record.peer == identity.peer_id
-    body = encode_message(record)
-    data = identity.sign(_DOMAIN, body) + body
-    assert len(data) <= MAX_VALUE_BYTES
-    return data
-
-
-@functools.lru_cache(maxsize=4096)  # several peers of the DHT return the same record
-def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
-    """Decode a peer's record and check its signature.
-
-    Raises:
-        ProtocolError: the record is too long, malformed, of another run, or not signed by the peer that it describes.
-    """
-    if len(data) > MAX_VALUE_BYTES:
-        raise ProtocolError(f"record longer than {MAX_VALUE_BYTES} bytes")
-    signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
-    record = decode_message(body, PeerRecord)
-    if record.run != run:
-        raise ProtocolError("record of another run")
-    if not verify(PeerId(record.peer), _DOMAIN, body, signature):
-        raise ProtocolError("record not signed by the peer it describes")
-    return record
 
 
 def speed_groups_of(record: PeerRecord) -> list[str]:
@@ -248,9 +107,6 @@ def _digest(peer: str) -> bytes:
     return hashlib.sha256(peer.encode(errors="surrogatepass")).digest()
 
 
-# ---- the directory ----
-
-
 class SwarmView(ABC):
     """The part of the directory that most other modules need."""
 
@@ -293,7 +149,9 @@ class Directory(SwarmView):
         """Reads that failed because of the network. The records found before are kept."""
         self.is_shared_identity = False
         """Whether another machine publishes records with our identity."""
-        self._dht, self._identity, self._run = dht, identity, run
+        self._dht = dht
+        self._identity = identity
+        self._run = run
         self._key = functools.partial(bucket_key, run, group=group)
         self._own: dict[PeerId, PeerRecord] = {}
         """Our own last record; empty before the first `publish`."""
@@ -333,7 +191,8 @@ class Directory(SwarmView):
     @property
     def departed(self) -> Mapping[PeerId, PeerRecord]:
         """The last record of every peer that left or vanished within the last DEPARTED_S."""
-        now_s, present = asyncio.get_running_loop().time(), self.peers
+        now_s = asyncio.get_running_loop().time()
+        present = self.peers
         return {
             peer: sighting.record
             for peer, sighting in self._sightings.items()
@@ -423,7 +282,8 @@ class Directory(SwarmView):
         """Use the entries of one bucket. Returns the other peers found there, each with its record's sequence number."""
         found = {}
         for entry in entries:
-            peer, known = PeerId(entry.subkey), self._sightings.get(PeerId(entry.subkey))
+            peer = PeerId(entry.subkey)
+            known = self._sightings.get(PeerId(entry.subkey))
             try:
                 record = unpack_record(entry.value, run=self._run)
             except ProtocolError as error:
@@ -437,7 +297,8 @@ class Directory(SwarmView):
                 if known is None:
                     self._sightings[peer] = _Sighting(record, now_s)
                 elif record.sequence > known.record.sequence:
-                    known.record, known.grown_at_s = record, now_s
+                    known.record = record
+                    known.grown_at_s = now_s
                 found[peer] = record.sequence
         return found
 

@@ -1,28 +1,26 @@
-"""The run manifest: the settings that must be the same for all peers of a run, signed by its organiser.
+"""The run manifest: the settings that must be the same for all peers of a run.
 
 The organiser edits a TOML file that `llm-node init` creates. The file is checked strictly and then converted to one
 canonical form: JSON with sorted keys, no spaces and every field present. The run id is the SHA-256 of these bytes, and
-the organiser's key signs them. Since the manifest names the organiser, any peer can pass it on: a newcomer checks the
-signature, not the sender. The manifest never changes. The sizes of weights and activations follow from it, so peers
-need not trust sizes that other peers send.
+the organiser's key signs them (protocol/signed_manifest.py). The manifest never changes. The sizes of weights and
+activations follow from it, so peers need not trust sizes that other peers send.
 
 `llm-node init --help` and the TOML file show the description of each field from this file.
 """
 
-import asyncio
 import hashlib
 import json
 import tomllib
-from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, Self
 
+import tomlkit
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic.fields import FieldInfo
+from tomlkit.items import Table
 
-from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, UserError, escaped, first_problem
-from protocol.identity import SIGNATURE_BYTES, BlobId, Identity, PeerId, RunId, verify
-from protocol.transport import Stream, Transport
-from protocol.wire import MAX_MESSAGE_BYTES, Hash, PeerIdText, read_frame, write_frame
+from protocol.errors import UserError, escaped, first_problem
+from protocol.identity import BlobId, RunId
+from protocol.wire import Hash, PeerIdText
 
 FORMAT: Final = 6
 MAX_PARTNERS = 16
@@ -38,11 +36,9 @@ OPTIONAL_PARTNERS_SHARE = 0.25
 the average raises the loss more than the further partners lower it (docs/decisions.md)."""
 PAYLOAD_BYTES_PER_WEIGHT = 132 / 256
 """Size of a weight in an exchange: 4 bits, and its share of a block's header (kernels/lattice.py)."""
-MANIFEST_PROTOCOL = "/llm-node/manifest/1"
-FETCH_TIMEOUT_S = 20.0
-NUM_TRIES, TRY_AGAIN_S = 3, 1.0
-"""A new connection sometimes breaks at once, for example when many peers join together."""
-_DOMAIN = "manifest"
+_TOML_HEADING = (
+    "Manifest of an llm-node run. Edit it before you publish the run; afterwards it is signed and cannot change."
+)
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")]
 Family = Literal["llama", "mistral", "qwen2", "qwen3"]
@@ -193,19 +189,19 @@ class PipelineSpec(Section):
     stages: int = Field(default=1, ge=1, le=64)
     """Number of pipeline stages; with 1 every peer trains the whole model."""
     skip_ratio: float = Field(default=0.25, ge=0.0, le=0.5)
-    """Share of the stages that a microbatch skips."""
+    """Share of the stages that a micro-batch skips."""
     codec: Literal["fp32", "bf16", "q8"] = "bf16"
     """Format of the data sent between stages: 4, 2 or 1 bytes per value."""
     microbatch_sequences: int = Field(default=4, ge=1, le=1024)
-    """Sequences per microbatch."""
+    """Sequences per micro-batch."""
     microbatches: int = Field(default=6, ge=1, le=1024)
-    """Microbatches that a peer of stage 0 starts per iteration."""
+    """Micro-batches that a peer of stage 0 starts per iteration."""
     slots: int = Field(default=6, ge=1, le=1024)
-    """Maximum number of microbatches that a peer keeps between their forward and backward pass."""
+    """Maximum number of micro-batches that a peer keeps between their forward and backward pass."""
 
     @property
     def path_length(self) -> int:
-        """Number of stages that a microbatch visits; at least 2 if the model is split."""
+        """Number of stages that a micro-batch visits; at least 2 if the model is split."""
         return max(min(self.stages, 2), self.stages - round(self.stages * self.skip_ratio))
 
 
@@ -215,7 +211,7 @@ class InitialStateSpec(Section):
     seed: int = Field(default=0, ge=0, lt=2**63)
     """Seed of random initial weights."""
     sha256: Hash | None = None
-    """SHA-256 of random initial weights (see model/formats/weights.py)."""
+    """SHA-256 of random initial weights (see model/initial_weights.py)."""
     files: list[Hash] = Field(default=[], max_length=257)
     """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
     Empty for random weights."""
@@ -247,7 +243,8 @@ class Manifest(Section):
     @property
     def num_trained(self) -> int:
         """Number of parameters that are trained and sent: those of the adapters if there are any, else all."""
-        model, rank = self.model, self.inner.lora_rank
+        model = self.model
+        rank = self.inner.lora_rank
         if not rank:
             return model.num_parameters
         widths = 7 * model.hidden_size + 3 * model.intermediate_size  # of the inputs and outputs of the linear layers
@@ -338,20 +335,10 @@ class Manifest(Section):
 
     def to_toml(self) -> str:
         """A TOML file with each field's description as a comment. `from_toml` reads it back to an equal manifest."""
-        lines = [
-            "# Manifest of an llm-node run. Edit it before you publish the run; afterwards it is signed and cannot change."
-        ]
-        sections: list[str] = []
-        for name, field in type(self).model_fields.items():
-            value = getattr(self, name)
-            if isinstance(value, Section):
-                summary = (type(value).__doc__ or "").strip().splitlines()[0]
-                sections += ["", f"# {summary}", f"[{name}]"]
-                for key, sub in type(value).model_fields.items():
-                    sections += _toml_line(key, getattr(value, key), sub.description)
-            else:
-                lines += _toml_line(name, value, field.description)
-        return "\n".join(lines + sections) + "\n"
+        document = tomlkit.document()
+        document.add(tomlkit.comment(_TOML_HEADING))
+        _add_fields(document, self)
+        return tomlkit.dumps(document)
 
     @property
     def run_id(self) -> RunId:
@@ -384,91 +371,18 @@ def _describe(name: str, field: FieldInfo) -> str:
     return f"`{name}`{default}: {' '.join((field.description or '').split())}"
 
 
-def _toml_line(key: str, value: object, description: str | None) -> list[str]:
-    if value is None:
-        return []
-    comment = [f"# {' '.join(description.split())}"] if description else []
-    text = json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")  # JSON allows this character, TOML does not
-    return [*comment, f"{key} = {text}"]
-
-
-# ---- the signed manifest ----
-
-
-@dataclass(frozen=True, slots=True)
-class SignedManifest:
-    """A manifest with its organiser's signature. Create it with `sign` or `unpack`, so that the signature is valid."""
-
-    manifest: Manifest
-    signature: bytes
-
-    @classmethod
-    def sign(cls, manifest: Manifest, identity: Identity) -> Self:
-        """Sign `manifest` with the organiser's key.
-
-        Raises:
-            UserError: the manifest names another organiser.
-        """
-        if identity.peer_id != manifest.organiser:
-            raise UserError(
-                f"the manifest names {manifest.organiser} as organiser, but this identity is {identity.peer_id}; "
-                "use the organiser's identity or change that line"
-            )
-        return cls(manifest, identity.sign(_DOMAIN, manifest.canonical()))
-
-    def pack(self) -> bytes:
-        """64 bytes of signature, then the canonical form."""
-        return self.signature + self.manifest.canonical()
-
-    @classmethod
-    def unpack(cls, data: bytes) -> Self:
-        """Read and check the output of `pack`, from a file or from a peer.
-
-        Raises:
-            UserError: `data` is too long, not a valid manifest in canonical form, or not signed by its organiser.
-        """
-        if len(data) > MAX_MESSAGE_BYTES:
-            raise UserError(f"manifest is longer than {MAX_MESSAGE_BYTES} bytes; get it from another peer")
-        signature, canonical = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
-        manifest = Manifest.from_canonical(canonical)
-        if not verify(PeerId(manifest.organiser), _DOMAIN, canonical, signature):
-            raise UserError("manifest is not signed by the organiser it names; get it from another peer")
-        return cls(manifest, signature)
-
-
-def publish_manifest(transport: Transport, signed: SignedManifest) -> None:
-    """Send `signed` to every peer that asks for it."""
-    data = signed.pack()
-
-    async def serve(stream: Stream) -> None:
-        await write_frame(stream, data)
-
-    transport.handle(MANIFEST_PROTOCOL, serve)
-
-
-async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
-    """Get the manifest of the run that `peer` takes part in, and check its signature. Tries again if a stream breaks.
-
-    Raises:
-        ProtocolError: the peer sent no valid, signed manifest.
-        PeerUnreachableError: the peer cannot be reached or serves no manifest.
-        StreamClosedError: the stream ended early each time.
-        DeadlineError: it took longer than FETCH_TIMEOUT_S.
-    """
-    try:
-        async with asyncio.timeout(FETCH_TIMEOUT_S):
-            for tries_left in reversed(range(NUM_TRIES)):
-                try:
-                    async with await transport.open(peer, MANIFEST_PROTOCOL, timeout_s=FETCH_TIMEOUT_S) as stream:
-                        data = await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES)
-                        break
-                except StreamClosedError:
-                    if not tries_left:
-                        raise
-                    await asyncio.sleep(TRY_AGAIN_S)
-    except TimeoutError:
-        raise DeadlineError(f"the peer did not send its manifest within {FETCH_TIMEOUT_S:g} s") from None
-    try:
-        return SignedManifest.unpack(data)
-    except UserError as error:
-        raise ProtocolError(str(error), peer=peer) from None
+def _add_fields(table: tomlkit.TOMLDocument | Table, section: Section) -> None:
+    """Add the fields of `section` that have a value, each below its description."""
+    for name, field in type(section).model_fields.items():
+        value = getattr(section, name)
+        if isinstance(value, Section):
+            inner = tomlkit.table()
+            _add_fields(inner, value)
+            table.add(tomlkit.nl())
+            table.add(tomlkit.comment((value.__doc__ or "").strip().splitlines()[0]))
+            table.add(name, inner)
+            inner.trivia.indent = ""  # tomlkit would put an empty line between the comment and the table
+        elif value is not None:
+            if field.description:
+                table.add(tomlkit.comment(" ".join(field.description.split())))
+            table.add(name, value)

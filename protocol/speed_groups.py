@@ -9,8 +9,9 @@ overlap by half, so two peers that differ by less than a factor of two always sh
 import asyncio
 import math
 
-from protocol.directory import GONE_AFTER_S, Directory, PeerRecord, bucket_to_visit, speed_groups_of
+from protocol.directory import GONE_AFTER_S, Directory, bucket_to_visit, speed_groups_of
 from protocol.identity import Identity, PeerId, RunId
+from protocol.records import PeerRecord
 from protocol.transport import Dht
 
 ENOUGH_NEIGHBOURS = 4
@@ -27,7 +28,9 @@ class SpeedGroups:
     """
 
     def __init__(self, directory: Directory, *, dht: Dht, identity: Identity) -> None:
-        self._directory, self._dht, self._identity = directory, dht, identity
+        self._directory = directory
+        self._dht = dht
+        self._identity = identity
         self._groups: dict[str, Directory] = {}
         self._next_update_s = -math.inf
 

@@ -13,17 +13,17 @@ their own deadlines with `asyncio.timeout`; only `open` has a timeout of its own
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Self
 
 from protocol.errors import ProtocolError, TransportError
 from protocol.identity import PeerId
+from protocol.tasks import Tasks
 
 logger = logging.getLogger(__name__)
 
@@ -162,8 +162,6 @@ class Transport(ABC):
     async def __aexit__(self, *exc_info: object) -> None: ...
 
 
-# ---- rules for records in the DHT ----
-
 Validator = Callable[[str, str, bytes, float], bool]
 """(key, subkey, value, expires_at_s) → whether the record is valid, and so may be stored and used."""
 
@@ -177,30 +175,6 @@ def is_admissible(
     if len(key) > MAX_KEY_CHARS or len(subkey) > MAX_KEY_CHARS or len(value) > MAX_VALUE_BYTES:
         return False
     return validator is None or validator(key, subkey, value, expires_at_s)
-
-
-# ---- tasks and incoming streams ----
-
-
-class Tasks(set[asyncio.Task[None]]):
-    """Tasks in the background. Each is kept here until it ends, because asyncio keeps only a weak reference."""
-
-    def spawn(self, coro: Coroutine[Any, Any, None]) -> None:
-        """Start a task."""
-        task = asyncio.get_running_loop().create_task(coro)
-        self.add(task)
-        task.add_done_callback(self.discard)
-
-    def cancel(self) -> None:
-        """Cancel all tasks without waiting for them."""
-        for task in self:
-            task.cancel()
-
-    async def end(self) -> None:
-        """Cancel all tasks and wait until they have ended."""
-        while self:
-            self.cancel()
-            await asyncio.gather(*self, return_exceptions=True)
 
 
 def log_violation(error: Exception, peer: PeerId, protocol: str) -> None:
@@ -218,7 +192,8 @@ class Incoming:
     """
 
     def __init__(self, *, per_peer: int = MAX_STREAMS_PER_PEER, in_total: int = MAX_STREAMS) -> None:
-        self._per_peer, self._in_total = per_peer, in_total
+        self._per_peer = per_peer
+        self._in_total = in_total
         self.handlers: dict[str, Handler] = {}
         self.num_bugs = 0
         """Handlers that ended with an unexpected exception."""

@@ -1,0 +1,1 @@
+"""The files that the browser loads for the status page. Start with index.html."""

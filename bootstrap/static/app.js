@@ -135,7 +135,7 @@ class LossChart {
 const REFRESH_MS = 4000;
 const PATIENCE_MS = 10000;
 const PARTNERS = { 0: "no averaging; a round ends", 1: "averages in pairs", all: "averages all peers" };
-const DATA = { stdlib: "Python's standard library", files: "the organiser's text", local: "the volunteers' own text" };
+const DATA = { stdlib: "Python's standard library", files: "the organiser's text", local: "the volunteers' local data" };
 const OUTCOMES = {
   averaged: "averaged", clipped: "averaged, clipped", refused: "refused",
   alone: "no partner", timeout: "deadline passed", lost: "partner lost",

@@ -92,7 +92,7 @@ def iter_files(folder: Path, report: TextReport | None = None, *, chat_template:
 
     Args:
         report: is filled in while the documents are read.
-        chat_template: see `model.huggingface.read_chat_template`.
+        chat_template: see `model.formats.huggingface.read_chat_template`.
 
     Yields:
         Texts of at most `DOCUMENT_CHARS` characters and one more line.

@@ -12,7 +12,7 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from mmap import ACCESS_COPY, mmap
 from pathlib import Path
@@ -23,53 +23,13 @@ from torch import Tensor
 
 from model.formats.weights import decode_tensors, encode_chunks
 from protocol.errors import CheckpointError
+from protocol.files import HASH, write_atomically
 
-HASH = "{sha256}"
-"""`write_durably` replaces this part of a file's name."""
 _LOG = logging.getLogger(__name__)
 _NAME = re.compile(r"\d{8}(-[0-9a-f]{64}\.checkpoint|\.json)")
 """Checkpoints of earlier versions were a JSON file, which lists the files with tensors."""
 _META = "~meta"
 """Name of the tensor that contains the caller's values in JSON. It comes last, so that all others stay aligned."""
-
-
-def write_durably(path: Path, pieces: Iterable[bytes | bytearray | memoryview]) -> Path:
-    """Write a file that is either complete or unchanged after a crash.
-
-    The content goes to a temporary file, which is flushed to disk and then renamed.
-
-    Args:
-        path: the file; an existing one is replaced. If its name contains `HASH`, this becomes the SHA-256 of the content.
-        pieces: the content in order.
-
-    Returns:
-        The path of the new file.
-
-    Raises:
-        OSError: the file could not be written and is unchanged. The temporary file is removed.
-    """
-    temporary, digest = path.with_name(path.name + ".tmp"), hashlib.sha256()
-    try:
-        with temporary.open("wb") as file:
-            for piece in pieces:
-                file.write(piece)
-                digest.update(piece)
-            file.flush()
-            os.fsync(file.fileno())
-        path = path.with_name(path.name.replace(HASH, digest.hexdigest()))
-        os.replace(temporary, path)
-    except OSError:
-        temporary.unlink(missing_ok=True)
-        raise
-    try:
-        descriptor = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)  # so that the new name survives a power cut
-        finally:
-            os.close(descriptor)
-    except OSError as error:  # the file is complete, and some file systems cannot flush a folder
-        _LOG.warning("could not flush the folder %s to disk: %s", path.parent, error)
-    return path
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +69,7 @@ def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[s
             interrupted.unlink()
         if 0 < shutil.disk_usage(folder).free < sum(tensor.nbytes for tensor in contents.values()):  # some drives say 0
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # do not fill the disk first
-        saved = write_durably(folder / f"{generation:08d}-{HASH}.checkpoint", encode_chunks(contents))
+        saved = write_atomically(folder / f"{generation:08d}-{HASH}.checkpoint", encode_chunks(contents))
     except OSError as error:
         raise CheckpointError(
             f"checkpoint {generation} could not be written to {folder}: {error.strerror or error}; "
@@ -134,7 +94,8 @@ def load_newest(folder: Path) -> LoadedCheckpoint | None:
     problems: list[str] = []
     try:
         while (paths := _checkpoints(folder)) != found:
-            found, problems = paths, []
+            found = paths
+            problems = []
             for path in paths:
                 try:
                     loaded = _load(path)
@@ -163,7 +124,8 @@ def _checkpoints(folder: Path) -> list[Path]:
 
 
 def _load(path: Path) -> LoadedCheckpoint:
-    generation, tensors = int(path.name[:8]), dict[str, Tensor]()
+    generation = int(path.name[:8])
+    tensors = dict[str, Tensor]()
     try:
         if path.suffix == ".json":
             sha256, _, body = path.read_bytes().partition(b"\n")

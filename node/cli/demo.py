@@ -1,7 +1,7 @@
-"""`llm-node demo`: a whole run on this machine.
+"""Runs the demo: a whole run on this machine.
 
-It starts the commands that users would type (`init`, `bootstrap`, `join` for every peer, `export`, `generate`), each in
-its own process, and shows their progress.
+It starts the commands that users would type (`init`, `bootstrap`, `join` for every peer, `export`,
+`generate`), each in its own process, and shows their progress.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from node.cli.live import safe_stream
+from node.cli.safe_stream import safe_stream
 from protocol.errors import UserError
 
 SETTINGS = {
@@ -227,7 +227,7 @@ def summary_sentence(result: dict[str, Any]) -> str:
 
 
 NEXT_STEP = (
-    "Next, train on your own text: [bold]{command} init run.toml --name mine --data FOLDER[/bold], then "
+    "Next, train on your data: [bold]{command} init run.toml --name mine --data FOLDER[/bold], then "
     "[bold]{command} bootstrap run.toml[/bold], which prints the command for your volunteers."
 )
 
@@ -235,7 +235,8 @@ NEXT_STEP = (
 def _table(peers: list[Child]) -> Table:
     table = Table("peer", "round", "loss", "held-out loss", "averaged", "last exchange")
     for peer in peers:
-        step, last = peer.latest.get("step", {}), peer.latest.get("exchange", {})
+        step = peer.latest.get("step", {})
+        last = peer.latest.get("exchange", {})
         state = "done" if "summary" in peer.latest else str(step.get("round", "starting"))
         measured = peer.latest.get("finished") or peer.latest.get("validation")
         held_out = f"{measured['loss']:.3f}" if measured else "–"

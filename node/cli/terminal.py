@@ -11,7 +11,6 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,14 +18,23 @@ from typing import Any, TypeVar
 import uvloop
 from rich.console import Console
 
-from node.cli.live import BootstrapView, LiveView, print_event, print_json, run_lines, safe_stream, summary_lines
-from node.events.log import EventLog, LogToEvents
+from node.cli.bootstrap_view import BootstrapView
+from node.cli.descriptions import run_lines, summary_lines
+from node.cli.live import LiveView
+from node.cli.printing import print_event, print_json
+from node.cli.safe_stream import safe_stream
+from node.events.log import EventLog
+from node.events.logged import LogToEvents
+from node.events.training import StopRequested
 from node.machine.home import Home
 from node.organiser.serve import serve_run
 from node.peer.join import join
-from node.peer.peer import Peer, PeerOptions, Summary
+from node.peer.lifecycle import PeerState
+from node.peer.options import PeerOptions
+from node.peer.peer import Peer
+from node.peer.summary import Summary
 from protocol.errors import LlmNodeError, first_leaf
-from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.process import DaemonConfig
 
 T = TypeVar("T")
 
@@ -74,7 +82,7 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, as_json:
         log.listen(partial(print_json, console) if as_json else live or partial(print_event, console))
         summary = _run(main(log))
         if as_json:
-            log.emit("summary", **asdict(summary))
+            log.emit(summary)
         else:
             _print_lines(console, summary_lines(summary))
     if summary.is_replaced:
@@ -100,10 +108,10 @@ def _event_log() -> Iterator[EventLog]:
 
 def _leave(peer: Peer, joining: asyncio.Task[Any], log: EventLog) -> None:
     """Save the state and leave the run."""
-    if peer.progress.state == "joining":
+    if peer.lifecycle.state is PeerState.JOINING:
         joining.cancel()
     else:
-        log.emit("leaving")
+        log.emit(StopRequested())
         peer.stop()
 
 

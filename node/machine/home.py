@@ -18,8 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from protocol.errors import UserError
+from protocol.files import write_atomically
 from protocol.identity import RunId
-from protocol.manifest import SignedManifest
+from protocol.signed_manifest import SignedManifest
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,14 +96,13 @@ def keep_manifest(folder: Path, signed: SignedManifest) -> None:
     Raises:
         UserError: the file cannot be written.
     """
-    path, data = folder / "manifest.bin", signed.pack()
+    path = folder / "manifest.bin"
+    data = signed.pack()
     try:
         if path.is_file() and path.read_bytes() == data:
             os.utime(path)
             return
-        temporary = path.with_suffix(".tmp")
-        temporary.write_bytes(data)
-        temporary.replace(path)
+        write_atomically(path, [data])
     except OSError as error:
         raise _unwritable(folder, error) from None
 

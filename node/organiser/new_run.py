@@ -4,9 +4,10 @@ The model is a preset, or a published one in Hugging Face's format. For a preset
 Then the text is converted to tokens and divided into shards and a held-out set. The manifest contains hashes of the
 initial weights, so that every peer can check that it starts from the same ones. All data is stored as blobs in the
 organiser's home, from which the bootstrap node serves it.
+
+Settings that the organiser leaves out come from node/organiser/defaults.py.
 """
 
-import math
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -18,25 +19,14 @@ from pydantic import ValidationError
 from model.data.corpus import TextReport, iter_files, iter_stdlib, sample_texts
 from model.data.shards import ShardIndex, build_dataset, token_dtype
 from model.formats.huggingface import download, read_chat_template, read_config, read_tokenizer, read_weights
-from model.formats.weights import initial_sha256
+from model.initial_weights import initial_sha256
 from model.presets import PRESETS
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
+from node.organiser.defaults import inner_spec, sync_defaults
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import PeerId
-from protocol.manifest import (
-    MIN_AUTO_PARTNERS,
-    UPLINK_BYTES_PER_S,
-    UPLINK_SHARE,
-    DataSpec,
-    InitialStateSpec,
-    InnerSpec,
-    Manifest,
-    ModelSpec,
-    PipelineSpec,
-    SyncSpec,
-    TokenizerSpec,
-)
+from protocol.manifest import DataSpec, InitialStateSpec, Manifest, ModelSpec, PipelineSpec, SyncSpec, TokenizerSpec
 
 SHARD_TOKENS = 1 << 19
 """With 16-bit tokens a shard has 1 MiB, which is one leaf of a blob."""
@@ -44,19 +34,6 @@ PIECE_SEQUENCES, LEAST_PIECE_TOKENS = 8, 2048
 """Long documents are spread over the shards in pieces. A piece is 8 sequences long, but at least 2,048 tokens. So at most one
 sequence in eight contains a cut."""
 TOKENIZER_SAMPLE_CHARS = 4 << 20
-LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
-DEFAULT_LEARNING_RATE = 3e-4
-FINE_TUNING_RATE, ADAPTER_RATE = 2e-5, 2e-4
-"""Learning rates of runs that continue from published weights: for all weights, and for adapters only."""
-STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
-"""Tokens per training step. Smaller steps learn less per token; larger ones are hardly faster."""
-MOST_STEP_TOKENS = 32_768
-FINE_TUNING_STEP_TOKENS = 8192
-"""For runs that continue from published weights. On slow processors, larger steps would take ten minutes and more."""
-MUON_WIDTH = 1024
-"""Muon is the default optimizer up to this model width. A model learns much more per step with Muon
-(docs/benchmarks.md). But each step takes about 20 · width operations per weight, as much as training on 3 · width
-tokens, which is too slow for wide models on small peers."""
 NO_HASH = "0" * 64
 
 
@@ -104,7 +81,8 @@ def make_run(request: RunRequest, store: BlobStore, *, report: TextReport | None
         next(_texts(request, chat_template))  # finds unusable data before the slow steps. All text is read again later.
         if folder is None:
             sample = sample_texts(lambda: _texts(request, chat_template), TOKENIZER_SAMPLE_CHARS)
-            tokenizer_json, end_of_text = train_tokenizer(sample, draft.model.vocab_size), END_OF_TEXT
+            tokenizer_json = train_tokenizer(sample, draft.model.vocab_size)
+            end_of_text = END_OF_TEXT
         else:
             tokenizer_json, end_of_text = read_tokenizer(folder)
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
@@ -116,7 +94,7 @@ def make_run(request: RunRequest, store: BlobStore, *, report: TextReport | None
         files: list[str] = []
         if folder is not None and not request.from_scratch:  # first, because preparing the data can take hours
             folder = _model_folder(request.model, with_weights=True)
-            # Weights that are not trained need no more than 16 bits.
+            # Frozen weights need no more than 16 bits.
             parts = read_weights(folder, config, in_16_bits=draft.inner.lora_rank > 0)
             files = [str(store.put(part)) for part in parts]
         texts = _texts(request, chat_template, report)
@@ -153,7 +131,7 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
     index = None if kind == "local" else NO_HASH
     has_context = "model.max_sequence_tokens" in overrides
     model = _model_spec(config, _section(overrides, "model"), is_pretrained=is_pretrained)
-    inner = _inner_spec(model, _section(overrides, "inner"), is_pretrained=is_pretrained)
+    inner = inner_spec(model, _section(overrides, "inner"), is_pretrained=is_pretrained)
     if not is_pretrained and not has_context:  # exported models must not claim a longer context than they have learnt
         model = model.model_copy(update={"max_sequence_tokens": inner.sequence_tokens})
     # A published model has not learnt to do without some of its layers.
@@ -176,20 +154,7 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
         raise UserError(
             f"--set cannot change {next(iter(overrides))!r}; choose a field of model, inner, sync or pipeline"
         )
-    return draft.model_copy(update={"sync": SyncSpec(**_sync_defaults(draft) | sync)})
-
-
-def _sync_defaults(draft: Manifest) -> dict[str, float]:
-    """How long a round lasts, and how often there are snapshots, so that a home connection can send everything. A round lasts
-    twice as long as it takes to send the weights to the partners, but at least a minute. The manifest limits both."""
-    sync, is_set = draft.sync, "round_s" in draft.sync.model_fields_set
-    payload_s = draft.payload_bytes / UPLINK_BYTES_PER_S
-    exchange_s = payload_s * (MIN_AUTO_PARTNERS if sync.partners == "auto" else max(draft.num_partners, 1))
-    round_s = sync.round_s if is_set else min(60.0 * max(1, math.ceil(exchange_s / UPLINK_SHARE / 60.0)), 86_400.0)
-    # A snapshot is 8 times as large as what a peer sends to a partner. Sending it to three new peers may take a quarter of the
-    # time between two snapshots.
-    snapshot_rounds = min(max(4, math.ceil(4 * 3 * 8 * payload_s / round_s)), 1000)
-    return {"round_s": round_s, "snapshot_rounds": snapshot_rounds}
+    return draft.model_copy(update={"sync": SyncSpec(**sync_defaults(draft) | sync)})
 
 
 def _model_spec(config: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool) -> ModelSpec:
@@ -199,32 +164,6 @@ def _model_spec(config: ModelSpec, changes: dict[str, Any], *, is_pretrained: bo
             "with --from-scratch"
         )
     return ModelSpec(**config.model_dump() | changes)
-
-
-def _inner_spec(model: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool) -> InnerSpec:
-    """The training settings that suit the model, with the organiser's changes."""
-    preset = _nearest_preset(model)
-    rate = LEARNING_RATES.get(preset, DEFAULT_LEARNING_RATE)
-    if is_pretrained:
-        rate = ADAPTER_RATE if changes.get("lora_rank") else FINE_TUNING_RATE
-    settings = {
-        "lr": rate,
-        "optimizer": "muon" if model.hidden_size <= MUON_WIDTH and not is_pretrained else "adamw",
-        "sequence_tokens": min(model.max_sequence_tokens, 1024),
-    } | changes
-    if isinstance(settings["sequence_tokens"], int):
-        step_tokens = FINE_TUNING_STEP_TOKENS if is_pretrained else STEP_TOKENS.get(preset, MOST_STEP_TOKENS)
-        settings.setdefault("step_sequences", max(1, step_tokens // max(settings["sequence_tokens"], 1)))
-    return InnerSpec(**settings)
-
-
-def _nearest_preset(model: ModelSpec) -> str:
-    """The preset whose number of parameters is closest by ratio."""
-
-    def distance(name: str) -> float:
-        return abs(math.log(PRESETS[name].num_parameters / model.num_parameters))
-
-    return min(PRESETS, key=distance)
 
 
 def with_initial_state(manifest: Manifest) -> Manifest:
@@ -253,7 +192,8 @@ def _texts(request: RunRequest, chat_template: str, report: TextReport | None = 
 
 
 def _store_data(draft: Manifest, texts: Iterable[str], tokenizer: Tokenizer, store: BlobStore) -> DataSpec:
-    kind, vocab_size = draft.data.kind, draft.model.vocab_size
+    kind = draft.data.kind
+    vocab_size = draft.model.vocab_size
     shards, heldout = build_dataset(
         texts,
         tokenizer,

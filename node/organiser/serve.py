@@ -12,20 +12,24 @@ from itertools import groupby
 from pathlib import Path
 
 from node.events.log import EventLog
+from node.events.network import NoPublicAddress, RunPublished, SwarmChanged
 from node.machine.home import Home, keep_manifest, kept_manifest, read_list
 from node.organiser.new_run import with_initial_state
-from node.pipeline.planning.live_planner import PlanBook
-from node.state.archive import StageArchive
+from node.pipeline.planning.plan_book import PlanBook
+from node.state.archive import Archive
+from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
-from node.swarm.service import Resources, StatusService
+from node.swarm.service import Resources
+from node.swarm.status_service import StatusService
 from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
 from protocol.errors import UserError
 from protocol.identity import BlobId, Identity, PeerId, hold_identity
 from protocol.libp2p.addresses import is_loopback, is_public
-from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.manifest import Manifest, SignedManifest
+from protocol.manifest import Manifest
+from protocol.signed_manifest import SignedManifest
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +72,7 @@ async def serve_run(
                     break
                 await asyncio.sleep(1.0)
             else:
-                events.emit("no_public_address")
+                events.emit(NoPublicAddress())
             resources = Resources(identity=identity, transport=transport, store=store, events=events, folder=folder)
             await serve(signed, resources, http=http, name=name)
 
@@ -76,44 +80,51 @@ async def serve_run(
 async def serve(signed: SignedManifest, resources: Resources, *, http: tuple[str, int] | None, name: str) -> None:
     """Run the services of a bootstrap node until this is cancelled. `http` and `name` are those of `serve_run`."""
     manifest, transport, events = signed.manifest, resources.transport, resources.events
-    progress = Progress(
+    announcement = Announcement(
         run=manifest.run_id,
         peer=resources.identity.peer_id,
         name=name,
-        traffic=transport.traffic,
+        progress=Progress(traffic=transport.traffic),
         unix_time=resources.unix_time,
         role="bootstrap",
         state="serving",
     )
-    service = StatusService(signed, resources, record=progress.record, http=http)
-    service.on_heartbeat(_SwarmWatch(service).look)
-    service.on_heartbeat(StageArchive(manifest, resources, service.directory, progress=progress).look)
+    service = StatusService(signed, resources, record=announcement.record, http=http)
+    service.on_heartbeat(_SwarmWatch(service).poll)
+    service.on_heartbeat(Archive(manifest, resources, service.directory, announcement=announcement).poll)
     if manifest.pipeline.stages > 1:
         plans = PlanBook(manifest, payload_bytes=0, transport=transport, events=events)
         service.on_heartbeat(lambda: plans.follow(service.directory.peers))
     async with service.running():
-        events.emit("serving", run=manifest.run_id, name=manifest.name, addresses=await transport.addresses())
+        events.emit(RunPublished(run=manifest.run_id, name=manifest.name, addresses=await transport.addresses()))
         try:
             await asyncio.Event().wait()  # until this is cancelled
         finally:
-            progress.state = "leaving"
+            announcement.state = "leaving"
 
 
 class _SwarmWatch:
-    """Emits a `swarm` event whenever the number of peers or the round changes."""
+    """Emits `SwarmChanged` whenever the number of peers or the round changes."""
 
     def __init__(self, service: StatusService) -> None:
         self._service = service
         self._last: tuple[int, ...] = ()
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Compare the current status with the last one."""
         swarm = self._service.status()["swarm"]
         state = (swarm["peers"], swarm["training"], swarm["round"])
         if state != self._last:
             self._last = state
-            keys = ("peers", "training", "round", "val_loss", "tokens_per_s")
-            self._service.events.emit("swarm", **{key: swarm[key] for key in keys})
+            self._service.events.emit(
+                SwarmChanged(
+                    peers=swarm["peers"],
+                    training=swarm["training"],
+                    round=swarm["round"],
+                    val_loss=swarm["val_loss"],
+                    tokens_per_s=swarm["tokens_per_s"],
+                )
+            )
 
 
 def read_manifest(path: Path) -> Manifest:

@@ -17,20 +17,26 @@ import psutil
 import torch
 
 from node.events.log import EventLog
+from node.events.network import Connecting, Listening
 from node.machine.compute import ThreadCompute
+from node.machine.devices import best_device
 from node.machine.home import Home, keep_manifest, kept_manifest, read_list
-from node.peer.peer import Peer, PeerOptions, Summary, newer_run
+from node.peer.options import PeerOptions
+from node.peer.peer import Peer, newer_run
+from node.peer.summary import Summary
 from node.swarm.service import Resources
-from node.training.gradients import best_device
 from node.training.privacy import check_noise
 from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
 from protocol.errors import LlmNodeError, TransportError, UserError
+from protocol.files import write_atomically
 from protocol.identity import Identity, PeerId, hold_identity
 from protocol.libp2p.addresses import split_address
-from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.manifest import Manifest, SignedManifest, fetch_manifest
+from protocol.manifest import Manifest
+from protocol.manifest_transfer import fetch_manifest
+from protocol.signed_manifest import SignedManifest
 from protocol.transport import Transport
 
 logger = logging.getLogger(__name__)
@@ -63,7 +69,7 @@ async def join(
         relays = _relays(home, given, known)
         config = replace(config, initial_peers=tuple(dict.fromkeys([*known, *relays])), relays=relays)
         transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
-        events.emit("connecting")
+        events.emit(Connecting())
         async with transport:
             signed = await _find_manifest(transport, home, given, known)
             with contextlib.suppress(TimeoutError):
@@ -72,7 +78,7 @@ async def join(
             transport.use_relay(PeerId(signed.manifest.organiser))
             folder = _remember_run(home, signed, given or relays)
             events.write_to(folder / "events.jsonl")
-            events.emit("listening", addresses=await transport.addresses())  # others can join through any peer
+            events.emit(Listening(addresses=await transport.addresses()))  # others can join through any peer
             if peer_options.noise:
                 check_noise(signed.manifest, peer_options.noise)
             device = _device_for(signed.manifest, peer_options)
@@ -170,23 +176,23 @@ def _remember_run(home: Home, signed: SignedManifest, via: tuple[str, ...]) -> P
     known = read_list(folder / "via.json")
     if not set(via) <= set(known):
         with contextlib.suppress(OSError):  # without this file, joining again needs --peer
-            (folder / "via.json").write_text(json.dumps([*dict.fromkeys([*via, *known])][:32]))
+            write_atomically(folder / "via.json", [json.dumps([*dict.fromkeys([*via, *known])][:32]).encode()])
     return folder
 
 
 def _device_for(manifest: Manifest, options: PeerOptions) -> str:
-    """The device that the owner has chosen. For `auto`, a graphics card is only used if the model fits."""
+    """The device that the owner has chosen. For `auto`, a GPU is only used if the model fits."""
     device = usable_device(options.device)
     if options.device == "auto" and device != "cpu":
-        on_card, on_processor = (replace(options, device=each).forecast(manifest) for each in (device, "cpu"))
-        if on_card.problem() and not on_processor.problem():
-            logger.warning("this run's model is too large for the graphics card, so the processor trains")
+        on_gpu, on_cpu = (replace(options, device=each).estimate_memory(manifest) for each in (device, "cpu"))
+        if on_gpu.problem() and not on_cpu.problem():
+            logger.warning("this run's model is too large for the GPU, so the CPU trains")
             return "cpu"
     return device
 
 
 def usable_device(wanted: str) -> str:
-    """The device with this name. `auto` stands for the graphics cards, or for the processor if torch cannot use them.
+    """The device with this name. `auto` stands for the GPUs, or for the CPU if torch cannot use them.
 
     Raises:
         UserError: torch cannot use the device.
@@ -196,7 +202,7 @@ def usable_device(wanted: str) -> str:
         torch.zeros(1, device=device).add_(1)
         return device
     except (RuntimeError, AssertionError, NotImplementedError) as error:
-        if wanted == "auto":  # torch no longer supports some older cards
+        if wanted == "auto":  # torch no longer supports some older GPUs
             return "cpu"
         reason = str(error).splitlines()[0][:100]
         raise UserError(

@@ -18,6 +18,8 @@ from torch import Tensor
 
 from node.events.log import EventLog
 from node.machine.compute import Compute
+from node.pipeline.forwarder import Forwarder
+from node.pipeline.links import Links
 from node.pipeline.messages import (
     EVALUATION_PROTOCOL,
     INPUT_PROTOCOL,
@@ -29,10 +31,12 @@ from node.pipeline.messages import (
     Reply,
     Task,
 )
-from node.pipeline.microbatches import Forwarder, Held, Microbatches, MicrobatchLostError, Scheduler, StageTerms
+from node.pipeline.microbatches import Held, Microbatches, MicrobatchLostError
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
-from node.pipeline.routing import Links, StageMap
-from node.pipeline.trainer import StageWorker, Visit
+from node.pipeline.routing import StageMap
+from node.pipeline.scheduler import Scheduler
+from node.pipeline.terms import StageTerms
+from node.pipeline.worker import StageWorker, Visit
 from protocol.errors import LlmNodeError, ProtocolError, TransportError
 from protocol.identity import PeerId
 from protocol.transport import Stream, Transport
@@ -51,7 +55,7 @@ LATEST_WEIGHT = 0.2
 
 
 class StageServer:
-    """Serves the tasks of one stage peer, and sends the microbatches that it starts."""
+    """Serves the tasks of one stage peer, and sends the micro-batches that it starts."""
 
     def __init__(
         self,
@@ -63,8 +67,13 @@ class StageServer:
         stages: StageMap,
         events: EventLog,
     ) -> None:
-        self.peer, self.stages, self.compute = transport.peer_id, stages, compute
-        self._terms, self._transport, self._worker, self._codec = terms, transport, worker, terms.codec
+        self.peer = transport.peer_id
+        self.stages = stages
+        self.compute = compute
+        self._terms = terms
+        self._transport = transport
+        self._worker = worker
+        self._codec = terms.codec
         self._scheduler = Scheduler(terms.slots)
         self._forwarder = Forwarder(terms, transport, stages, events)
         self.microbatches = Microbatches(terms, self.peer, stages, self._scheduler)
@@ -91,10 +100,10 @@ class StageServer:
             async with asyncio.timeout(ANNOUNCE_TIMEOUT_S):
                 await asyncio.gather(*self._announcements)
 
-    # ---- microbatches that this peer starts, at stage 0
+    # ---- micro-batches that this peer starts, at stage 0
 
     async def train(self, tokens: Tensor, *, path: list[PeerId]) -> float:
-        """Send one microbatch through the pipeline and back.
+        """Send one micro-batch through the pipeline and back.
 
         Args:
             tokens: int64 [B, T + 1].
@@ -104,7 +113,7 @@ class StageServer:
             The loss in nats per token, once the gradients are counted at all peers of the path.
 
         Raises:
-            MicrobatchLostError: the microbatch did not come back. Gradients that were already counted stay counted.
+            MicrobatchLostError: the micro-batch did not come back. Gradients that were already counted stay counted.
         """
         if len(path) < 2:
             raise MicrobatchLostError("no other stage has a peer")
@@ -125,15 +134,15 @@ class StageServer:
                 visit = tasks.create_task(self._visit_forward(task, tokens, loop.create_future()))
                 await asyncio.wait((visit, finished), return_when=asyncio.FIRST_COMPLETED)
                 if finished.done():
-                    visit.cancel()  # the microbatch has come back, or is lost
+                    visit.cancel()  # the micro-batch has come back, or is lost
             if not finished.done() and not visit.result():
-                raise MicrobatchLostError("no peer accepted the microbatch")
+                raise MicrobatchLostError("no peer accepted the micro-batch")
             return await finished
         finally:
             self.microbatches.forget(task, held)
 
     def announce_end(self, peers: Iterable[PeerId]) -> asyncio.Future[list[None]]:
-        """Tell these peers that all our microbatches have come back or are lost; returns a future to wait for that."""
+        """Tell these peers that all our micro-batches have come back or are lost; returns a future to wait for that."""
         iteration = self.microbatches.iteration
         notice = Notice(run=self._terms.run, iteration=iteration, kind="end")
         self.microbatches.note_end(self.peer, iteration)
@@ -182,7 +191,7 @@ class StageServer:
             return
         held = self.microbatches.find((self.peer, notice.microbatch), notice.iteration)
         if held is not None and (notice.kind == "lost") == (held.phase == "out"):
-            held.lose(f"…{stream.peer[-8:]} could not pass the microbatch on")
+            held.lose(f"…{stream.peer[-8:]} could not pass the micro-batch on")
 
     async def serve_evaluation(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-forward/1`: one forward pass for a peer of stage 0."""
@@ -213,7 +222,7 @@ class StageServer:
                         # Otherwise the previous peer would time out while this peer tries several next peers.
                         with contextlib.suppress(TransportError):
                             await write_message(stream, Reply(ok=True, reason="trying"))
-                with contextlib.suppress(TransportError):  # the previous peer may be gone; the microbatch continues
+                with contextlib.suppress(TransportError):  # the previous peer may be gone; the micro-batch continues
                     await write_message(stream, Reply(ok=taken.result(), reason="" if taken.result() else "failed"))
                 is_done = await visit
         finally:
@@ -225,7 +234,7 @@ class StageServer:
 
         Args:
             inputs: hidden states [B, T, W]; at the origin token ids [B, T + 1].
-            taken: receives whether another peer has accepted the microbatch, as soon as that is known.
+            taken: receives whether another peer has accepted the micro-batch, as soon as that is known.
         """
         async with self._scheduler.turn(takes_slot=True):
             held = self.microbatches.get(task)
@@ -249,7 +258,8 @@ class StageServer:
         if held is None or held.phase != "out":  # lost, or already received from another peer
             await write_message(stream, Reply(ok=False, reason="unknown"))
             return
-        held.phase, held.path = "turned", task.path
+        held.phase = "turned"
+        held.path = task.path
         await write_message(stream, Reply(ok=True))
         async with self._scheduler.turn():
             if self.microbatches.get(task) is not held:
@@ -262,7 +272,7 @@ class StageServer:
 
     async def _backward(self, stream: Stream, task: Task, read_at_s: float) -> None:
         held = self.microbatches.get(task)
-        assert held is not None, "Microbatches.refusal accepts no gradient without its microbatch"
+        assert held is not None, "Microbatches.refusal accepts no gradient without its micro-batch"
         held.phase = "back"
         try:
             gradient = await self._receive(stream, read_at_s)
@@ -318,12 +328,12 @@ class StageServer:
                     passing.cancel()
             elif held.finished is None:
                 self.microbatches.forget(task, held)
-            elif not held.finished.done():  # this is the origin: the microbatch is back
+            elif not held.finished.done():  # this is the origin: the micro-batch is back
                 assert held.loss is not None
                 held.finished.set_result(held.loss)
 
     async def _commit(self, task: Task, held: Held) -> bool:
-        """Count the gradients of a microbatch; False if the iteration has ended meanwhile."""
+        """Count the gradients of a micro-batch; False if the iteration has ended meanwhile."""
         # Do not wait for the pass in progress, because other peers wait for this answer.
         run = self.compute.run_in_second_thread if self._worker.can_commit_during_passes else self.compute.run
         if held.visit is not None and await run(self._worker.commit, held.visit):
@@ -355,7 +365,7 @@ class StageServer:
     # ---- computations
 
     async def measure_speed(self) -> None:
-        """Run a forward pass, so that `pass_s` is up to date although this peer gets no microbatches."""
+        """Run a forward pass, so that `pass_s` is up to date although this peer gets no micro-batches."""
         await self._timed(FORWARD, self._run_evaluation, memoryview(bytes(self._codec.num_bytes)))
 
     async def _decode(self, payload: memoryview) -> Tensor:

@@ -1,148 +1,50 @@
-"""Inner steps of a pipeline: each step that the round loop asks for is one iteration.
+"""The inner steps of a stage peer, which connect the pipeline to the round loop.
 
-    origin (stage 0)     send microbatches ─► wait until they have come back ─► tell all peers
-    every peer           compute tasks until every origin has finished, or until the deadline ─► inner step
-
-There is no coordinator. Peers stop waiting for an origin that was silent in two iterations, until they hear from it
-again. A peer that is behind the others, because it was suspended or has just joined, continues with their iteration.
-
-Rounds follow the clock, and iterations are counted separately. A peer waits while there is no path through the model.
-The deadline of an iteration is never later than the end of the run.
+Each step that the round loop asks for is one iteration (node/pipeline/iterations.py). Rounds follow
+the clock, and iterations are counted separately. A peer waits while there is no path through the
+model. The deadline of an iteration is never later than the end of the run.
 """
 
 import asyncio
-import contextlib
 import hashlib
 import math
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine
 from statistics import median_low
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from model.data.shards import RoundBatches, Tokens
-from node.pipeline.assignment import speeds
-from node.pipeline.messages import EVALUATION_PROTOCOL, ActivationCodec, EvaluationRequest, Reply
-from node.pipeline.microbatches import MAX_LEAD, MicrobatchLostError, StageTerms
+from model.data.batches import RoundBatches
+from model.data.shards import Tokens
+from node.events.pipeline import IterationDone
+from node.pipeline.codec import ActivationCodec
+from node.pipeline.iterations import Iterations
+from node.pipeline.messages import EVALUATION_PROTOCOL, EvaluationRequest, Reply
+from node.pipeline.microbatches import MAX_LEAD, MicrobatchLostError
 from node.pipeline.planning.live_planner import LivePlanner
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
-from node.pipeline.routing import Holder, StageMap, stage_peers
+from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
+from node.pipeline.stage_records import speeds, stage_peers
+from node.pipeline.terms import StageTerms
 from node.pipeline.trainer import StageTrainer
 from node.swarm.session import Session
-from node.training.rounds import InnerSteps
-from node.training.trainer import StepStats
-from protocol.directory import PeerRecord
+from node.training.inner_steps import InnerSteps
+from node.training.training_state import StepStats
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.manifest import UPLINK_BYTES_PER_S
+from protocol.records import PeerRecord
 from protocol.wire import read_bulk, read_message, write_bulk, write_message
 
-PATIENCE = 2
-"""Number of silent iterations after which an origin is no longer waited for."""
-LOOK_AGAIN_S = 0.5
+POLL_INTERVAL_S = 0.5
 SETTLING_S = 7.0
 """Time until all peers have read a new peer's record: a little more than two heartbeats."""
 PASSES = 5.0
-"""A microbatch takes a peer of stage 0 about as long as this many forward passes."""
+"""A micro-batch takes a peer of stage 0 about as long as this many forward passes."""
 NUM_HELDOUT = 4
-"""Microbatches that measure the held-out loss."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IterationStats:
-    """One iteration of one peer.
-
-    Args:
-        loss: mean loss of the microbatches that this peer started and that came back, in nats per token; NaN if there
-            are none.
-        tokens: number of tokens in the gradient of the inner step; 0 if there was no step.
-        returned, lost: number of this peer's own microbatches that came back, and that did not.
-        is_complete: whether every origin has announced the end of the iteration.
-        seconds: length of the iteration without the inner step.
-    """
-
-    number: int
-    loss: float
-    tokens: int
-    returned: int
-    lost: int
-    is_complete: bool
-    seconds: float
-
-
-class Iterations:
-    """Runs iterations.
-
-    Args:
-        choose_paths: returns the paths for an iteration, given its number and the number of microbatches.
-    """
-
-    def __init__(
-        self, server: StageServer, trainer: StageTrainer, *, choose_paths: Callable[[int, int], Sequence[list[PeerId]]]
-    ) -> None:
-        self._server, self._trainer, self._choose_paths = server, trainer, choose_paths
-        self._silent: dict[PeerId, int] = {}
-        """For each origin: the number of iterations since its last message."""
-
-    async def run(self, batches: Sequence[Tensor] = (), *, timeout_s: float) -> IterationStats:
-        """Run one iteration. If it is cancelled, it takes no inner step or a whole one.
-
-        Args:
-            batches: token ids [B, T + 1] of this peer's own microbatches; only at stage 0.
-        """
-        server, microbatches, loop = self._server, self._server.microbatches, asyncio.get_running_loop()
-        number, started_s = microbatches.iteration, loop.time()
-        losses: list[float] = []
-        is_complete = False
-        server.stages.begin_iteration()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                if self._trainer.stage == 0:
-                    if not batches:  # do not end the iteration before another peer has trained
-                        await microbatches.wait_for_end(lambda: server.stages.holders(0), enough=any)
-                    await self._send(number, batches, losses)
-                is_complete = await microbatches.wait_for_end(self.awaited)
-        seconds = loop.time() - started_s
-        for origin in server.stages.holders(0):
-            self._silent[origin] = 0 if microbatches.has_announced_end(origin) else self._silent.get(origin, 0) + 1
-        microbatches.close()
-        tokens = await server.compute.run(self._trainer.step)
-        microbatches.begin()
-        return IterationStats(
-            number=number,
-            loss=sum(losses) / len(losses) if losses else math.nan,
-            tokens=tokens,
-            returned=len(losses),
-            lost=len(batches) - len(losses),
-            is_complete=is_complete,
-            seconds=seconds,
-        )
-
-    async def _send(self, number: int, batches: Sequence[Tensor], losses: list[float]) -> None:
-        """Send all microbatches at once, and wait until they have come back or are lost."""
-
-        async def send(tokens: Tensor, path: list[PeerId]) -> None:
-            with contextlib.suppress(MicrobatchLostError):
-                losses.append(await self._server.train(tokens, path=path))
-
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                for tokens, path in zip(batches, self._choose_paths(number, len(batches)), strict=True):
-                    tasks.create_task(send(tokens, path))
-        finally:
-            # This is not awaited, because one peer that does not answer would delay the iteration.
-            self._server.announce_end(self._server.stages.peers)
-
-    def awaited(self) -> list[PeerId]:
-        """The origins that the current iteration waits for."""
-        return [
-            peer
-            for peer in self._server.stages.holders(0)
-            if self._silent.get(peer, 0) < PATIENCE or self._server.microbatches.has_ended(peer)
-        ]
+"""Micro-batches that measure the held-out loss."""
 
 
 class PipelineSteps(InnerSteps):
@@ -161,10 +63,17 @@ class PipelineSteps(InnerSteps):
         heldout: Tokens,
         codec_type: type[ActivationCodec] = ActivationCodec,
     ) -> None:
-        manifest, service = session.manifest, session.service
-        spec, inner, round_s = manifest.pipeline, manifest.inner, manifest.sync.round_s
-        self._session, self._trainer, self._spec = session, trainer, spec
-        self._directory, self._progress, self._peer = service.directory, session.progress, service.transport.peer_id
+        manifest = session.manifest
+        service = session.service
+        spec = manifest.pipeline
+        inner = manifest.inner
+        round_s = manifest.sync.round_s
+        self._session = session
+        self._trainer = trainer
+        self._spec = spec
+        self._directory = service.directory
+        self._progress = session.progress
+        self._peer = service.transport.peer_id
         shape = spec.microbatch_sequences, inner.sequence_tokens, manifest.model.hidden_size
         self._codec = codec_type(spec.codec, shape)
         self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
@@ -195,15 +104,17 @@ class PipelineSteps(InnerSteps):
 
     def enter(self) -> None:
         """Begin with the current iteration of the swarm, according to the peers' records."""
-        self.look()
+        self.poll()
         iterations = [record.iteration for record in self._other_records().values()]
         # After a move to another stage, old records must not set this peer back to an earlier iteration.
         self._server.microbatches.begin(max(median_low(iterations or [0]), self._progress.iteration))
         self._progress.iteration = self._server.microbatches.iteration
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read from the directory which peer holds which stage, and which iterations have ended."""
-        now_s, seen, holders = asyncio.get_running_loop().time(), self._seen_at_s, dict[PeerId, Holder]()
+        now_s = asyncio.get_running_loop().time()
+        seen = self._seen_at_s
+        holders = dict[PeerId, Holder]()
         self._seen_at_s = {}
         for peer, record in self._other_records().items():
             assert record.stage is not None
@@ -217,11 +128,11 @@ class PipelineSteps(InnerSteps):
         stage_speeds = speeds(stage_peers(self._directory.neighbourhood), range(self._spec.stages))
         slowest = min((sum(held.values()) for held in stage_speeds.values() if held), default=1.0)
         expected_s = PASSES * self._spec.microbatches * len(self._stages.holders(0)) / slowest  # time of an iteration
-        # All peers compare the same published speeds, so the fastest peer of stage 0 always starts all its microbatches.
+        # All peers compare the same published speeds, so the fastest peer of stage 0 always starts all its micro-batches.
         own_speed = stage_speeds[0].get(self._peer, math.inf)
         self._num_microbatches = int(min(self._spec.microbatches, 1.1 * expected_s * own_speed / PASSES))
         """As many as this peer can compute in an iteration, so that no peer waits for a slow one; only at stage 0."""
-        # Add the time to upload all microbatches, and to send the last one along its path and back.
+        # Add the time to upload all micro-batches, and to send the last one along its path and back.
         num_transfers = 2 * (self._spec.microbatches + self._spec.path_length)
         expected_s += num_transfers * self._codec.num_bytes / UPLINK_BYTES_PER_S
         self._iteration_timeout_s = max(2 * self._session.manifest.sync.round_s, 4 * expected_s)
@@ -235,30 +146,31 @@ class PipelineSteps(InnerSteps):
     @property
     def watchers(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Functions to call after every update of the directory. A slow function does not delay the others."""
-        return [self._look_at_directory, self._measure_link, self._measure_speed, self._update_plan]
+        return [self._poll_directory, self._measure_link, self._measure_speed, self._update_plan]
 
-    async def _look_at_directory(self) -> None:
-        self.look()
+    async def _poll_directory(self) -> None:
+        self.poll()
 
     async def _measure_link(self) -> None:
         await self._server.links.probe_next(self._stages.peers)
         self._progress.links = self._server.links.notes()
 
     async def _measure_speed(self) -> None:
-        # A peer that seemed slow for a moment may get no microbatches. Without this, it would never be measured again.
+        # A peer that seemed slow for a moment may get no micro-batches. Without this, it would never be measured again.
         if not self._is_measured:
             self._is_measured = True
             await self._server.measure_speed()
 
     async def _update_plan(self) -> None:
-        await self._plans.look(stage_peers(self._directory.neighbourhood), self._server.microbatches.iteration)
-        self._progress.plan = self._plans.number
+        await self._plans.poll(stage_peers(self._directory.neighbourhood), self._server.microbatches.iteration)
+        self._session.announcement.plan = self._plans.number
 
     # ---- steps
 
     async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
         """Run one iteration, once there is a path through the model. The result has no tokens if the run is over by then."""
-        total, clock = self._session.manifest.sync.total_rounds, self._session.clock
+        total = self._session.manifest.sync.total_rounds
+        clock = self._session.clock
         await self._wait_for_path()
         left_s = clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
@@ -266,7 +178,8 @@ class PipelineSteps(InnerSteps):
         own = []
         if batches is not None:
             own = [batches.next(self._spec.microbatch_sequences) for _ in range(self._num_microbatches)]
-        plan, started_s = self._plans.number, asyncio.get_running_loop().time()
+        plan = self._plans.number
+        started_s = asyncio.get_running_loop().time()
         async with self._iterating:
             stats = await self._iterations.run(own, timeout_s=min(self._iteration_timeout_s, left_s))
         seconds = asyncio.get_running_loop().time() - started_s
@@ -275,13 +188,14 @@ class PipelineSteps(InnerSteps):
         self._is_measured = stats.tokens > 0
         self._update_progress()
         self._session.events.emit(
-            "iteration",
-            number=stats.number,
-            tokens=stats.tokens,
-            returned=stats.returned,
-            lost=stats.lost,
-            complete=stats.is_complete,
-            seconds=round(seconds, 3),
+            IterationDone(
+                number=stats.number,
+                tokens=stats.tokens,
+                returned=stats.returned,
+                lost=stats.lost,
+                complete=stats.is_complete,
+                seconds=round(seconds, 3),
+            )
         )
         return StepStats(loss=stats.loss, tokens=stats.tokens), seconds
 
@@ -291,13 +205,13 @@ class PipelineSteps(InnerSteps):
         return bool(self._iterations.awaited()) and self._stages.has_paths
 
     async def _wait_for_path(self) -> None:
-        self.look()
+        self.poll()
         while not self._has_path:
-            await asyncio.sleep(LOOK_AGAIN_S)
-            self.look()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self.poll()
 
     def _choose_paths(self, iteration: int, count: int) -> list[list[PeerId]]:
-        """The paths of the newest plan, or greedy ones if there is no plan with this peer's microbatches."""
+        """The paths of the newest plan, or greedy ones if there is no plan with this peer's micro-batches."""
         newest = self._plans.newest
         planned = [] if newest is None else newest.paths_from(self._peer)
         return [
@@ -306,10 +220,12 @@ class PipelineSteps(InnerSteps):
         ]
 
     def _update_progress(self) -> None:
-        progress, pass_s = self._progress, self._server.pass_s
+        progress = self._progress
+        pass_s = self._server.pass_s
         progress.iteration = self._server.microbatches.iteration
         progress.forward_s = pass_s.get(FORWARD, progress.forward_s)
-        progress.backward_s, progress.loss_s = pass_s.get(BACKWARD, 0.0), pass_s.get(LOSS, 0.0)
+        progress.backward_s = pass_s.get(BACKWARD, 0.0)
+        progress.loss_s = pass_s.get(LOSS, 0.0)
 
     @property
     def is_left_behind(self) -> bool:
@@ -331,14 +247,17 @@ class PipelineSteps(InnerSteps):
     async def evaluate(self) -> float | None:
         """The held-out loss in nats per token; None if this peer does not measure it in this round, or fails to.
 
-        After each round, one random peer of stage 0 sends a few held-out microbatches through all stages in order.
+        After each round, one random peer of stage 0 sends a few held-out micro-batches through all stages in order.
         It asks one stage after the other, so that no peer has to store anything, and skips replicas that fail.
         """
-        run, round = self._session.manifest.run_id, self._trainer.round
+        run = self._session.manifest.run_id
+        round = self._trainer.round
         drawn = {p: hashlib.sha256(f"llm-node:measure\0{run}\0{round}\0{p}".encode()) for p in self._stages.holders(0)}
         if not self._heldout or self._peer != min(drawn, key=lambda peer: drawn[peer].digest(), default=None):
             return None
-        compute, worker, losses = self._session.compute, self._trainer.worker, list[float]()
+        compute = self._session.compute
+        worker = self._trainer.worker
+        losses = list[float]()
         failed: set[PeerId] = set()
         try:
             async with asyncio.timeout(self._iteration_timeout_s):
@@ -361,7 +280,8 @@ class PipelineSteps(InnerSteps):
         Raises:
             MicrobatchLostError: no replica answers.
         """
-        compute, transport = self._session.compute, self._session.service.transport
+        compute = self._session.compute
+        transport = self._session.service.transport
         payload = await compute.run(self._codec.encode, hidden)
         for peer in self._stages.holders(stage):
             if peer not in failed:
@@ -380,8 +300,9 @@ class PipelineSteps(InnerSteps):
 
 
 def heldout_microbatches(tokens: Tokens, sequences: int, sequence_tokens: int) -> list[Tensor]:
-    """A few microbatches, int64 [B, T + 1], spread evenly over the held-out set; the same at every peer."""
-    num_windows, wanted = (tokens.size - 1) // sequence_tokens, NUM_HELDOUT * sequences
+    """A few micro-batches, int64 [B, T + 1], spread evenly over the held-out set; the same at every peer."""
+    num_windows = (tokens.size - 1) // sequence_tokens
+    wanted = NUM_HELDOUT * sequences
     if num_windows < 1:
         return []
     starts = [window * num_windows // wanted * sequence_tokens for window in range(wanted)]

@@ -1,208 +1,17 @@
-"""Training of one stage of the model: the passes of single microbatches, and the inner step.
+"""The trainer of one stage. It takes inner steps with the gradients from node/pipeline/worker.py."""
 
-A forward pass stores only its inputs, and is repeated when the gradient arrives, because the activations inside a stage
-take several times as much memory. The gradients of a microbatch are kept apart until `commit`, so that they can be
-dropped if this peer was too slow and another replica has computed the same microbatch.
-
-Gradients are sums over tokens. The inner step divides them by the number of tokens that visited this replica, so a
-replica that is skipped more often learns at the same rate.
-
-Shapes: B sequences, T tokens, W width.
-"""
-
-import contextlib
-import threading
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
 
-from kernels.native import in_threads
-from model.formats.weights import trained_parameters
 from model.transformer import Stage
-from node.training.gradients import FastestFormat, in_bfloat16
+from node.pipeline.worker import StageWorker
+from node.training.dtypes import FastestDtype
 from node.training.initial_model import initial_model
-from node.training.trainer import TrainingState
+from node.training.training_state import TrainingState
 from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
-
-
-@dataclass(slots=True)
-class Visit:
-    """A microbatch between its forward and its backward pass.
-
-    Args:
-        inputs: hidden states [B, T, W]; at stage 0 token ids [B, T + 1].
-        num_tokens: B · T.
-        gradients: sum of the gradients of each weight from the loss and from the backward pass; None if it has none.
-        is_removed: whether the microbatch has been removed. Then its gradients do not count any more.
-    """
-
-    inputs: Tensor
-    num_tokens: int
-    gradients: Sequence[Tensor | None]
-    is_removed: bool = False
-
-
-class StageWorker:
-    """Computes the passes of microbatches through one stage, and sums their gradients.
-
-    All methods run on the compute thread, except that `admit` and `commit` may run at the same time as a pass.
-
-    Args:
-        momentum: the share of the gradients of one iteration that is kept for the next (see `StatelessOptimizer`).
-    """
-
-    def __init__(self, stage: Stage, *, momentum: float = 0.0) -> None:
-        self.stage, self._momentum = stage, momentum
-        self.format = "fp32"
-        """The number format of matrix products (see `StageTrainer.measure_forward`)."""
-        self.num_tokens = 0
-        """Tokens whose gradients are counted in this iteration."""
-        self._earlier_tokens = 0.0
-        """Tokens of earlier iterations, weighted like their gradients."""
-        self._parameters = list(trained_parameters(stage).values())
-        self._device = self._parameters[0].device
-        self.can_commit_during_passes = self._device.type != "mps"
-        """On Macs, torch crashes if two threads use the card at the same time."""
-        self._counting = threading.Lock()
-        self._sums = [torch.zeros_like(parameter) for parameter in self._parameters]
-        """For each parameter, the sum of the gradients of all committed microbatches. This is also the parameter's `grad`,
-        except during a pass, which collects its own gradients there."""
-        for parameter, summed in zip(self._parameters, self._sums, strict=True):
-            parameter.grad = summed
-
-    def admit(self, inputs: Tensor) -> Visit:
-        """Begin the visit of a microbatch. Its forward pass, `infer`, may also run on another replica."""
-        num_tokens = inputs.shape[0] * (inputs.shape[1] - (self.stage.number == 0))
-        return Visit(inputs.to(self._device), num_tokens, [None] * len(self._parameters))
-
-    @torch.no_grad()
-    def infer(self, inputs: Tensor) -> Tensor:
-        """Compute hidden states [B, T, W] from `inputs` (see `Visit`)."""
-        return self.run_layers(self._embedded(inputs))
-
-    def run_layers(self, hidden: Tensor) -> Tensor:
-        """Send hidden states [B, T, W] through this stage's layers, without gradients."""
-        return torch.cat(in_threads(torch.no_grad()(self._run), self._parts(hidden)))
-
-    def loss(self, visit: Visit, hidden: Tensor) -> tuple[float, Tensor]:
-        """Compute head and loss, at stage 0.
-
-        Args:
-            hidden: [B, T, W], from the last stage of the path.
-
-        Returns:
-            Mean loss in nats per token, and the gradient of the SUM over tokens with respect to `hidden`.
-        """
-        hidden = hidden.detach().to(self._device).requires_grad_()
-        with self._gradients_of(visit):
-            with self._fast_products():
-                loss = self.stage.final_loss(hidden, visit.inputs[:, 1:])
-            (loss * visit.num_tokens).backward()  # type: ignore[no-untyped-call]
-        assert hidden.grad is not None
-        return float(loss.detach()), hidden.grad
-
-    @torch.no_grad()
-    def evaluate(self, hidden: Tensor, tokens: Tensor) -> float:
-        """Mean loss in nats per token, of token ids [B, T + 1] and their last hidden states [B, T, W]."""
-        return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:].to(self._device)))
-
-    def backward(self, visit: Visit, gradient: Tensor) -> Tensor | None:
-        """Compute the gradient [B, T, W] of the inputs from that of the outputs; None at stage 0."""
-        with self._gradients_of(visit):
-            hidden = self._embedded(visit.inputs)
-            parts = [part.detach().requires_grad_() for part in self._parts(hidden)]
-            in_threads(self._run_backward, [*zip(parts, self._parts(gradient), strict=True)])
-            onward = torch.cat([part.grad for part in parts if part.grad is not None])
-            if hidden.requires_grad:  # the embedding is trained
-                (hidden * onward).sum().backward()  # type: ignore[no-untyped-call]
-        if self.stage.number:
-            return onward
-        if self._device.type != "cpu":
-            torch.accelerator.synchronize(self._device)  # so that the measured time of the pass is right
-        return None
-
-    def commit(self, visit: Visit) -> bool:
-        """Count a microbatch's gradients; returns False if the microbatch has been removed."""
-        with self._counting, torch.no_grad():
-            if visit.is_removed:
-                return False
-            for summed, gradient in zip(self._sums, visit.gradients, strict=True):
-                if gradient is not None:
-                    summed.add_(gradient)
-            self.num_tokens += visit.num_tokens
-            return True
-
-    def end_iteration(self) -> int:
-        """Turn the summed gradients into their mean over tokens.
-
-        Before this call, the remaining microbatches must be marked as removed. Call `clear` after the inner step.
-
-        Returns:
-            The number of these tokens.
-        """
-        with self._counting:  # a `commit` may still be in progress
-            for summed in self._sums if self.num_tokens else ():
-                summed.div_(self._divisor)
-        return self.num_tokens
-
-    def clear(self) -> None:
-        """Begin the next iteration: multiply the gradients by the momentum, or set them to zero without momentum."""
-        for summed in self._sums:
-            if self._momentum:
-                summed.mul_(self._momentum * self._divisor)
-            else:
-                summed.zero_()
-        self._earlier_tokens = self._momentum * (self.num_tokens + self._earlier_tokens)
-        self.num_tokens = 0
-
-    @property
-    def _divisor(self) -> float:
-        """Divide the summed gradients by this before a step. Without momentum, it is the number of tokens. With momentum, the
-        gradients of earlier iterations are included, and `take_step` expects their sum, not their mean."""
-        return (1.0 - self._momentum) * (self.num_tokens + self._earlier_tokens)
-
-    def _embedded(self, inputs: Tensor) -> Tensor:
-        """The hidden states [B, T, W] with which the layers of this stage begin."""
-        inputs = inputs.to(self._device)
-        return self.stage.embed(inputs[:, :-1]) if self.stage.number == 0 else inputs
-
-    def _parts(self, sequences: Tensor) -> Sequence[Tensor]:
-        """Split a batch into one part for each thread, so that threads do not wait for each other.
-
-        Graphics cards get the whole batch. So do peers that save memory, because each part needs its own gradient of the
-        layer that it has reached.
-        """
-        number = torch.get_num_threads() if self._device.type == "cpu" and not self._momentum else 1
-        return sequences.to(self._device).tensor_split(min(number, len(sequences)))
-
-    def _run(self, hidden: Tensor) -> Tensor:
-        with self._fast_products():
-            after: Tensor = self.stage(hidden)
-        return after
-
-    def _run_backward(self, part: tuple[Tensor, Tensor]) -> None:
-        """Compute the gradients of hidden states and of the weights. `part` is (hidden states, gradient of the outputs)."""
-        hidden, gradient = part
-        # `backward(gradient)` would load torch's compiler, which takes seconds and 70 MB.
-        (self._run(hidden) * gradient).sum().backward()  # type: ignore[no-untyped-call]
-
-    @contextlib.contextmanager
-    def _gradients_of(self, visit: Visit) -> Iterator[None]:
-        """Add the weights' gradients that the block computes to those of the visit."""
-        for parameter, gradient in zip(self._parameters, visit.gradients, strict=True):
-            parameter.grad = gradient
-        try:
-            yield
-            visit.gradients = [parameter.grad for parameter in self._parameters]
-        finally:
-            for parameter, summed in zip(self._parameters, self._sums, strict=True):
-                parameter.grad = summed
-
-    def _fast_products(self) -> torch.autocast:
-        return in_bfloat16(self._parameters[0], always=self.format == "bf16")
 
 
 class StageTrainer(TrainingState):
@@ -230,17 +39,19 @@ class StageTrainer(TrainingState):
         super().__init__(manifest, model.to(device), saves_memory=saves_memory)
         self.worker = StageWorker(model, momentum=self._momentum)
 
-    def measure_forward(self, formats: Sequence[str] = ("fp32",)) -> float:
-        """Choose the fastest of these number formats, and return the seconds of one microbatch's forward pass with it."""
-        spec, inner, choice = self.manifest.pipeline, self.manifest.inner, FastestFormat(formats)
+    def measure_forward(self, dtypes: Sequence[str] = ("fp32",)) -> float:
+        """Choose the fastest of these dtypes, and return the seconds of one micro-batch's forward pass with it."""
+        spec = self.manifest.pipeline
+        inner = self.manifest.inner
+        choice = FastestDtype(dtypes)
         inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
 
         def compute(name: str) -> Tensor:
-            self.worker.format = name
+            self.worker.dtype = name
             return self.worker.run_layers(inputs)
 
         choice.measure(compute)
-        self.worker.format = choice.best
+        self.worker.dtype = choice.best
         return choice.seconds[choice.best]
 
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:

@@ -1,32 +1,31 @@
 """Loads the trained model of a run, to continue texts with it or to export it for `transformers`.
 
-The model comes from the newest checkpoint in this home: the mean weights of the last rounds if it has them, else those
+The model comes from the newest checkpoint in this home: the EMA of the weights if it has one, else the weights
 after the last averaging. In the home of a bootstrap node, it comes from the copies that this node has collected
 (node/state/archive.py).
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
-from torch import Tensor
 
-from averaging.replica import FlatParameters
+from averaging.flat_parameters import FlatParameters
 from model.formats.checkpoint import load_newest
-from model.formats.huggingface import export_adapters, export_huggingface
+from model.formats.huggingface_export import export_adapters, export_huggingface
+from model.generate import generate
 from model.lora import MergedWeights
 from model.tokenizer import Tokenizer
-from model.transformer import KeyValueCache, Transformer, stage_layers
-from node.machine.capacity import free_memory_bytes
+from model.transformer import Transformer, stage_layers
 from node.machine.home import Home, kept_manifest
-from node.state.archive import ALL_FILE, assemble, read_copies
+from node.machine.memory import free_memory_bytes
+from node.results.assemble import assemble
+from node.state.archive import ALL_FILE, read_copies
 from node.training.initial_model import initial_model
 from protocol.blobs import BlobStore
-from protocol.errors import DataError, UserError
+from protocol.errors import UserError
 from protocol.manifest import Manifest
-
-_ROWS_AT_ONCE = 8192
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +41,7 @@ class TrainedModel:
     def sample(self, prompt: str, *, max_tokens: int, temperature: float, top_p: float, seed: int) -> Iterator[str]:
         """Yield pieces of text that continue `prompt`. No piece ends in the middle of a character."""
         if 4 * self.manifest.model.num_parameters < free_memory_bytes():
-            self.model.float()  # untrained weights have 16 bits, and would be converted again for each token
+            self.model.float()  # frozen weights have 16 bits, and would be converted again for each token
         tokens = self.tokenizer.encode(prompt) or [self.tokenizer.eot_id]
         num_given = len(tokens)
         shown = self.tokenizer.decode(tokens)  # Llama's tokenizers omit a space at the beginning, so decode all tokens
@@ -144,12 +143,14 @@ def load_trained(home: Home, run: str | None) -> TrainedModel:
 
 def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> tuple[Transformer, int]:
     """The model in the newest checkpoint, or in the copy of a bootstrap node if that is newer, and its round."""
-    loaded, copy = load_newest(folder / "checkpoints"), read_copies(folder / ALL_FILE).get(0)
+    loaded = load_newest(folder / "checkpoints")
+    copy = read_copies(folder / ALL_FILE).get(0)
     if copy is not None and (loaded is None or loaded.meta["round"] < copy.round):
         return _load_stages(manifest, folder, store)
     if loaded is None:
         raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
-    model, weights = _empty_model(manifest, store), loaded.tensors.get("mean", loaded.tensors.get("replica.base"))
+    model = _empty_model(manifest, store)
+    weights = loaded.tensors.get("mean", loaded.tensors.get("replica.base"))
     flat = FlatParameters(model)
     if weights is None or weights.shape != flat.theta.shape:
         raise UserError(f"the checkpoint in {folder} does not fit run {manifest.name}; move it away and join again")
@@ -183,78 +184,3 @@ def _check_memory(manifest: Manifest, needed_bytes: int) -> None:
             f"the model of {manifest.name} needs {needed_bytes / 2**30:.1f} GiB of memory, and {free_bytes / 2**30:.1f} GiB "
             "are free; close other programs, or copy this home to a larger machine"
         )
-
-
-# ---- sampling, one token at a time ----
-
-
-def generate(
-    model: Transformer,
-    prompt_tokens: Sequence[int],
-    *,
-    max_tokens: int,
-    temperature: float = 0.8,
-    top_p: float = 0.95,
-    seed: int = 0,
-) -> Iterator[int]:
-    """Continue a prompt.
-
-    The whole prompt is processed once and fills a key/value cache. After that, only the newest token is processed in each
-    step. When the context is full, the cache is rebuilt from the last half context of the text. So a long pass is needed
-    only once per half context, not for every token.
-
-    Args:
-        prompt_tokens: at least one token. Of a prompt that is longer than the context, only the end is used.
-        max_tokens: number of tokens to yield. Generation does not stop at an end-of-text token; the caller may stop.
-        temperature: 0 always picks the likeliest token.
-        top_p: sample among the likeliest tokens whose probabilities add up to this value.
-
-    Yields:
-        Token ids.
-
-    Raises:
-        DataError: an empty prompt, a token outside the vocabulary, or a setting out of range.
-    """
-    if not prompt_tokens:
-        raise DataError("the prompt is empty; give at least one token")
-    if min(prompt_tokens) < 0 or max(prompt_tokens) >= model.config.vocab_size:
-        raise DataError("the prompt has tokens outside the model's vocabulary; use the run's own tokenizer")
-    if temperature < 0 or not 0 < top_p <= 1:
-        raise DataError("temperature must be at least 0, and top_p above 0 and at most 1")
-    return _continue(model, list(prompt_tokens), max_tokens, (temperature, top_p), torch.Generator().manual_seed(seed))
-
-
-def _continue(
-    model: Transformer, text: list[int], max_tokens: int, sampling: tuple[float, float], source: torch.Generator
-) -> Iterator[int]:
-    context = model.config.max_sequence_tokens
-    pending, cache = text[-context:], None
-    for _ in range(max_tokens):
-        if cache is not None and cache.num_tokens + len(pending) > context:
-            pending, cache = text[-max(1, context // 2) :], None
-        if cache is None:
-            room = min(context, len(pending) + max_tokens)
-            cache = KeyValueCache(model.config, max_tokens=room, device=model.head_weight.device)
-        token = _sample(_next_logits(model, pending, cache), sampling, source)
-        text.append(token)
-        pending = [token]
-        yield token
-
-
-@torch.no_grad()
-def _next_logits(model: Transformer, pending: list[int], cache: KeyValueCache) -> Tensor:
-    weight = model.head_weight
-    hidden = model(model.embed(torch.tensor([pending], device=weight.device)), cache)
-    last = model.model.norm(hidden[0, -1]).float()
-    # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
-    return torch.cat([torch.mv(rows.float(), last) for rows in torch.split(weight, _ROWS_AT_ONCE)]).cpu()
-
-
-def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generator) -> int:
-    temperature, top_p = sampling
-    if temperature < 1e-6:  # dividing by it could give infinity
-        return int(logits.argmax())
-    probabilities, order = torch.softmax(logits / temperature, dim=-1).sort(descending=True, stable=True)
-    outside = probabilities.cumsum(0) - probabilities >= top_p  # the likeliest token always stays inside
-    probabilities = probabilities.masked_fill(outside, 0.0)
-    return int(order[torch.multinomial(probabilities, 1, generator=source)])

@@ -73,7 +73,7 @@ class ModelSection(Section):
     sequence_tokens: int = Field(default=1024, ge=16, le=131_072)
     """Tokens per sequence."""
     forward_s: float = Field(default=1.0, gt=0.0, le=86_400.0)
-    """Mean time of one microbatch's forward pass through one stage. Peers differ as described in [training]."""
+    """Mean time of one micro-batch's forward pass through one stage. Peers differ as described in [training]."""
 
 
 class LineClass(Section):
@@ -164,7 +164,8 @@ class Scenario(Section):
 
     @model_validator(mode="after")
     def _stages_are_possible(self) -> Self:
-        stages, shape = self.pipeline.stages, PRESETS.get(self.model.preset)
+        stages = self.pipeline.stages
+        shape = PRESETS.get(self.model.preset)
         if shape is None:
             raise ValueError(f"no model preset {self.model.preset!a}; choose one of {', '.join(PRESETS)}")
         if not self.is_staged and "model" in self.model_fields_set:

@@ -26,10 +26,11 @@ import torch
 
 from model.presets import PRESETS
 from node.events.log import EventLog
-from node.pipeline.assignment import StageView, choose_stage
+from node.pipeline.assignment import choose_stage
+from node.pipeline.stage_records import StageView
 from node.pipeline.steps import PipelineSteps
-from node.simulation.report import Tally
 from node.simulation.scenario import LineClass, Scenario, read_matrix
+from node.simulation.tally import Tally
 from node.simulation.toy import (
     LEARNING_RATE,
     Problem,
@@ -43,18 +44,22 @@ from node.simulation.toy import (
 )
 from node.swarm.service import Resources
 from node.swarm.session import Session
-from node.training.rounds import InnerSteps, RoundLoop
+from node.training.inner_steps import InnerSteps
+from node.training.rounds import RoundLoop
 from protocol import directory
 from protocol.blobs import BlobStore
 from protocol.identity import Identity, PeerId
-from protocol.manifest import DataSpec, InitialStateSpec, InnerSpec, Manifest, SignedManifest, TokenizerSpec
-from protocol.simulated.network import Chance, LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
+from protocol.manifest import DataSpec, InitialStateSpec, InnerSpec, Manifest, TokenizerSpec
+from protocol.signed_manifest import SignedManifest
+from protocol.simulated.links import Chance, LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 
 SETTLE_S = 5.0
 """Time before training begins, in which the first peers publish their records."""
 SETTLE_STAGES_S = 45.0
 """The same if the model is split into stages. It is longer, because peers must first drop the records that they read
-from parts of the directory they no longer use. Otherwise they would send microbatches to peers that do not know
+from parts of the directory they no longer use. Otherwise they would send micro-batches to peers that do not know
 them."""
 WRITES_TO_AGREE = 2
 """Messages that each partner sends before an exchange is agreed: Propose or Answer, and then Offer."""
@@ -66,7 +71,7 @@ def simulate(scenario: Scenario, folder: Path = Path()) -> dict[str, Any]:
     """Simulate a scenario, whose link matrix is in `folder`.
 
     Returns:
-        The result as a JSON-compatible dict; node/simulation/report.py explains its fields.
+        The result as a JSON-compatible dict; node/simulation/tally.py explains its fields.
 
     Raises:
         UserError: the link matrix is missing or invalid.
@@ -90,7 +95,9 @@ class Swarm:
     """
 
     def __init__(self, scenario: Scenario, folder: Path, store: BlobStore) -> None:
-        self.scenario, self.store, self.tally = scenario, store, Tally(scenario)
+        self.scenario = scenario
+        self.store = store
+        self.tally = Tally(scenario)
         self.chance = Chance(scenario.swarm.seed)
         organiser = self.identity(-1)  # no peer has this number
         self.signed = SignedManifest.sign(_manifest_of(scenario, organiser.peer_id), organiser)
@@ -122,7 +129,8 @@ class Swarm:
 
     def duration_s(self, mean_s: float, number: int, round: int) -> float:
         """The time that a peer needs in this round for work that takes `mean_s` on average."""
-        training, chance = self.scenario.training, self.chance
+        training = self.scenario.training
+        chance = self.chance
         own_s = chance.log_normal(mean_s, training.peer_ratio, "speed", number)
         if chance.uniform("slow", number) < training.slow_share:
             own_s *= training.slow_factor
@@ -178,7 +186,8 @@ class Swarm:
 
     def _make_network(self, folder: Path) -> MemoryNetwork:
         """Create the network. The link between two peers depends only on the seed and on these peers."""
-        links, chance = self.scenario.links, self.chance
+        links = self.scenario.links
+        chance = self.chance
         sites = read_matrix(folder / links.matrix) if links.matrix else {}
         names = sorted({source for source, _ in sites})
 
@@ -220,8 +229,10 @@ class SimulatedPeer:
     """One simulated peer. Its number determines its identity, speed and data, and the stage of an initial peer."""
 
     def __init__(self, swarm: Swarm, number: int) -> None:
-        self.swarm, self.number = swarm, number
-        identity, events = swarm.identity(number), EventLog()
+        self.swarm = swarm
+        self.number = number
+        identity = swarm.identity(number)
+        events = EventLog()
         events.listen(swarm.tally.hear)
         # All simulated peers are honest, so the directory need not check records when it stores them.
         self._transport = transport = MemoryTransport(swarm.network, identity.peer_id)
@@ -237,53 +248,57 @@ class SimulatedPeer:
 
     async def run(self, start_s: float) -> None:
         """Train from `start_s`, in the event loop's time, until the last round is done. A peer that leaves is cancelled."""
-        session, service, progress = self.session, self.session.service, self.session.progress
+        session = self.session
+        service = self.session.service
+        announcement = self.session.announcement
         is_initial = self.number < self.swarm.scenario.swarm.peers
         async with service.transport, service.running():
             stages = range(session.manifest.pipeline.stages)
             if len(stages) > 1:
                 if is_initial:
-                    progress.stage = self.number % len(stages)
+                    announcement.stage = self.number % len(stages)
                 else:
-                    progress.stage = await choose_stage(
+                    announcement.stage = await choose_stage(
                         service.directory, stages=stages, peer=session.identity.peer_id, announce=self._announce
                     )
-            progress.state = "training" if is_initial else "joining"
+            announcement.state = "training" if is_initial else "joining"
             await asyncio.sleep(start_s - asyncio.get_running_loop().time())
             trainer = self._make_trainer()
             if not is_initial:
                 self._adopt_state(trainer)
             self.trainer = trainer
-            progress.state = "training"
-            tally, began_s = self.swarm.tally, asyncio.get_running_loop().time()
-            tally.count_start(self._transport, progress.stage)
+            announcement.state = "training"
+            tally = self.swarm.tally
+            began_s = asyncio.get_running_loop().time()
+            tally.count_start(self._transport, announcement.stage)
             try:
                 await self._train(trainer)
             finally:
                 lived_s = asyncio.get_running_loop().time() - began_s
-                tally.count_end(self._transport, progress.stage, busy_s=self._compute.busy_s, lived_s=lived_s)
-                progress.state = "leaving"
+                tally.count_end(self._transport, announcement.stage, busy_s=self._compute.busy_s, lived_s=lived_s)
+                announcement.state = "leaving"
 
     async def _announce(self, stage: int) -> None:
-        self.session.progress.stage = stage
+        self.session.announcement.stage = stage
         await self.session.service.beat()
 
     def _make_trainer(self) -> ToyTrainer | ToyStageTrainer:
-        scenario, manifest, stage = self.swarm.scenario, self.session.manifest, self.session.progress.stage
+        scenario, manifest, stage = self.swarm.scenario, self.session.manifest, self.session.announcement.stage
         model = ToyStage(stage or 0, self._compute.spend, scenario.swarm.parameters)
         kind = ToyTrainer if stage is None else ToyStageTrainer
         return kind(manifest, self._problem, model)
 
     def _adopt_state(self, trainer: ToyTrainer | ToyStageTrainer) -> None:
         """Copy the weights of a random live peer of the same stage, if there is one."""
-        stage, peers = self.session.progress.stage, [peer for _, peer in sorted(self.swarm.live.items())]
-        donors = [each.trainer for each in peers if each.trainer and each.session.progress.stage == stage]
+        stage, peers = self.session.announcement.stage, [peer for _, peer in sorted(self.swarm.live.items())]
+        donors = [each.trainer for each in peers if each.trainer and each.session.announcement.stage == stage]
         if donors:
             donor = donors[int(self.swarm.chance.uniform("donor", self.number) * len(donors))]
             trainer.adopt(donor.flat.views(donor.replica.base), donor.round)
 
     async def _train(self, trainer: ToyTrainer | ToyStageTrainer) -> None:
-        swarm, session = self.swarm, self.session
+        swarm = self.swarm
+        session = self.session
         steps: InnerSteps
         source: ToySource | None = None
         if isinstance(trainer, ToyStageTrainer):
@@ -298,7 +313,7 @@ class SimulatedPeer:
             watchers = []
 
         async def after_round(round: int) -> None:
-            swarm.tally.count_replica(session.progress.stage, round, trainer.replica.base)
+            swarm.tally.count_replica(session.announcement.stage, round, trainer.replica.base)
 
         with session.service.watching(watchers):
             loop = RoundLoop(
@@ -306,7 +321,7 @@ class SimulatedPeer:
                 trainer=trainer,
                 steps=steps,
                 source=source,
-                view=StageView(session.service.directory, session.progress.stage),
+                view=StageView(session.service.directory, session.announcement.stage),
                 after_round=after_round,
             )
             try:
@@ -318,7 +333,8 @@ class SimulatedPeer:
 
 def _manifest_of(scenario: Scenario, organiser: PeerId) -> Manifest:
     """The manifest of the simulated run. Hashes of data and weights, which do not exist, are zero."""
-    no_hash, tokens = "0" * 64, scenario.model.sequence_tokens
+    no_hash = "0" * 64
+    tokens = scenario.model.sequence_tokens
     return Manifest(
         name="simulated",
         organiser=organiser,

@@ -20,24 +20,26 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from model.data.shards import RoundBatches
+from model.data.batches import RoundBatches
+from model.layers.attention import KeyValueCache
 from model.optim import InnerOptimizer
-from model.transformer import KeyValueCache, Stage
+from model.transformer import Stage
 from node.machine.compute import Compute
-from node.pipeline.messages import ActivationCodec
+from node.pipeline.codec import ActivationCodec
 from node.pipeline.trainer import StageTrainer
 from node.simulation.scenario import Scenario
 from node.training.batches import BatchSource
-from node.training.rounds import InnerSteps
-from node.training.trainer import StepStats, TrainingState
+from node.training.inner_steps import InnerSteps
+from node.training.training_state import StepStats, TrainingState
 from protocol.manifest import Manifest
-from protocol.simulated.network import StubPayload
+from protocol.simulated.streams import StubPayload
 
 STEP_TOKENS = 1000
 LEARNING_RATE = 0.02
-_GRADIENT_NOISE, _DATA_SPREAD = 1.0, 0.3
-"""Standard deviations of the gradient noise, and of the difference between a peer's own optimum and the common one. The
-coordinates of the common optimum have standard deviation 1."""
+_GRADIENT_NOISE = 1.0
+"""Standard deviation of the gradient noise. The coordinates of the common optimum have standard deviation 1."""
+_DATA_SPREAD = 0.3
+"""Standard deviation of the difference between a peer's own optimum and the common one."""
 _BACKWARD_PASSES, _LOSS_PASSES = 3.0, 1.0
 """Time of a backward pass, and of head and loss, divided by that of a forward pass. A backward pass repeats the forward
 pass."""
@@ -72,7 +74,8 @@ class _Descent(InnerOptimizer):
 
     def __init__(self, theta: Tensor, problem: Problem) -> None:
         super().__init__([{"params": [theta]}])
-        self._theta, self._problem = theta, problem
+        self._theta = theta
+        self._problem = problem
 
     def step(self) -> None:
         self._problem.step(self._theta, self.param_groups[0]["lr"])
@@ -89,7 +92,8 @@ class ToyStage(Stage):
 
     def __init__(self, number: int, spend: Callable[[float], None], num_parameters: int) -> None:
         nn.Module.__init__(self)  # skips Stage.__init__, which would create layers
-        self.number, self._spend = number, spend
+        self.number = number
+        self._spend = spend
         self.theta = nn.Parameter(torch.zeros(num_parameters))
 
     def embed(self, tokens: Tensor) -> Tensor:
@@ -137,7 +141,8 @@ class ToySteps(InnerSteps):
     """Inner steps of a peer that trains the whole toy model. Each takes `step_s()` virtual seconds."""
 
     def __init__(self, trainer: ToyTrainer, step_s: Callable[[], float]) -> None:
-        self._trainer, self._step_s = trainer, step_s
+        self._trainer = trainer
+        self._step_s = step_s
 
     async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
         seconds = self._step_s()
@@ -155,7 +160,8 @@ class ToyCompute(Compute):
 
     def __init__(self, forward_s: Callable[[], float]) -> None:
         self.busy_s = 0.0
-        self._forward_s, self._spent_s = forward_s, 0.0
+        self._forward_s = forward_s
+        self._spent_s = 0.0
 
     def spend(self, num_passes: float) -> None:
         """Add the time of `num_passes` forward passes to the call in progress."""
@@ -175,7 +181,8 @@ class ToyCodec(ActivationCodec):
 
     def __init__(self, name: str, shape: tuple[int, int, int]) -> None:
         super().__init__(name, shape)
-        self._hidden, self._payload = torch.zeros(*shape[:2], 0), memoryview(_stub(self.num_bytes))
+        self._hidden = torch.zeros(*shape[:2], 0)
+        self._payload = memoryview(_stub(self.num_bytes))
 
     def encode(self, tensor: Tensor) -> memoryview:
         return self._payload

@@ -1,0 +1,4 @@
+"""Weights that are stored or handed to other nodes: a peer's checkpoints, the swarm's snapshots, and the archive.
+
+Start with snapshots.py, then joining.py.
+"""

@@ -19,16 +19,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from bootstrap.document import serve_status, swarm_status
-from bootstrap.store import StatusStore
-from bootstrap.web import serve_web
 from node.events.log import EventLog
+from node.events.network import IdentityShared
+from node.swarm.contact import Contact
 from protocol.blob_transfer import serve_blobs
 from protocol.blobs import BlobStore
-from protocol.directory import Directory, PeerRecord
-from protocol.errors import LlmNodeError, UserError
+from protocol.directory import Directory
+from protocol.errors import LlmNodeError
+from protocol.files import write_atomically
 from protocol.identity import Identity, PeerId
-from protocol.manifest import SignedManifest, publish_manifest
+from protocol.manifest_transfer import publish_manifest
+from protocol.records import PeerRecord
+from protocol.signed_manifest import SignedManifest
 from protocol.speed_groups import SpeedGroups
 from protocol.transport import Transport
 
@@ -40,10 +42,6 @@ Watcher = Callable[[], Coroutine[Any, Any, None]]
 HEARTBEAT_S = 3.0
 """Seconds between two heartbeats. At each heartbeat a node publishes its record and reads the directory."""
 NUM_CACHED_ADDRESSES = 64
-STATUS_AGE_S = 1.0
-"""Requests within this time get the same status document."""
-PATIENCE_S = 20.0
-"""Network problems that last less than this are not reported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,58 +64,6 @@ class Resources:
     events: EventLog
     folder: Path | None = None
     unix_time: Callable[[], float] = time.time
-
-
-class Contact:
-    """Reports problems with the network: `swarm_unreachable` and `swarm_reachable` if it fails, `alone` and
-    `no_longer_alone` if it works but no other peer is left.
-
-    The network often fails for a few seconds, which does no harm. So a problem is reported once, after PATIENCE_S. A
-    peer that has never met another one does not report `alone`, because it may be the first of the run.
-    """
-
-    def __init__(self, events: EventLog, *, has_met: bool = False) -> None:
-        self._events = events
-        self._has_met = has_met
-        self._network, self._peers = _Problem(), _Problem()
-
-    def note(self, problem: str | None, *, num_peers: int, now_s: float) -> None:
-        """Evaluate the result of one heartbeat.
-
-        Args:
-            problem: why the network failed, or None.
-            num_peers: number of other live nodes in the directory.
-            now_s: the event loop's time.
-        """
-        self._has_met |= num_peers > 0
-        if self._network.changed(problem is not None, now_s):
-            if problem is None:
-                self._events.emit("swarm_reachable")
-            else:
-                self._events.emit("swarm_unreachable", seconds=round(self._network.lasted_s), reason=problem)
-        # While the network fails, the directory is out of date, so neither event is reported.
-        is_alone = self._has_met and not num_peers and (problem is None or self._peers.is_reported)
-        if self._peers.changed(is_alone, now_s):
-            self._events.emit("alone" if is_alone else "no_longer_alone")
-
-
-class _Problem:
-    """A problem that is reported after it has lasted PATIENCE_S."""
-
-    def __init__(self) -> None:
-        self.lasted_s = 0.0
-        self._since_s: float | None = None
-        self.is_reported = False
-
-    def changed(self, holds: bool, now_s: float) -> bool:
-        """Note whether the problem exists now; returns whether its beginning or its end has to be reported."""
-        if holds and self._since_s is None:
-            self._since_s = now_s
-        elif not holds:
-            self._since_s = None
-        self.lasted_s = 0.0 if self._since_s is None else now_s - self._since_s
-        was_reported, self.is_reported = self.is_reported, holds and self.lasted_s >= PATIENCE_S
-        return was_reported != self.is_reported
 
 
 class Service:
@@ -211,7 +157,7 @@ class Service:
             problem = "the directory cannot be read"
         if self.directory.is_shared_identity and not self._has_warned:
             self._has_warned = True
-            self.events.emit("identity_shared", path=str(self.resources.identity.path))
+            self.events.emit(IdentityShared(path=str(self.resources.identity.path)))
         records = self.directory.peers
         self._contact.note(problem, num_peers=len(records), now_s=asyncio.get_running_loop().time())
         addresses: list[str] = []
@@ -255,79 +201,9 @@ class Service:
             return
         path = self._folder / "peers.json"
         try:
-            path.with_suffix(".tmp").write_text(json.dumps(addresses))
-            path.with_suffix(".tmp").replace(path)
+            write_atomically(path, [json.dumps(addresses).encode()], is_cache=True)
         except OSError as error:
             self.events.note_disk(path, error)
         else:
             self._cached = addresses
             self.events.note_disk(path, None)
-
-
-class StatusService(Service):
-    """A service that also stores the history of the swarm and serves a status document made from it.
-
-    Args:
-        signed, resources, record: see `Service`.
-        http: address of the status page, or None for no page.
-    """
-
-    def __init__(
-        self,
-        signed: SignedManifest,
-        resources: Resources,
-        *,
-        record: Callable[[Sequence[str]], PeerRecord],
-        http: tuple[str, int] | None = None,
-    ) -> None:
-        super().__init__(signed, resources, record=record)
-        self._http = http
-        self._history = self._open_history()
-        self._status: dict[str, Any] | None = None
-        self._closed = False
-        if http is not None or self.transport.peer_id == signed.manifest.organiser:
-            self.on_heartbeat(self._survey)
-
-    def status(self) -> dict[str, Any]:
-        """The status document, which the status page and `llm-node status` show."""
-        now_s = time.time()
-        fresh = self._status is not None and abs(now_s - self._status["generated_at_s"]) <= STATUS_AGE_S
-        if self._status is None or not (fresh or self._closed):  # requests may arrive after closing
-            self._status = swarm_status(self._history, self._signed.manifest, now_s=now_s)
-        return self._status
-
-    @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        serve_status(self.transport, self.status)
-        async with contextlib.AsyncExitStack() as stack:
-            stack.callback(self._close_history)
-            if self._http is not None:
-                address = await stack.enter_async_context(serve_web(*self._http, self.status))
-                self.events.emit("web_page", url=address)
-            await stack.enter_async_context(super().running())
-            yield
-
-    async def _read_directory(self) -> None:
-        await super()._read_directory()
-        self._history.observe(self.directory.all_records.values(), now_s=time.time())
-        if self._folder is not None:
-            self.events.note_disk(self._folder / "status.db", self._history.problem)
-
-    async def _survey(self) -> None:
-        """Add the peers in other parts of the directory to the history."""
-        self._history.observe(await self.directory.survey(), now_s=time.time())
-
-    def _open_history(self) -> StatusStore:
-        """The history on disk, or in memory if the disk is full or the file is damaged."""
-        if self._folder is None:
-            return StatusStore(":memory:")
-        try:
-            return StatusStore(self._folder / "status.db")
-        except UserError as error:
-            self.events.emit("history_unusable", reason=str(error))
-            return StatusStore(":memory:")
-
-    def _close_history(self) -> None:
-        self.status()
-        self._closed = True
-        self._history.close()

@@ -9,10 +9,12 @@ from pathlib import Path
 from averaging.clock import RoundClock
 from node.events.log import EventLog
 from node.machine.compute import Compute
+from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources, Service
 from protocol.identity import Identity
-from protocol.manifest import Manifest, SignedManifest
+from protocol.manifest import Manifest
+from protocol.signed_manifest import SignedManifest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +26,8 @@ class Session:
         service: the peer's network services, directory and blob store.
         compute: runs all work that uses torch.
         clock: gives the current round.
-        progress: the peer's counters, which it publishes in its record.
+        progress: the peer's counters.
+        announcement: what the peer tells the swarm about itself.
     """
 
     manifest: Manifest
@@ -32,6 +35,7 @@ class Session:
     compute: Compute
     clock: RoundClock
     progress: Progress
+    announcement: Announcement
 
     @classmethod
     def create(
@@ -45,21 +49,19 @@ class Session:
     ) -> Session:
         """Create the service, the clock and the counters of a peer called `name`."""
         manifest, unix_time = signed.manifest, resources.unix_time
-        progress = Progress(
-            run=manifest.run_id,
-            peer=resources.identity.peer_id,
-            name=name,
-            traffic=resources.transport.traffic,
-            unix_time=unix_time,
+        progress = Progress(traffic=resources.transport.traffic)
+        announcement = Announcement(
+            run=manifest.run_id, peer=resources.identity.peer_id, name=name, progress=progress, unix_time=unix_time
         )
         return cls(
             manifest=manifest,
-            service=service_type(signed, resources, record=progress.record),
+            service=service_type(signed, resources, record=announcement.record),
             compute=compute,
             clock=RoundClock(
                 round_s=manifest.sync.round_s, has_end=manifest.sync.total_rounds > 0, unix_time=unix_time
             ),
             progress=progress,
+            announcement=announcement,
         )
 
     @property

@@ -3,8 +3,8 @@
 In runs with data of kind `files` or `stdlib`, the tokens are divided into shards of about 1 MiB, which peers download
 from each other when they need them. A hash of run, peer and round determines which shard a peer uses. So no node has to
 distribute work, nothing is reassigned when a peer leaves, and two peers rarely use the same tokens at the same time. A
-fast peer uses several shards in a round, which are called parts. In runs of kind `local`, each volunteer's own files are
-used, which never leave the machine.
+fast peer uses several shards in a round, which are called parts. In runs of kind `local`, each volunteer trains on
+local data, which never leaves the machine.
 """
 
 import asyncio
@@ -17,9 +17,11 @@ from typing import Any
 
 import numpy as np
 
+from model.data.batches import RoundBatches
 from model.data.corpus import TextReport, iter_files
-from model.data.shards import RoundBatches, ShardIndex, Tokens, assigned_shard, decode_tokens, token_dtype
+from model.data.shards import ShardIndex, Tokens, assigned_shard, decode_tokens, token_dtype
 from model.tokenizer import MAX_TOKENIZER_BYTES, Tokenizer
+from node.events.data import BlobDamaged, LocalDataRead, PrefetchFailed, ShardLate, ShardUnavailable
 from node.events.log import EventLog
 from node.swarm.session import Session
 from protocol.blob_transfer import fetch_blob
@@ -39,6 +41,9 @@ RETRY_S = 2.0
 class BatchSource(ABC):
     """Provides the batches of each round."""
 
+    num_local_sequences = 0
+    """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
+
     @abstractmethod
     async def batches(self, round: int, part: int = 0) -> RoundBatches:
         """The batches of a part of `round`; the same again after a restart. This may wait for the network."""
@@ -48,11 +53,13 @@ class BatchSource(ABC):
 
 
 class LocalSource(BatchSource):
-    """Batches from the volunteer's own files."""
+    """Batches from the volunteer's local data."""
 
     def __init__(self, tokens: Tokens, *, seed: str, sequence_tokens: int) -> None:
-        self._tokens, self._seed, self._sequence_tokens = tokens, seed, sequence_tokens
-        self.num_sequences = RoundBatches(tokens, seed=0, sequence_tokens=sequence_tokens).num_separate
+        self._tokens = tokens
+        self._seed = seed
+        self._sequence_tokens = sequence_tokens
+        self.num_local_sequences = RoundBatches(tokens, seed=0, sequence_tokens=sequence_tokens).num_separate
 
     async def batches(self, round: int, part: int = 0) -> RoundBatches:
         return RoundBatches(self._tokens, seed=_seed(self._seed, round, part), sequence_tokens=self._sequence_tokens)
@@ -75,12 +82,15 @@ class ShardSource(BatchSource):
         fetch: Callable[[BlobId], Any],
         events: EventLog,
     ) -> None:
-        self._manifest, self._peer = manifest, peer
+        self._manifest = manifest
+        self._peer = peer
         # The last shard of a run may be shorter than one sequence.
         self._shards = [BlobId(blob) for blob, tokens in index.entries if tokens > manifest.inner.sequence_tokens]
         if not self._shards:
             raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
-        self._store, self._fetch, self._events = store, fetch, events
+        self._store = store
+        self._fetch = fetch
+        self._events = events
         self._run = manifest.run_id
 
     def shard_of(self, round: int, part: int = 0) -> BlobId:
@@ -100,7 +110,7 @@ class ShardSource(BatchSource):
             try:
                 await self._fetch(blob)
             except (TransportError, UserError) as error:
-                self._events.emit("prefetch_failed", shard=blob[:12], round=round, reason=str(error))
+                self._events.emit(PrefetchFailed(shard=blob[:12], round=round, reason=str(error)))
 
     async def _read(self, wanted: BlobId) -> bytes:
         """Read the wanted shard, or another one if the wanted shard is not stored here. Training waits for the network
@@ -109,18 +119,18 @@ class ShardSource(BatchSource):
         here = [wanted] if self._store.has(wanted) else await asyncio.to_thread(self._shards_here)
         blob = wanted if wanted in here or not here else here[int(wanted[:8], 16) % len(here)]
         if blob != wanted:
-            self._events.emit("shard_late", shard=wanted[:12])
+            self._events.emit(ShardLate(shard=wanted[:12]))
         while True:
             try:
                 if not self._store.has(blob):
                     await self._fetch(blob)
                 return await asyncio.to_thread(self._store.read, blob)
             except BlobDamagedError as error:  # the store has removed it, so the next pass downloads it again
-                self._events.emit("blob_damaged", blob=blob[:12], reason=str(error))
+                self._events.emit(BlobDamaged(blob=blob[:12], reason=str(error)))
             except (TransportError, UserError) as error:
                 failed.add(blob)
                 usable = [entry for entry in await asyncio.to_thread(self._shards_here) if entry not in failed]
-                self._events.emit("shard_unavailable", shard=blob[:12], reason=str(error), fallback=bool(usable))
+                self._events.emit(ShardUnavailable(shard=blob[:12], reason=str(error), fallback=bool(usable)))
                 if usable:
                     blob = usable[int(wanted[:8], 16) % len(usable)]
                 else:
@@ -137,7 +147,7 @@ class ShardSource(BatchSource):
                 self._store.remove(shard)
 
     def _shards_here(self) -> list[BlobId]:
-        stored = set(self._store.blobs())  # one look at the disk, because there may be thousands of shards
+        stored = set(self._store.blobs())  # lists the folder only once, because there may be thousands of shards
         return [shard for shard in self._shards if shard in stored]
 
 
@@ -145,7 +155,7 @@ async def open_source(session: Session, *, local_data: Path | None) -> tuple[Bat
     """Download the data that training needs before the first step.
 
     Args:
-        local_data: folder of the volunteer's own text, for a run of kind `local`.
+        local_data: folder with the volunteer's text, for a run of kind `local`.
 
     Returns:
         The batch source and the held-out tokens [T].
@@ -155,8 +165,11 @@ async def open_source(session: Session, *, local_data: Path | None) -> tuple[Bat
             manifest.
         TransportError: no peer can provide the data at the moment.
     """
-    manifest, service, events = session.manifest, session.service, session.events
-    store, peer = service.store, session.identity.peer_id
+    manifest = session.manifest
+    service = session.service
+    events = session.events
+    store = service.store
+    peer = session.identity.peer_id
 
     async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
         await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)
@@ -166,7 +179,7 @@ async def open_source(session: Session, *, local_data: Path | None) -> tuple[Bat
             if store.has(blob):
                 return await asyncio.to_thread(store.read, blob)
         except BlobDamagedError as error:
-            events.emit("blob_damaged", blob=blob[:12], reason=str(error))
+            events.emit(BlobDamaged(blob=blob[:12], reason=str(error)))
         await fetch(blob, max_bytes)
         return await asyncio.to_thread(store.read, blob)
 
@@ -177,11 +190,11 @@ async def open_source(session: Session, *, local_data: Path | None) -> tuple[Bat
         raise UserError(f"{manifest.name} trains on public text; join without --data")
     if manifest.data.index is None:
         if local_data is None:
-            raise UserError("this run trains on each volunteer's own files; name a folder of text with --data FOLDER")
+            raise UserError("this run trains on each volunteer's local data; name a folder of text with --data FOLDER")
         report = TextReport()
         tokenizer = Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text)
         tokens = await asyncio.to_thread(_tokenise, local_data, tokenizer, report, manifest.tokenizer.chat_template)
-        events.emit("text_read", summary=str(report))
+        events.emit(LocalDataRead(summary=str(report)))
         if len(tokens) <= manifest.inner.sequence_tokens:
             raise UserError(f"{local_data} contains only {len(tokens)} tokens of text; add more files")
         source: BatchSource = LocalSource(

@@ -8,10 +8,12 @@ from typing import overload
 
 import torch
 
-from model.formats.weights import decode_weights, file_number, initialise, weights_sha256
+from model.formats.weights import decode_weights, file_number
+from model.initial_weights import initialise, weights_sha256
 from model.lora import add_adapters
-from model.transformer import Stage, Transformer, recompute_layers
-from node.machine.capacity import has_own_memory
+from model.transformer import Stage, Transformer, enable_activation_checkpointing
+from node.events.weights import FetchingPublishedModel
+from node.machine.devices import has_own_memory
 from node.swarm.service import Service
 from protocol.blob_transfer import fetch_blob
 from protocol.blobs import BlobStore
@@ -54,7 +56,7 @@ async def fetch_initial_files(manifest: Manifest, service: Service, stage: int |
     numbers = sorted({file_number(name) for name, _ in model_shapes(manifest, stage).named_parameters()})
     missing = [BlobId(files[number]) for number in numbers if not service.store.has(BlobId(files[number]))]
     if missing:
-        service.events.emit("fetching_weights", files=len(missing))
+        service.events.emit(FetchingPublishedModel(files=len(missing)))
     for blob in missing:
         await fetch_blob(
             blob,
@@ -90,20 +92,21 @@ def initial_model(
     Args:
         store: has the files that `fetch_initial_files` downloads; not needed for random weights.
         device: the device of the model.
-        saves_memory: compute layers again in the backward pass. If only adapters are trained, also keep the weights of
-            the layers in 4 bits instead of 16. Otherwise, a whole model on a graphics card gets 16 bits per weight
+        saves_memory: use activation checkpointing. If only adapters are trained, also keep the frozen weights of the
+            layers in 4 bits instead of 16. Otherwise, a whole model on a GPU gets 16 bits per weight
             instead of 32. In main memory that would save nothing, because averaging needs the weights in 32 bits.
 
     Raises:
         UserError: random weights differ from those of the organiser, or a file is damaged.
         CheckpointError: a file does not fit the model.
     """
-    state, rank = manifest.initial_state, manifest.inner.lora_rank
+    state = manifest.initial_state
+    rank = manifest.inner.lora_rank
     if state.files:
         assert store is not None
         with torch.device("meta"):  # memory is allocated only for the weights that are read
             model = _new_model(manifest, stage).requires_grad_(not rank)
-        _read_weights(model, manifest, store, device=device, fixed_bits=4 if saves_memory else 16)
+        _read_weights(model, manifest, store, device=device, frozen_bits=4 if saves_memory else 16)
     else:
         model = _new_model(manifest, stage)
     if rank or not state.files:
@@ -114,14 +117,14 @@ def initial_model(
             "the organiser must run `llm-node init` again after changing the model"
         )
     if saves_memory:
-        recompute_layers(model)
+        enable_activation_checkpointing(model)
         if stage is None and not rank and has_own_memory(device):
             for parameter in model.parameters():
                 parameter.data = parameter.data.bfloat16()
     return model.to(device)
 
 
-def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, *, device: Device, fixed_bits: int) -> None:
+def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, *, device: Device, frozen_bits: int) -> None:
     """Read the weights of a published model file by file, and add adapters if the run trains only these."""
     rank = manifest.inner.lora_rank
     all_shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
@@ -134,4 +137,4 @@ def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, *, device:
             weights[name] = tensor.to(device, tensor.dtype if keeps_16_bits else torch.float32, copy=True)
         model.load_state_dict(weights, strict=False, assign=True)
         if rank and number:
-            add_adapters(model.get_submodule(f"model.layers.{number - 1}"), rank, fixed_bits=fixed_bits)
+            add_adapters(model.get_submodule(f"model.layers.{number - 1}"), rank, frozen_bits=frozen_bits)

@@ -6,31 +6,31 @@ from typing import NamedTuple
 
 import torch
 
-from model.formats.weights import trained_parameters
-from model.lora import FIXED_WEIGHT_BYTES, is_adapted
+from model.lora import FROZEN_WEIGHT_BYTES, is_adapted
+from model.memory import CHUNK_POSITIONS, activation_bytes, attention_bytes
 from model.optim import state_bytes_per_parameter
-from model.presets import CHUNK_POSITIONS, activation_bytes, attention_bytes
-from model.transformer import Stage, Transformer
-from node.machine.capacity import free_on, has_own_memory
+from model.transformer import Stage, Transformer, trained_parameters
+from node.machine.devices import has_own_memory
+from node.machine.memory import free_on
 from node.training.initial_model import model_shapes
 from protocol.errors import UserError
 from protocol.manifest import Manifest
 
 MEMORY_MARGIN = 1.1
-TOKENS_AT_ONCE = 1024
-"""On devices that use main memory, each thread computes about this many tokens at once. More need more memory and are
-slower, because they do not fit into the processor's cache."""
+MICRO_BATCH_TOKENS = 1024
+"""On devices that use main memory, a micro-batch has about this many tokens per thread. More need more memory and are
+slower, because they do not fit into the CPU's cache."""
 _COMPRESSION_BYTES = 300 << 20
 """Memory that bitsandbytes itself uses when it compresses weights to 4 bits."""
 _BASE_BYTES, _MOMENTUM_BYTES, _PAYLOAD_BYTES = 4, 2, 0.5
 """Bytes of main memory per parameter that averaging needs: for the weights after the last round, for the outer momentum,
 and for the payload of each peer that takes part, including our own."""
 _COPY_BYTES = 4
-"""While the weights of another peer are tested, there is a copy of them in main memory. If training uses a graphics card,
+"""During the loss check of another peer's weights, there is a copy of them in main memory. If training uses a GPU,
 there is also a copy of our own."""
 _LOGIT_BYTES = {4: 8, 2: 10}
 """Bytes per logit of a chunk, in fp32 and in bfloat16. The previous chunk still exists, and bfloat16 needs copies in fp32."""
-_PEAK, _PEAK_IF_RECOMPUTED = 1.25, 1.75
+_PEAK, _PEAK_WITH_CHECKPOINTING = 1.25, 1.75
 """Peak memory of a training step, relative to what it keeps for the backward pass. The rest is for the gradients of one
 layer's activations, and for free pieces of memory that are too small to be used."""
 
@@ -44,14 +44,14 @@ class Shortage(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Forecast:
+class MemoryEstimate:
     """The memory for one run on one machine. In all methods, `stage` None means the whole model, and `saves_memory` is that of
     `initial_model`.
 
     Args:
         free_bytes: main memory that training may use.
-        precision: the number format of matrix products, fp32 or bf16.
-        num_threads: the threads for training on a processor.
+        precision: the dtype of matrix products, fp32 or bf16.
+        num_threads: the threads for training on a CPU.
         has_noise: whether noise protects the text, which needs a second gradient (node/training/privacy.py).
     """
 
@@ -62,47 +62,58 @@ class Forecast:
     num_threads: int = 1
     has_noise: bool = False
 
-    def needed_bytes(self, stage: int | None = None, *, at_once: int = 1, saves_memory: bool = False) -> float:
-        """The estimated memory on the device. `at_once` is the number of sequences; stages compute whole microbatches."""
-        inner, spec, config = self.manifest.inner, self.manifest.pipeline, self.manifest.model
-        part, on_card = model_shapes(self.manifest, stage), has_own_memory(self.device)
+    def needed_bytes(self, stage: int | None = None, *, micro_batch_size: int = 1, saves_memory: bool = False) -> float:
+        """The estimated memory on the device. Stages ignore `micro_batch_size`, because the manifest sets theirs."""
+        inner = self.manifest.inner
+        spec = self.manifest.pipeline
+        config = self.manifest.model
+        part = model_shapes(self.manifest, stage)
+        on_gpu = has_own_memory(self.device)
         num_trained = _num_trained(part)
         optimizer = "stateless" if saves_memory and not inner.lora_rank else inner.optimizer
-        weight_bytes = 2 if on_card and stage is None and optimizer == "stateless" else 4  # the gradient has as many
+        weight_bytes = 2 if on_gpu and stage is None and optimizer == "stateless" else 4  # the gradient has as many
         per_parameter = 2 * weight_bytes + state_bytes_per_parameter(part, optimizer) + (4 if self.has_noise else 0)
-        total = num_trained * (per_parameter + (0 if on_card else self._averaging_bytes))
+        total = num_trained * (per_parameter + (0 if on_gpu else self._averaging_bytes))
         if inner.lora_rank:
             total += _COMPRESSION_BYTES if saves_memory else 0
             for name, parameter in part.named_parameters():
                 if not parameter.requires_grad:
-                    total += parameter.numel() * FIXED_WEIGHT_BYTES[4 if saves_memory and is_adapted(name) else 16]
+                    total += parameter.numel() * FROZEN_WEIGHT_BYTES[4 if saves_memory and is_adapted(name) else 16]
         if stage is None:
-            step = self._step_bytes(part, at_once, saves_memory=saves_memory)
-            copy = 0 if on_card else _COPY_BYTES * num_trained
+            step = self._step_bytes(part, micro_batch_size, saves_memory=saves_memory)
+            copy = 0 if on_gpu else _COPY_BYTES * num_trained
             # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
             return total + max(step, copy + min(step, copy))
-        # A stage keeps the inputs and outputs of its microbatches, and the gradient of the one that it computes. Stage 0
-        # keeps the gradient of the head for each microbatch, from its loss until its gradient has returned.
+        # A stage keeps the inputs and outputs of its micro-batches, and the gradient of the one that it computes. Stage 0
+        # keeps the gradient of the head for each micro-batch, from its loss until its gradient has returned.
         total += 2 * 4 * spec.slots * spec.microbatch_sequences * inner.sequence_tokens * config.hidden_size
         if stage == 0 and not inner.lora_rank:
             total += 4 * config.vocab_size * config.hidden_size * spec.microbatches
         return total + 4 * num_trained + self._step_bytes(part, spec.microbatch_sequences, saves_memory=saves_memory)
 
-    def _step_bytes(self, part: Stage, at_once: int, *, saves_memory: bool) -> float:
+    def _step_bytes(self, part: Stage, micro_batch_size: int, *, saves_memory: bool) -> float:
         """The memory that computing a gradient needs for a short time."""
-        config, inner, is_whole = self.manifest.model, self.manifest.inner, isinstance(part, Transformer)
-        value_bytes, device_type = (2 if self.precision == "bf16" else 4), torch.device(self.device).type
-        num_layers, tokens = len(part.model.layers), at_once * inner.sequence_tokens
-        num_parts = min(at_once, self._num_threads) if is_whole or not saves_memory else 1
+        config = self.manifest.model
+        inner = self.manifest.inner
+        is_whole = isinstance(part, Transformer)
+        value_bytes = 2 if self.precision == "bf16" else 4
+        device_type = torch.device(self.device).type
+        num_layers = len(part.model.layers)
+        tokens = micro_batch_size * inner.sequence_tokens
+        num_parts = min(micro_batch_size, self._num_threads) if is_whole or not saves_memory else 1
         num_kept = 1 if saves_memory else num_layers
         own = config.model_copy(update={"num_layers": num_layers})
-        kept = activation_bytes(own, tokens, value_bytes=value_bytes, recomputed=saves_memory)
-        kept += at_once * num_kept * attention_bytes(own, inner.sequence_tokens, device_type, value_bytes=value_bytes)
+        kept = activation_bytes(own, tokens, value_bytes=value_bytes, checkpointing=saves_memory)
+        kept += (
+            micro_batch_size
+            * num_kept
+            * attention_bytes(own, inner.sequence_tokens, device_type, value_bytes=value_bytes)
+        )
         # Each thread has its own gradient of the matrix that it has reached. In bfloat16, it also converts the weights.
         converted_bytes = 2 if value_bytes == 2 else 0
         copies = converted_bytes * num_kept * _num_trained(part.model.layers) // num_layers
         copies += 4 * config.hidden_size * config.intermediate_size
-        layers = (_PEAK_IF_RECOMPUTED if saves_memory else _PEAK) * kept + num_parts * copies
+        layers = (_PEAK_WITH_CHECKPOINTING if saves_memory else _PEAK) * kept + num_parts * copies
         head = _PEAK * _LOGIT_BYTES[value_bytes] * min(tokens // num_parts, CHUNK_POSITIONS) * config.vocab_size
         head += (0 if inner.lora_rank else 4 + converted_bytes) * config.vocab_size * config.hidden_size
         if is_whole:
@@ -119,8 +130,8 @@ class Forecast:
         """Bytes of main memory per trained parameter."""
         return _BASE_BYTES + _MOMENTUM_BYTES + _PAYLOAD_BYTES * (1 + self.manifest.num_partners)
 
-    def _bytes_beside_card(self, stage: int | None) -> float:
-        """The main memory that is needed if a graphics card trains."""
+    def _bytes_beside_gpu(self, stage: int | None) -> float:
+        """The main memory that is needed if a GPU trains."""
         return _num_trained(model_shapes(self.manifest, stage)) * (self._averaging_bytes + 2 * _COPY_BYTES)
 
     def shortage(self, stage: int | None) -> Shortage | None:
@@ -129,14 +140,15 @@ class Forecast:
         kinds = [Shortage(least, self.free_bytes, "memory")]
         if has_own_memory(self.device):
             kinds = [
-                Shortage(least, free_on(self.device, self.free_bytes), "memory on the graphics card"),
-                Shortage(MEMORY_MARGIN * self._bytes_beside_card(stage), self.free_bytes, "main memory"),
+                Shortage(least, free_on(self.device, self.free_bytes), "memory on the GPU"),
+                Shortage(MEMORY_MARGIN * self._bytes_beside_gpu(stage), self.free_bytes, "main memory"),
             ]
         return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
 
     def problem(self) -> UserError | None:
         """The error for the owner, if this machine can train neither the whole model nor any of its stages."""
-        num_stages, name = self.manifest.pipeline.stages, self.manifest.name
+        num_stages = self.manifest.pipeline.stages
+        name = self.manifest.name
         found = [self.shortage(stage) for stage in (range(num_stages) if num_stages > 1 else [None])]
         if None in found:
             return None
@@ -147,33 +159,34 @@ class Forecast:
             "machine with more memory"
         )
 
-    def mean_bytes(self) -> int:
-        """The main memory that a peer uses for mean weights (see `Recipe`); 0 if it keeps none."""
+    def ema_bytes(self) -> int:
+        """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
         if self.manifest.sync.total_rounds or self.manifest.pipeline.stages > 1:
             return 0
-        needed = self._bytes_beside_card(None) if has_own_memory(self.device) else self.needed_bytes()
+        needed = self._bytes_beside_gpu(None) if has_own_memory(self.device) else self.needed_bytes()
         own_bytes = 4 * _num_trained(model_shapes(self.manifest, None))
         return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
 
     def bytes_for_steps(self) -> int:
-        """The memory on the device that is left for training if the mean weights are kept."""
-        return free_on(self.device, self.free_bytes - self.mean_bytes())
+        """The memory on the device that is left for training if the EMA is kept."""
+        return free_on(self.device, self.free_bytes - self.ema_bytes())
 
-    def fits(self, stage: int | None = None, *, at_once: int = 1, saves_memory: bool = False) -> bool:
+    def fits(self, stage: int | None = None, *, micro_batch_size: int = 1, saves_memory: bool = False) -> bool:
         """Whether the device has enough memory for these settings."""
-        needed = self.needed_bytes(stage, at_once=at_once, saves_memory=saves_memory)
+        needed = self.needed_bytes(stage, micro_batch_size=micro_batch_size, saves_memory=saves_memory)
         return MEMORY_MARGIN * needed <= self.bytes_for_steps()
 
-    def sequences_at_once(self, *, saves_memory: bool = False) -> int:
-        """How many sequences of a step a peer computes at once, at least one. In main memory, further sequences may use
-        at most half of what the first one leaves free."""
+    def micro_batch_size(self, *, saves_memory: bool = False) -> int:
+        """The number of sequences per micro-batch, at least one. In main memory, further sequences may use at most
+        half of what the first one leaves free."""
 
         def needed(number: int) -> float:
-            return MEMORY_MARGIN * self.needed_bytes(at_once=number, saves_memory=saves_memory)
+            return MEMORY_MARGIN * self.needed_bytes(micro_batch_size=number, saves_memory=saves_memory)
 
-        most, free_bytes = self.manifest.inner.step_sequences, float(self.bytes_for_steps())
+        most = self.manifest.inner.step_sequences
+        free_bytes = float(self.bytes_for_steps())
         if not has_own_memory(self.device):
-            most = min(most, max(1, TOKENS_AT_ONCE // self.manifest.inner.sequence_tokens) * self._num_threads)
+            most = min(most, max(1, MICRO_BATCH_TOKENS // self.manifest.inner.sequence_tokens) * self._num_threads)
             free_bytes = (free_bytes + needed(1)) / 2
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
 

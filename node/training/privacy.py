@@ -1,11 +1,11 @@
-"""Protects a volunteer's own text: differential privacy by noisy gradients (DP-SGD, arXiv 1607.00133).
+"""Protects a volunteer's local data: differential privacy by noisy gradients (DP-SGD, arXiv 1607.00133).
 
 Each sequence changes a training step by a limited amount, and random noise hides most of this change. So the weights
 that leave this machine depend little on any single sequence. The number ε states how little: if one sequence is added
 or removed, no result becomes more than e^ε times as likely, except with probability δ. ε grows with each step.
 
 A sequence is a piece of text as long as `inner.sequence_tokens`. A fact that is repeated in many places is protected
-less. The volunteer's training loss is not published, and partners' weights are not tested on the text.
+less. The volunteer's training loss is not published, and partners' weights get no loss check.
 """
 
 import importlib.util
@@ -37,7 +37,9 @@ class NoisyGradient:
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, noise: float, momentum: float = 0.0) -> None:
-        self._parameters, self._noise, self._momentum = parameters, noise, momentum
+        self._parameters = parameters
+        self._noise = noise
+        self._momentum = momentum
         self._sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
         self._generator = torch.Generator(parameters[0].device).manual_seed(secrets.randbits(63))
 
@@ -74,7 +76,7 @@ def check_noise(manifest: Manifest, noise: float) -> None:
     """
     if manifest.data.kind != "local" or manifest.pipeline.stages > 1:
         kind = "public text" if manifest.data.kind != "local" else "a model that is split into stages"
-        raise UserError(f"--noise protects your own text, but {manifest.name} trains on {kind}; join without --noise")
+        raise UserError(f"--noise protects local data, but {manifest.name} trains on {kind}; join without --noise")
     if importlib.util.find_spec("opacus") is None:
         raise UserError(f"--noise needs the package opacus; install it with: {sys.executable} -m pip install opacus")
     ratio = noise * math.sqrt(manifest.num_trained) / manifest.inner.step_sequences

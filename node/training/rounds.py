@@ -6,112 +6,44 @@
 The exchange runs in the background while training continues. If it is not finished when the next round ends, it is
 given up, and the peer keeps its own weights. A step that is in progress at the end of a round continues in the next one.
 So peers whose steps take longer than a round also exchange on time.
-
-To follow a whole round, read after this file: round_clock, trainer and gradients in node/; data, transformer and optim in
-model/; averager, pairing, exchange, replica and admission in averaging/; lattice and outer_step in kernels/.
 """
 
 import asyncio
-import logging
 import math
 import sys
-from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 
-from averaging.averager import Averager, ExchangeResult
+from averaging.averager import Averager
 from averaging.clock import SUSPENDED_S
 from averaging.replica import Outcome, Update
-from model.data.shards import RoundBatches
-from node.machine.compute import Compute
+from averaging.transfer import ExchangeResult
+from model.data.batches import RoundBatches
+from node.events.network import ConnectionSlow
+from node.events.training import ExchangeEnded, LossMeasured, StepDone, TrainingDiverged
 from node.swarm.session import Session
 from node.training.batches import BatchSource
-from node.training.trainer import StepStats, Trainer, TrainingState
-from protocol.directory import GONE_AFTER_S, ExchangeNote, SwarmView, bucket_to_visit
-from protocol.errors import OutOfMemoryError, UserError
+from node.training.inner_steps import InnerSteps
+from node.training.training_state import StepStats, TrainingState
+from protocol.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
 from protocol.identity import PeerId
 from protocol.manifest import MIN_AUTO_PARTNERS
-
-logger = logging.getLogger(__name__)
+from protocol.records import ExchangeNote
 
 EVALUATION_SHARE = 0.02
 """Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
 or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
 FIRST_EVALUATION_SHARE = 0.5
 """The first measurement may take this share of a round, because all later ones are compared with it."""
-RETRY_S = 300.0
-"""How long a peer waits if another program has taken so much memory that not even one sequence fits, such as a game."""
 MIN_EXCHANGE_SHARE = 0.5
 """An exchange always gets at least this share of a round, even if a long step has delayed its start."""
 
 MAX_AHEAD = 7
 """A fast peer downloads up to this many shards in advance, besides the next one. It may use one per second."""
-MANY_TIMEOUTS, TIMEOUT_PAUSE = 5, 8
-"""After timeouts in this many rounds in a row, a peer exchanges only in every eighth round, because each failed attempt
+MANY_TIMEOUTS = 5
+"""After timeouts in this many rounds in a row, a peer exchanges less often, because each failed attempt
 also costs another peer a partner."""
-
-
-class InnerSteps(ABC):
-    """Takes inner steps, either on this peer's own batches (`BatchSteps`) or in a pipeline (`PipelineSteps`).
-
-    A peer that leaves cancels the step in progress. The weights must then be those before or after the whole step.
-    """
-
-    heldout_tokens = 0
-    """Number of tokens on which `evaluate` measures the loss."""
-
-    @abstractmethod
-    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
-        """Take one inner step on the round's batches; returns its statistics and the seconds that it took."""
-
-    @abstractmethod
-    async def evaluate(self) -> float | None:
-        """Measure the held-out loss; None if this peer does not measure it or fails to."""
-
-
-class BatchSteps(InnerSteps):
-    """Trains the whole model on this peer's own batches."""
-
-    def __init__(self, trainer: Trainer, compute: Compute) -> None:
-        self._trainer, self._compute = trainer, compute
-        self.heldout_tokens = trainer.manifest.data.heldout_tokens
-        self._is_cancelled = self._has_trained = False
-
-    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
-        assert batches is not None
-        while True:
-            try:
-                result = await self._try_step(batches)
-            except OutOfMemoryError:
-                if not self._has_trained:
-                    raise
-                logger.warning("another program needs the memory; trying again in five minutes")
-                await asyncio.sleep(RETRY_S)
-            else:
-                self._has_trained = True
-                return result
-
-    async def _try_step(self, batches: RoundBatches) -> tuple[StepStats, float]:
-        parts, total_s = self._trainer.step(batches, must_pause=self._must_pause), 0.0
-        while True:
-            try:
-                stats, seconds = await self._compute.timed(next, parts)
-            except asyncio.CancelledError:
-                self._is_cancelled = True  # the thread must not begin another part of the step
-                raise
-            total_s += seconds
-            if stats is not None:
-                return stats, total_s
-            await self._compute.let_others_run()  # run all waiting calls now, because each pause of a step is costly
-
-    def _must_pause(self) -> bool:
-        return self._is_cancelled or self._compute.is_awaited
-
-    async def evaluate(self) -> float | None:
-        weights = self._trainer.flat.views(self._trainer.result)
-        try:
-            return await self._compute.run(self._trainer.evaluate, weights)
-        except UserError:  # another program has taken the memory
-            return None
+TIMEOUT_PAUSE = 8
+"""Such a peer exchanges once in this many rounds."""
 
 
 class RoundLoop:
@@ -136,18 +68,26 @@ class RoundLoop:
         view: SwarmView,
         after_round: Callable[[int], Awaitable[None]],
     ) -> None:
-        self._session, self._trainer, self._steps = session, trainer, steps
-        self._source, self._view, self._after_round = source, view, after_round
+        self._session = session
+        self._trainer = trainer
+        self._steps = steps
+        self._source = source
+        self._view = view
+        self._after_round = after_round
         self._averager = new_averager(session, trainer)
         self._step: asyncio.Task[tuple[StepStats, float]] | None = None
         """The step in progress."""
         self._evaluation_s = 0.0
         """How long the last measurement of the held-out loss took."""
         self.batches: RoundBatches | None = None
-        self._num_timeouts, self._next_exchange_round = 0, 0
-        """Number of rounds in a row whose exchanges took too long, and the round in which this peer exchanges again."""
-        self._part, self._prefetched = 0, 0
-        """The current part of the round's data, and the last one whose download was started (see node/training/batches.py)."""
+        self._num_timeouts = 0
+        """Number of rounds in a row whose exchanges took too long."""
+        self._next_exchange_round = 0
+        """The round in which this peer exchanges again."""
+        self._part = 0
+        """The current part of the round's data (see node/training/batches.py)."""
+        self._prefetched = 0
+        """The last part whose download was started."""
         self._downloads: list[asyncio.Task[None]] = []
 
     async def run(self, *, cursor: int | None = None, max_rounds: int = 0) -> None:
@@ -160,11 +100,14 @@ class RoundLoop:
             cursor: position in the data of the first round, from a checkpoint; None to start at its beginning.
             max_rounds: end after this many rounds; 0 for no limit.
         """
-        session, trainer, clock = self._session, self._trainer, self._session.clock
+        session = self._session
+        trainer = self._trainer
+        clock = self._session.clock
         self._start_clock(trainer.round)
         present = min(int(clock.position), session.manifest.sync.total_rounds or sys.maxsize)
         if trainer.round < present:  # the others have gone on since this peer's checkpoint
-            trainer.round, cursor = present, None
+            trainer.round = present
+            cursor = None
         self._update_progress()
         exchange: asyncio.Task[None] | None = None
         async with self._averager, asyncio.TaskGroup() as tasks:
@@ -174,7 +117,8 @@ class RoundLoop:
                     self.batches = await self._source.batches(trainer.round, 0)
                     self._part = self._prefetched = 0
                     if cursor is not None:
-                        self.batches.cursor, cursor = cursor, None
+                        self.batches.cursor = cursor
+                        cursor = None
                     self._downloads = [tasks.create_task(self._source.prefetch(trainer.round + 1))]
                 await self._train_until_round_ends(tasks)
                 if exchange is not None:
@@ -203,7 +147,9 @@ class RoundLoop:
 
     async def _train_until_round_ends(self, tasks: asyncio.TaskGroup) -> None:
         """Take steps until the round ends. A step that is not finished by then continues in the next round."""
-        trainer, clock, progress = self._trainer, self._session.clock, self._session.progress
+        trainer = self._trainer
+        clock = self._session.clock
+        progress = self._session.progress
         while True:
             # If the swarm is rounds behind, because other peers have started the run again, go back to their round.
             clock.follow(self._view.trainers)
@@ -222,7 +168,7 @@ class RoundLoop:
             now_s = asyncio.get_running_loop().time()
             progress.count_step(loss=stats.loss, tokens=stats.tokens, seconds=seconds, now_s=now_s)
             loss = round(stats.loss, 4) if math.isfinite(stats.loss) else None
-            self._session.events.emit("step", round=trainer.round, step=progress.step, loss=loss)
+            self._session.events.emit(StepDone(round=trainer.round, step=progress.step, loss=loss))
             if progress.first_val_loss is None and trainer.steps_in_round == 1:
                 await self._evaluate(trainer.round)
 
@@ -243,11 +189,12 @@ class RoundLoop:
 
     async def _close_round(self) -> Update:
         """Pack the weights and begin the next round. A slow peer skips rounds that the others have finished meanwhile."""
-        session, trainer = self._session, self._trainer
+        session = self._session
+        trainer = self._trainer
         if session.clock.left_s(trainer.round) < -SUSPENDED_S:
             # Other peers may have been suspended too. Wait until all records from before have expired, so that no peer
             # takes over an old start time.
-            session.progress.run_started_at_s = None
+            session.announcement.run_started_at_s = None
             await asyncio.sleep(GONE_AFTER_S)
             await self._view.refresh()
             self._start_clock(trainer.round + 1)
@@ -257,21 +204,22 @@ class RoundLoop:
         num_divergences = trainer.num_divergences
         update = await session.compute.run(trainer.end_round, next_round)
         if trainer.num_divergences > num_divergences:
-            session.events.emit("diverged", round=update.round)
+            session.events.emit(TrainingDiverged(round=update.round))
         session.progress.rounds_done += 1
         self._update_progress()
         return update
 
     async def _average(self, update: Update) -> None:
         """Exchange the packed weights with partners, average them, and measure the held-out loss."""
-        session, trainer = self._session, self._trainer
+        session = self._session
+        trainer = self._trainer
         min_s = MIN_EXCHANGE_SHARE * session.manifest.sync.round_s
         deadline_s = asyncio.get_running_loop().time() + max(session.clock.left_s(update.round + 1), min_s)
         results = await self._exchange(update, deadline_s=deadline_s)
         outcome = await session.compute.run(trainer.apply, [each.remote for each in results if each.remote is not None])
         for note in (exchange_note(each, outcome, round=update.round) for each in results):
             session.progress.count_exchange(note)
-            session.events.emit("exchange", **note.model_dump())
+            session.events.emit(ExchangeEnded.of(note))
         self._count_timeouts(results, round=update.round)
         await self._evaluate(update.round + 1)
         await self._after_round(update.round)
@@ -286,7 +234,7 @@ class RoundLoop:
             self._next_exchange_round = (round // TIMEOUT_PAUSE + 1) * TIMEOUT_PAUSE
         if self._num_timeouts == MANY_TIMEOUTS:
             bits_per_s = 8 * self._trainer.replica.payload_bytes / self._session.manifest.sync.round_s
-            self._session.events.emit("connection_slow", mbit_per_s=round_to(bits_per_s / 1e6, 2))
+            self._session.events.emit(ConnectionSlow(mbit_per_s=round_to(bits_per_s / 1e6, 2)))
 
     async def _exchange(self, update: Update, *, deadline_s: float) -> list[ExchangeResult]:
         if self._session.manifest.sync.partners == 0:
@@ -294,10 +242,14 @@ class RoundLoop:
         if update.round < self._next_exchange_round:
             self._averager.pause(next_round=self._next_exchange_round)
             return []
-        own, run = self._session.identity.peer_id, self._session.manifest.run_id
+        own = self._session.identity.peer_id
+        run = self._session.manifest.run_id
         await self._view.refresh(extra=bucket_to_visit(run, update.round, own))
-        progress, similar = self._session.progress, self._session.service.speed_groups.trainers
-        candidates = {peer: record for peer, record in similar.items() if record.stage == progress.stage}
+        progress = self._session.progress
+        similar = self._session.service.speed_groups.trainers
+        candidates = {
+            peer: record for peer, record in similar.items() if record.stage == self._session.announcement.stage
+        }
         candidates |= self._view.trainers
         speeds = {peer: record.tokens_per_s for peer, record in candidates.items()} | {own: progress.tokens_per_s}
         return await self._averager.exchange(update, candidates=candidates, speeds=speeds, deadline_s=deadline_s)
@@ -305,7 +257,9 @@ class RoundLoop:
     async def _evaluate(self, round: int) -> None:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
         after the last round."""
-        loop, manifest, progress = asyncio.get_running_loop(), self._session.manifest, self._session.progress
+        loop = asyncio.get_running_loop()
+        manifest = self._session.manifest
+        progress = self._session.progress
         is_last = bool(manifest.sync.total_rounds) and round >= manifest.sync.total_rounds
         # A forward pass takes about a third of a training step.
         expected_s = self._evaluation_s or self._steps.heldout_tokens / max(3 * progress.tokens_per_s, 1e-9)
@@ -318,12 +272,15 @@ class RoundLoop:
         self._evaluation_s = loop.time() - started_s
         if loss is not None:
             progress.count_validation(loss, round)
-            self._session.events.emit("validation", round=round, loss=round_to(loss))
+            self._session.events.emit(LossMeasured(round=round, loss=round_to(loss)))
 
     def _update_progress(self) -> None:
-        progress, clock = self._session.progress, self._session.clock
-        progress.round, progress.step = self._trainer.round, self._trainer.steps_in_round
-        progress.tokens, progress.run_started_at_s = self._trainer.tokens, clock.started_at_s
+        progress = self._session.progress
+        clock = self._session.clock
+        progress.round = self._trainer.round
+        progress.step = self._trainer.steps_in_round
+        progress.tokens = self._trainer.tokens
+        self._session.announcement.run_started_at_s = clock.started_at_s
 
 
 def new_averager(session: Session, trainer: TrainingState) -> Averager:

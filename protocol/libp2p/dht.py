@@ -3,9 +3,9 @@
 Nodes send only the hash of a record's key. So the value is sent as msgpack `[key, value]`, and every node can check the
 key itself.
 
-hivemind's storage is replaced because it grows without limit, and because a newer record may expire too early when an
-older one is refused. hivemind's search is replaced because it returns old cached answers, because a node that claims an
-infinite expiry can end it early, and because a node can fill it with invented neighbours that never answer.
+hivemind's search is replaced because it returns old cached answers, because a node that claims an infinite expiry can end
+it early, and because a node can fill it with invented neighbours that never answer. The storage is in
+protocol/libp2p/dht_storage.py.
 """
 
 import asyncio
@@ -17,6 +17,8 @@ from typing import Any
 from protocol.errors import LlmNodeError, ProtocolError
 from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
+from protocol.libp2p.dht_checks import node_id
+from protocol.libp2p.dht_storage import BoundedStorage
 from protocol.libp2p.hivemind import (
     DHTID,
     DHTNode,
@@ -28,15 +30,12 @@ from protocol.libp2p.hivemind import (
     PeerID,
     RecordValidatorBase,
     ValueWithExpiration,
+    call_find,
     dht_pb2,
-    node_id,
+    limit_blacklist,
+    replace_storage,
 )
 from protocol.transport import MAX_TTL_S, Dht, DhtEntry, Validator, is_admissible
-
-MAX_KEYS = 1024
-MAX_ENTRIES_PER_KEY = 512
-MAX_BYTES_PER_KEY = 768 << 10
-MAX_TOTAL_BYTES = 32 << 20
 
 _NUM_REPLICAS = 8
 _CALL_TIMEOUT_S = 3.0
@@ -72,93 +71,14 @@ def open_record(packed_subkey: bytes, packed_value: object) -> tuple[str, str, b
     if not isinstance(packed_value, bytes):  # other nodes may send any msgpack value
         return None
     try:
-        subkey, envelope = MSGPackSerializer.loads(packed_subkey), MSGPackSerializer.loads(packed_value)
+        subkey = MSGPackSerializer.loads(packed_subkey)
+        envelope = MSGPackSerializer.loads(packed_value)
     except (ProtocolError, ValueError, TypeError):
         return None
     match envelope:
         case [str() as key, bytes() as value] if isinstance(subkey, str):
             return key, subkey, value
     return None
-
-
-class BoundedStorage:
-    """The records that this node holds, by key and subkey, within fixed limits. It has the methods that hivemind calls.
-
-    Of two records under one subkey, the one that expires later is kept. When the storage is full, records with new keys
-    or subkeys are refused, but existing records can still be replaced. So an attacker that fills the storage keeps new
-    peers out for at most MAX_TTL_S, and cannot remove existing records.
-    """
-
-    def __init__(self) -> None:
-        self._tables: dict[DHTID, dict[str, tuple[bytes, float]]] = {}
-        self.total_bytes = 0
-        self._next_sweep_s = 0.0
-
-    def store(self, key: DHTID, value: bytes, expiration_time: float, subkey: object = None) -> bool:
-        """Store a record with a subkey; records without one are refused."""
-        return subkey is not None and self.store_subkey(key, subkey, value, expiration_time)
-
-    def store_subkey(self, key: DHTID, subkey: object, value: bytes, expiration_time: float) -> bool:
-        """Store a record if there is room and it expires later than the one it replaces; returns whether it was
-        stored."""
-        now_s = time.time()
-        if not isinstance(subkey, str) or not now_s < expiration_time <= now_s + MAX_TTL_S:
-            return False
-        table = self._live_table(key)
-        if not table:
-            self._drop_expired(now_s)
-            if len(self._tables) >= MAX_KEYS:
-                return False
-        old_value, old_expiry_s = table.get(subkey, (b"", 0.0))
-        growth = len(value) - len(old_value)
-        is_full = (
-            (subkey not in table and len(table) >= MAX_ENTRIES_PER_KEY)
-            or sum(len(other) for other, _ in table.values()) + growth > MAX_BYTES_PER_KEY
-            or self.total_bytes + growth > MAX_TOTAL_BYTES
-        )
-        if is_full or expiration_time <= old_expiry_s:
-            return False
-        self._tables.setdefault(key, table)[subkey] = value, expiration_time
-        self.total_bytes += growth
-        return True
-
-    def get(self, key: DHTID) -> ValueWithExpiration | None:
-        """All unexpired records under `key`, as a new dictionary of hivemind's type."""
-        table = self._live_table(key)
-        if not table:
-            return None
-        dictionary = DictionaryDHTValue()
-        for subkey, (value, expires_at_s) in table.items():
-            dictionary.store(subkey, value, expires_at_s)
-        return ValueWithExpiration(dictionary, dictionary.latest_expiration_time)
-
-    def items(self) -> Iterator[tuple[DHTID, ValueWithExpiration]]:
-        """All keys with their unexpired records."""
-        for key in list(self._tables):
-            if (found := self.get(key)) is not None:
-                yield key, found
-
-    def _live_table(self, key: DHTID) -> dict[str, tuple[bytes, float]]:
-        """The unexpired records under `key`. If there are none, the empty dictionary is not part of the storage.
-
-        Records that expire too late are dropped too: our clock was wrong when they came.
-        """
-        table = self._tables.get(key)
-        if table is None:
-            return {}
-        now_s = time.time()
-        for subkey in [name for name, (_, at_s) in table.items() if not now_s < at_s <= now_s + MAX_TTL_S]:
-            self.total_bytes -= len(table.pop(subkey)[0])
-        if not table:
-            del self._tables[key]
-        return table
-
-    def _drop_expired(self, now_s: float) -> None:
-        """Drop all expired records. Does so at most once per second, so that a flood of new keys costs little time."""
-        if now_s >= self._next_sweep_s:
-            self._next_sweep_s = now_s + 1.0
-            for key in list(self._tables):
-                self._live_table(key)
 
 
 class Libp2pDht(Dht):
@@ -186,7 +106,7 @@ class Libp2pDht(Dht):
             backoff_rate=1.0,  # keeps the pause constant; if it grew, a peer that comes back would be ignored for long
             record_validator=self._validator,
         )
-        self._node.protocol.storage = self._storage
+        replace_storage(self._node, self._storage)
 
     def knows(self, peer: PeerId) -> bool:
         """Whether `peer` is in the routing table."""
@@ -212,14 +132,14 @@ class Libp2pDht(Dht):
         return float(answer.dht_time - time.time())
 
     def tidy(self) -> None:
-        """If too many peers have not answered, forget them. hivemind remembers them until the process ends."""
-        if len(self._node.blacklist.ban_counter) > _MAX_REMEMBERED_SILENT_PEERS:
-            self._node.blacklist.clear()
+        """If too many peers have not answered, forget them."""
+        limit_blacklist(self._node, max_peers=_MAX_REMEMBERED_SILENT_PEERS)
 
     async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
         assert 0.0 < ttl_s <= MAX_TTL_S
         expires_at_s = time.time() + ttl_s
-        key_id, packed = DHTID.generate(source=key), MSGPackSerializer.dumps([key, bytes(value)])
+        key_id = DHTID.generate(source=key)
+        packed = MSGPackSerializer.dumps([key, bytes(value)])
         # The nodes nearest to this other key are the same, but they have no records to send us.
         nearest = await self._search(DHTID(int(key_id) ^ 1), lambda value: None)
         nearest = dict(sorted(nearest.items(), key=lambda item: item[0].xor_distance(key_id))[:_NUM_REPLICAS])
@@ -250,14 +170,17 @@ class Libp2pDht(Dht):
         Returns:
             This node and all nodes that have answered.
         """
-        protocol, own = self._node.protocol, self._node.node_id
-        width, known = protocol.bucket_size, dict[DHTID, PeerID]()
-        answered, asked = {own: self._daemon.peer_id}, {own}
+        protocol = self._node.protocol
+        own = self._node.node_id
+        width = protocol.bucket_size
+        known = dict[DHTID, PeerID]()
+        answered = {own: self._daemon.peer_id}
+        asked = {own}
 
         async def ask(node: DHTID) -> None:
-            answer = await self._node._call_find_with_blacklist(known[node], [key])
+            answer = await call_find(self._node, known[node], key)
             if answer is not None:
-                value, neighbours = answer.get(key, (None, {}))
+                value, neighbours = answer
                 answered[node] = known[node]
                 known.update(neighbours)
                 use(value)

@@ -1,33 +1,32 @@
-"""The only module that imports hivemind. It limits hivemind's logging and checks what other peers send to hivemind.
+"""The only module that imports hivemind. It contains every patch of hivemind and every use of its private members.
 
-Other modules import hivemind's names from here.
+Other modules import hivemind's names from here. Before an upgrade of hivemind, check each of these changes:
 
-Logging: importing hivemind writes to the log, warns about deprecated parts of torch and renames a log level for the
-whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
-
-Start time: hivemind's own __init__.py would import scipy.optimize and all of its training code, which takes 1.4 s. So it
-is not run. The parts that are used are imported one by one.
-
-Checks: hivemind trusts other peers. A message can crash its msgpack loader and with it the process, DHT nodes choose
-their own ids, an answer with an infinite expiry ends a search, and a request may have any size. `bounded_loads`,
-`CallGuard` and `check_response` prevent this.
+- Start time: hivemind's own __init__.py would import scipy.optimize and all of its training code, which takes 1.4 s. So
+  it is not run. The parts that are used are imported one by one.
+- Logging: importing hivemind writes to the log, warns about deprecated parts of torch and renames a log level for the
+  whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
+- `bounded_loads` replaces the msgpack loader, which a message from another peer can crash.
+- Peer ids in multiaddresses are encoded in the form that p2pd accepts.
+- `RestartableP2P` replaces `P2P`, which cannot continue after p2pd has died.
+- `replace_storage`, `call_find` and `limit_blacklist` use the internals of a `DHTNode`.
 """
 
 # ruff: noqa: F401  (other modules use these names)
 
+import asyncio
 import logging
 import sys
-import time
 import warnings
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from importlib.util import find_spec, module_from_spec
+from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import msgpack
 
 from protocol.errors import ProtocolError
-from protocol.transport import MAX_TTL_S
 from protocol.wire import MAX_ITEMS
 
 if (_package := find_spec("hivemind")) is not None:
@@ -57,15 +56,12 @@ import hivemind.hivemind_cli as binaries  # after the block above, which has alr
 logging.addLevelName(logging.WARNING, "WARNING")
 use_hivemind_log_handler("nowhere")
 logging.getLogger("hivemind").setLevel(logging.ERROR)  # any peer can cause warnings, each with a long traceback
+P2PD_PATH = Path(binaries.__path__[0]) / P2PD_FILENAME
+"""The p2pd program that is installed with hivemind."""
 
-MAX_CALLS = 64
-"""Incoming DHT calls served at the same time."""
-MAX_CALLS_PER_PEER = 8
-MAX_KEYS_PER_STORE = 64
-MAX_KEYS_PER_FIND = 4
-"""An answer can contain all records of each requested key, so this limits how much one request makes us send."""
-_MAX_VALUE_BYTES = 1 << 20
-_MAX_NEIGHBOURS = 32
+CallHandler = Callable[..., Awaitable[Any]]
+"""(request, context) → response. It serves one kind of DHT call."""
+
 _MAX_LOAD_BYTES = 2 << 20
 _DICTIONARY_EXT = 0x50
 _EXT_HEADS = b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8"
@@ -111,86 +107,114 @@ MSGPackSerializer.loads = staticmethod(bounded_loads)
 peer_id_codec.PROTO_NAME_TO_CIDv1_CODEC.clear()
 
 
-def node_id(peer: PeerID) -> DHTID:
-    """A peer's DHT node id: the hash of its peer id. If peers could choose it, attackers could choose ids next to a key,
-    and so control its records."""
-    return DHTID.generate(source=peer.to_bytes())
+class _PendingCalls(dict[UUID, "asyncio.Future[Any]"]):
+    """Calls that wait for p2pd's answer.
 
-
-class CallGuard:
-    """Checks every incoming DHT call, and limits how many are served at the same time."""
-
-    def __init__(self) -> None:
-        self._calls: Counter[str] = Counter()
-
-    def wrap(self, handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-        """`handler`, preceded by these checks."""
-
-        async def guarded(request: Any, context: Any) -> Any:
-            peer = context.remote_id.to_base58()
-            if self._calls[peer] >= MAX_CALLS_PER_PEER or self._calls.total() >= MAX_CALLS:
-                raise ProtocolError("too many calls at once", peer=peer)
-            _check_request(request, context.remote_id)
-            self._calls[peer] += 1
-            try:
-                return await handler(request, context)
-            finally:
-                self._calls[peer] -= 1
-                if not self._calls[peer]:
-                    del self._calls[peer]
-
-        return guarded
-
-
-def _check_request(request: Any, peer: PeerID) -> None:
-    _check_sender(request.peer, peer)
-    if isinstance(request, dht_pb2.PingRequest):
-        if request.validate:  # our nodes never ask to be called back
-            raise _violation("a ping asks for a call back", peer)
-        return
-    is_store = isinstance(request, dht_pb2.StoreRequest)
-    keys = request.keys
-    if len(keys) > (MAX_KEYS_PER_STORE if is_store else MAX_KEYS_PER_FIND):
-        raise _violation("a request has too many keys", peer)
-    if any(len(key) != DHTID.HASH_NBYTES for key in keys):
-        raise _violation("a request has malformed keys", peer)
-    if is_store:
-        columns = (request.subkeys, request.values, request.expiration_time, request.in_cache)
-        if any(len(column) != len(keys) for column in columns):
-            raise _violation("the lists in a store request differ in length", peer)
-        if any(request.in_cache) or not all(map(_is_possible_expiry, request.expiration_time)):
-            raise _violation("a store request uses the cache or has an invalid expiry", peer)
-        if any(len(value) > _MAX_VALUE_BYTES for value in request.values):
-            raise _violation("a record is too large", peer)
-
-
-def check_response(response: Any, peer: PeerID) -> None:
-    """Check another peer's answer to our DHT call.
-
-    Raises:
-        ProtocolError: the answer breaks a rule. hivemind then treats the peer as if it had not answered.
+    When an answer arrives, hivemind checks that the call is `in` this dictionary and sets its result. If the caller has
+    just been cancelled, this would raise an error and end hivemind's reader. So `in` is false for cancelled calls.
     """
-    if not isinstance(response, dht_pb2.PingResponse | dht_pb2.StoreResponse | dht_pb2.FindResponse):
-        return
-    _check_sender(response.peer, peer)
-    for result in response.results if isinstance(response, dht_pb2.FindResponse) else []:
-        nodes, peers = result.nearest_node_ids, result.nearest_peer_ids
-        if len(nodes) != len(peers) or len(nodes) > _MAX_NEIGHBOURS:
-            raise _violation("an answer has too many neighbours, or incomplete ones", peer)
-        if any(node != node_id(PeerID(other)).to_bytes() for node, other in zip(nodes, peers, strict=True)):
-            raise _violation("an answer contains a node id that does not belong to its peer", peer)
-        if not _is_possible_expiry(result.expiration_time) or len(result.value) > _MAX_VALUE_BYTES:
-            raise _violation("an answer has an invalid expiry or is too large", peer)
+
+    def __contains__(self, call_id: object) -> bool:
+        future = self.get(call_id)  # type: ignore[call-overload]
+        return future is not None and not future.done()
 
 
-def _check_sender(info: Any, peer: PeerID) -> None:
-    if info.node_id and info.node_id != node_id(peer).to_bytes():
-        raise _violation("the sender's node id does not belong to its peer id", peer)
+class RestartableP2P(P2P):  # type: ignore[misc]  # hivemind is untyped
+    """hivemind's `P2P` for a p2pd that the caller starts, and starts again if it dies. hivemind's DHT needs a `P2P`.
+
+    `P2P.create` would start a p2pd of its own, only once. `attach` and `detach` set the private fields that it would set.
+    hivemind has no hook for checking calls, so the two private methods through which all DHT calls pass are overridden.
+
+    Args:
+        guard: wraps each handler of incoming calls.
+        check_response: called with (response, peer) for each answer to our calls. It may raise an error.
+    """
+
+    def __init__(
+        self, *, guard: Callable[[CallHandler], CallHandler], check_response: Callable[[Any, PeerID], None]
+    ) -> None:
+        super().__init__()
+        self._guard = guard
+        self._check_response = check_response
+        self._call_handlers: dict[str, tuple[CallHandler, Any]] = {}
+        """Each handler with the type of its requests, by name. A new p2pd must be told about them again."""
+
+    def __del__(self) -> None:
+        """Disables hivemind's clean-up, which expects the fields of `P2P.create`. `detach` does it instead."""
+
+    async def attach(self, control_address: Multiaddr, stream_address: Multiaddr, *, max_message_bytes: int) -> None:
+        """Connect to a running p2pd, and register the handlers that earlier ones had."""
+        control = await ControlClient.create(
+            DaemonConnector(control_maddr=control_address),
+            stream_address,
+            persistent_conn_max_msg_size=max_message_bytes,
+        )
+        control._pending_calls = _PendingCalls()
+        self._client = control
+        for name, (handler, input_type) in self._call_handlers.items():
+            await super()._add_protobuf_unary_handler(name, handler, input_type)
+        self._alive = True
+
+    async def detach(self) -> None:
+        """Undo `attach`, if it was called. Pending calls fail immediately; in hivemind they would never end."""
+        control, self._client = self._client, None
+        self._alive = False
+        if control is not None:
+            for future in control._pending_calls.values():
+                if not future.done():
+                    future.set_exception(P2PDaemonError("p2pd ended"))
+            tasks = [control._read_task, control._write_task, *control._handler_tasks.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    @property
+    def disconnected(self) -> asyncio.Future[Any]:
+        """Done when the connection of `attach` has ended. The end of its reader is hivemind's only sign of this."""
+        reader: asyncio.Future[Any] = self._client._read_task
+        return reader
+
+    def forget_ended_calls(self) -> None:
+        """Drop incoming calls that have ended; hivemind keeps cancelled calls until the process ends."""
+        if self._client is not None:
+            tasks = self._client._handler_tasks
+            for call_id in [call_id for call_id, task in tasks.items() if task.done()]:
+                del tasks[call_id]
+
+    async def _add_protobuf_unary_handler(
+        self, handle_name: str, handler: CallHandler, input_protobuf_type: Any, balanced: bool = False
+    ) -> None:
+        guarded = self._guard(handler)
+        self._call_handlers[handle_name] = guarded, input_protobuf_type
+        await super()._add_protobuf_unary_handler(handle_name, guarded, input_protobuf_type, balanced)
+
+    async def _call_unary_protobuf_handler(
+        self, peer_id: PeerID, handle_name: str, input: Any, output_protobuf_type: Any
+    ) -> Any:
+        if self._client is None:
+            raise P2PDaemonError("p2pd is not running")
+        response = await super()._call_unary_protobuf_handler(peer_id, handle_name, input, output_protobuf_type)
+        self._check_response(response, peer_id)
+        return response
 
 
-def _is_possible_expiry(expires_at_s: float) -> bool:
-    return 0.0 <= expires_at_s <= time.time() + MAX_TTL_S  # false for NaN
+def replace_storage(node: DHTNode, storage: object) -> None:
+    """Make `node` keep its records in `storage` (protocol/libp2p/dht_storage.py). `DHTNode.create` has no such option."""
+    node.protocol.storage = storage
 
 
-def _violation(reason: str, peer: PeerID) -> ProtocolError:
-    return ProtocolError(f"DHT: {reason}", peer=peer.to_base58())
+async def call_find(
+    node: DHTNode, peer: PeerID, key: DHTID
+) -> tuple[ValueWithExpiration | None, dict[DHTID, PeerID]] | None:
+    """Ask `peer` for its records under `key` and its neighbours nearest to `key`; None if it does not answer.
+
+    Unlike the public `call_find` of hivemind's protocol, the private method skips peers that were silent recently.
+    """
+    answer = await node._call_find_with_blacklist(peer, [key])
+    return None if answer is None else answer.get(key, (None, {}))
+
+
+def limit_blacklist(node: DHTNode, *, max_peers: int) -> None:
+    """If more than `max_peers` have not answered, forget them all. hivemind remembers them until the process ends."""
+    if len(node.blacklist.ban_counter) > max_peers:
+        node.blacklist.clear()

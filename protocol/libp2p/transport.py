@@ -11,20 +11,20 @@ restarted, and finds the other peers again after a split network has healed.
 import asyncio
 import logging
 import math
-import re
-import time
 from collections import OrderedDict
 from itertools import islice
 from typing import Self
 
-from protocol.errors import DeadlineError, PeerUnreachableError, StreamClosedError, TransportError, UserError
+from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.addresses import is_loopback, is_public, split_address
-from protocol.libp2p.daemon import Daemon, DaemonConfig, DaemonProcess, Libp2pStream
+from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
-from protocol.libp2p.hivemind import PeerID
 from protocol.libp2p.launch import allow_many_files
-from protocol.transport import Handler, Incoming, Stream, Tasks, Traffic, Transport, Validator
+from protocol.libp2p.process import DaemonConfig, DaemonProcess
+from protocol.libp2p.relay import HOP, Relay
+from protocol.tasks import Tasks
+from protocol.transport import Handler, Incoming, Stream, Traffic, Transport, Validator
 
 logger = logging.getLogger(__name__)
 
@@ -33,27 +33,16 @@ _JOIN_TIMEOUT_S = 5.0
 _UPKEEP_INTERVAL_S = 5.0
 _LONELY_UPKEEP_INTERVAL_S = 1.0
 """The interval while the routing table is empty."""
-_RELAY_PATIENCE_S, _RENEWAL_INTERVAL_S = 60.0, 3600.0
-"""If a peer behind a router has had no relay address for a minute, p2pd is started again, at most once an hour."""
+_RELAY_PATIENCE_S = 60.0
+"""If a peer behind a router has had no relay address for this long, p2pd is started again."""
+_RENEWAL_INTERVAL_S = 3600.0
+"""Shortest time between two such restarts."""
 _MAX_CLOCK_DIFFERENCE_S = 90.0
 """With a larger difference, the records of other peers seem to have expired, or to expire impossibly late."""
 _NUM_RECONNECTS = 4
 """Maximum number of known peers that are dialled in each interval, besides the initial peers."""
 _MAX_KNOWN_PEERS = 4096
 _MAX_ADDRESSES_PER_PEER = 8
-
-# The relay's messages are protobuf. They are written as bytes here, because all peer ids have the same length.
-HOP, _STOP = "/libp2p/circuit/relay/0.2.0/hop", "/libp2p/circuit/relay/0.2.0/stop"
-_RESERVE = b"\x08\x00"
-_CONNECT = re.compile(rb"\x08\x01\x12.{1,2}\x0a\x26(.{38}).*", re.DOTALL)  # followed by the peer's addresses, if any
-_CONNECT_FROM = b"\x08\x00\x12\x28\x0a\x26"
-_ACCEPTED = b"\x08\x01\x20\x64"
-# Field 5 is the status: 100 accepted, 200 refused, 203 not reachable, 204 no reservation.
-_OK, _REFUSED, _UNREACHABLE, _NOT_RESERVED = b"\x28\x64", b"\x28\xc8\x01", b"\x28\xcb\x01", b"\x28\xcc\x01"
-_MAX_MESSAGE_BYTES = 4096
-_RELAY_TIMEOUT_S = 15.0
-_RESERVATION_S = 3600
-_MAX_RESERVATIONS = 100_000
 
 
 class Libp2pTransport(Transport):
@@ -91,7 +80,8 @@ class Libp2pTransport(Transport):
             allow_many_files()  # each relayed connection needs two
             self._relay_service.handlers[HOP] = Relay(self.daemon).serve
         self.dht = Libp2pDht(self.daemon, validator)
-        self._tasks, self._registrations = Tasks(), Tasks()
+        self._tasks = Tasks()
+        self._registrations = Tasks()
         self._is_running = False
         self._relay: PeerId | None = None
         """The relay for this peer. `_relayed_at_s` is the loop time at which it last worked, or since which we wait for it."""
@@ -103,12 +93,14 @@ class Libp2pTransport(Transport):
         for address in addresses:
             relay, circuit, _ = address.partition("/p2p-circuit")
             if circuit:
-                self._relay, self._relayed_at_s = PeerId(relay.rpartition("/")[2]), asyncio.get_running_loop().time()
+                self._relay = PeerId(relay.rpartition("/")[2])
+                self._relayed_at_s = asyncio.get_running_loop().time()
         return addresses
 
     def use_relay(self, peer: PeerId) -> None:
         """Ask `peer` to relay if this machine is behind a router. Its address may become known later."""
-        self._relay, self._relayed_at_s = peer, asyncio.get_running_loop().time()
+        self._relay = peer
+        self._relayed_at_s = asyncio.get_running_loop().time()
 
     def handle(self, protocol: str, handler: Handler) -> None:
         super().handle(protocol, handler)
@@ -255,88 +247,6 @@ class Libp2pTransport(Transport):
         direct = [path for path in self._paths(self._relay) if is_public(path) and "/p2p-circuit" not in path]
         if direct and await self._try_connect(self._relay, _CONNECT_TIMEOUT_S):
             self._process.relays = [f"{path}/p2p/{self._relay}" for path in direct]
-            self._relay, self._renewed_at_s = None, now_s
+            self._relay = None
+            self._renewed_at_s = now_s
             self._process.terminate()  # `Daemon` then starts it again
-
-
-# ---- the relay ----
-
-
-class Relay:
-    """Relays connections between peers that cannot reach each other directly. Peers reserve a place here, and others can
-    then connect to them through this node. This is the "hop" side of libp2p's circuit relay v2
-    (https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md).
-
-    Why not p2pd's own relay: p2pd starts a second relay with default limits, which usually replaces the configured one.
-    It ends each connection after 128 KiB or two minutes, so no exchange of weights can pass.
-    """
-
-    def __init__(self, daemon: Daemon) -> None:
-        self._daemon = daemon
-        self._reservations: dict[PeerId, float] = {}
-        """When each reservation expires, in Unix time."""
-
-    async def serve(self, stream: Stream) -> None:
-        """Answer one request. If it asks for a connection, pass on all data until one of the two peers closes it."""
-        assert isinstance(stream, Libp2pStream)
-        async with asyncio.timeout(_RELAY_TIMEOUT_S):
-            request = await _read(stream)
-        match = _CONNECT.fullmatch(request)
-        target = None if match is None else PeerId(PeerID(match[1]).to_base58())
-        if request == _RESERVE:
-            await _answer(stream, self._reserve(stream.peer))
-        elif target is None or self._reservations.get(target, 0.0) < time.time():
-            await _answer(stream, _NOT_RESERVED)
-        else:
-            await self._connect(stream, target)
-
-    def _reserve(self, peer: PeerId) -> bytes:
-        now_s = time.time()
-        self._reservations = {each: end_s for each, end_s in self._reservations.items() if end_s > now_s}
-        if len(self._reservations) >= _MAX_RESERVATIONS and peer not in self._reservations:
-            return _REFUSED
-        expires_at_s = int(now_s) + _RESERVATION_S
-        self._reservations[peer] = expires_at_s
-        varint = bytes(expires_at_s >> 7 * place & 127 | (place < 4) << 7 for place in range(5))
-        return b"\x1a\x06\x08" + varint + _OK  # field 3: the reservation with its expiry
-
-    async def _connect(self, stream: Libp2pStream, target: PeerId) -> None:
-        try:
-            other = await self._daemon.open_stream(target, _STOP, timeout_s=_RELAY_TIMEOUT_S)
-        except PeerUnreachableError:
-            await _answer(stream, _UNREACHABLE)
-            return
-        async with other:
-            async with asyncio.timeout(_RELAY_TIMEOUT_S):
-                await _write(other, _CONNECT_FROM + PeerID.from_base58(stream.peer).to_bytes())
-                is_accepted = await _read(other) == _ACCEPTED
-            await _answer(stream, _OK if is_accepted else _UNREACHABLE)
-            if is_accepted:
-                try:
-                    async with asyncio.TaskGroup() as directions:
-                        directions.create_task(_forward(stream, other))
-                        directions.create_task(_forward(other, stream))
-                except* StreamClosedError:
-                    pass
-
-
-async def _forward(source: Libp2pStream, target: Stream) -> None:
-    """Pass on all data. Ends with a StreamClosedError."""
-    while True:
-        await target.write(await source.read_some())
-
-
-async def _read(stream: Stream) -> bytes:
-    """Read a message. Its length comes first, in one or two bytes."""
-    (length,) = await stream.read_exactly(1)
-    if length >= 128:
-        length += ((await stream.read_exactly(1))[0] - 1) * 128
-    return await stream.read_exactly(min(length, _MAX_MESSAGE_BYTES))
-
-
-async def _write(stream: Stream, message: bytes) -> None:
-    await stream.write(bytes([len(message)]) + message)
-
-
-async def _answer(stream: Stream, status: bytes) -> None:
-    await _write(stream, b"\x08\x02" + status)

@@ -3,15 +3,17 @@
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
-from averaging.averager import Averager, ExchangeResult
+from averaging.averager import Averager
 from averaging.exchange import PROTOCOL, Ack, Answer, Contribution, Exchange, Offer, Propose, Terms, payload_hash
 from averaging.replica import Update
-from protocol.errors import StreamClosedError
+from averaging.transfer import ExchangeResult
+from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.transport import Stream
 from protocol.wire import read_bulk, read_message, write_bulk, write_message
 
@@ -211,3 +213,24 @@ class Actor:
             self._network.crash(self.identity.peer_id)
             raise StreamClosedError("crashed")
         await asyncio.Event().wait()
+
+
+async def against(
+    swarm: Averagers, actor: Actor, role: str, *, round: int = 5, deadline_s: float = 60.0
+) -> tuple[ExchangeResult, float]:
+    """Let the honest peer 0 exchange with the actor. Returns its result, and the time when it ended."""
+    if role == "candidate":
+        actor.transport.handle(PROTOCOL, actor.serve)
+        return await swarm.exchange(0, round=round, deadline_s=deadline_s), asyncio.get_running_loop().time()
+
+    async def play() -> None:
+        with suppress(TransportError):
+            await actor.propose(swarm.ids[0])
+
+    async with asyncio.TaskGroup() as group:
+        playing = group.create_task(play())
+        await asyncio.sleep(0.5)
+        result = await swarm.exchange(0, round=round, deadline_s=deadline_s)
+        ended_s = asyncio.get_running_loop().time()
+        playing.cancel()
+    return result, ended_s

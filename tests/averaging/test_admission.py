@@ -136,7 +136,7 @@ class TestDiverged:
             admission.judge(PeerId(name), 1.0, own=0.0)
         assert not admission.has_diverged
 
-    def test_a_far_partner_that_passed_the_test_on_text_does_not_hide_a_divergence(self) -> None:
+    def test_a_far_partner_that_passed_the_loss_check_does_not_hide_a_divergence(self) -> None:
         admission = acquainted("ann", "bob")
         for meeting in range(15):
             judge(admission, "ann" if meeting % 2 else "bob", math.inf)

@@ -10,17 +10,20 @@ from typing import Any
 
 import pytest
 
-from averaging.averager import Averager, ExchangeResult
+from averaging.averager import Averager
 from averaging.exchange import PROTOCOL, Exchange, Propose
 from averaging.link_capacity import PROBE_ROUNDS
+from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryStream
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork
+from protocol.simulated.streams import MemoryStream
 from protocol.transport import Stream
 from protocol.wire import read_message, write_message
+from tests.averaging.matchings import greedy_matching
 from tests.averaging.swarm import RUN, Actor, identities, make_update, open_swarm
-from tests.averaging.test_pairing import greedy_matching
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import Log, offenders, stall, virtual
 from tests.protocol.uplinks import SharedUplinks

@@ -9,24 +9,14 @@ from hypothesis import strategies as st
 
 from averaging.pairing import Accept, Action, CallPeer, Matcher, Phase, Reject, StayAlone, Withdraw, priority, speed_gap
 from protocol.identity import PeerId
+from tests.averaging.matchings import SEED, greedy_matching
 
-SEED = b"run"
 A, B, C, D = (PeerId(name) for name in "abcd")
 
 
 def ranking(turn: int, me: PeerId, candidates: Iterable[PeerId]) -> list[PeerId]:
     """The candidates of `me`, best first."""
     return sorted(candidates, key=lambda peer: priority(SEED, turn, me, peer), reverse=True)
-
-
-def greedy_matching(peers: Iterable[PeerId], turn: int, seed: bytes = SEED) -> dict[PeerId, PeerId]:
-    """The expected pairs: all possible ones by falling priority, without those that contain a peer already paired."""
-    left, partners = set(peers), dict[PeerId, PeerId]()
-    for a, b in sorted(itertools.combinations(left, 2), key=lambda pair: priority(seed, turn, *pair), reverse=True):
-        if a in left and b in left:
-            partners |= {a: b, b: a}
-            left -= {a, b}
-    return partners
 
 
 def matcher(me: PeerId, candidates: list[PeerId], *, turn: int = 5, lag: int = 1) -> Matcher:

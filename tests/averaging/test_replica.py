@@ -10,10 +10,10 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from averaging.admission import MAX_TOKEN_RATIO, Admission
-from averaging.replica import FlatParameters, RemoteUpdate, Replica
+from averaging.replica import RemoteUpdate, Replica
 from kernels import lattice, outer_step
 from protocol.identity import PeerId
 from tests.averaging.replicas import (
@@ -81,7 +81,7 @@ class TestRule:
 
 
 def test_weights_with_16_bits_are_averaged_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Graphics cards with little memory have such weights."""
+    """GPUs with little memory have such weights."""
     monkeypatch.setattr("averaging.replica._PIECE", 1000)
     starts = [noise(0, 0.02).bfloat16(), (noise(0, 0.02) + noise(1, 1e-3)).bfloat16()]
     whole, half = [new_replica(start.float()) for start in starts], [new_replica(start) for start in starts]
@@ -460,32 +460,3 @@ class TestState:
         for one, other in zip(here, there, strict=True):
             assert torch.equal(one.theta, other.theta.cpu())
             assert torch.equal(one.base, other.base)
-
-
-class TestFlatParameters:
-    @staticmethod
-    def tied_model() -> nn.Module:
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Embedding(5, 3), nn.Linear(3, 5, bias=False), nn.LayerNorm(5))
-        model[1].weight = model[0].weight
-        return model
-
-    def test_model_and_optimizer_work_on_theta(self) -> None:
-        reference, model = self.tied_model(), self.tied_model()
-        flat = FlatParameters(model)
-        assert flat.theta.shape == (5 * 3 + 5 + 5,), "tied parameters are stored once"
-        for name, view in flat.views(flat.theta.clone()).items():
-            assert torch.equal(view, reference.get_parameter(name))
-        model(torch.tensor([0, 1])).pow(3).sum().backward()
-        before = flat.theta.clone()
-        torch.optim.AdamW(model.parameters(), lr=0.1).step()
-        assert not torch.equal(flat.theta, before)
-        flat.theta.zero_()
-        assert not any(parameter.any() for parameter in model.parameters())
-        with pytest.raises(RuntimeError, match="sum exactly"):
-            flat.views(torch.zeros(24))
-
-    @pytest.mark.parametrize("module", [nn.Identity(), nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())])
-    def test_unsuitable_modules_are_refused(self, module: nn.Module) -> None:
-        with pytest.raises(ValueError, match="parameters"):
-            FlatParameters(module)

@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.optimizers [--json] [--seeds 3] [--steps 1000] [--jobs 2] [--results FILE]
 
-`stateless` is the optimizer of peers with little memory. On graphics cards, such a peer also stores weights and gradients
+`stateless` is the optimizer of peers with little memory. On GPUs, such a peer also stores weights and gradients
 in 16 bits. Here, only their storage has 16 bits, and the layers are computed in fp32. For AdamW, the better of two
 learning rates counts. A run takes minutes, and its result is stored at once.
 
@@ -19,8 +19,8 @@ from pathlib import Path
 
 import torch
 
-from model.data.shards import RoundBatches
-from model.formats.weights import initialise
+from model.data.batches import RoundBatches
+from model.initial_weights import initialise
 from model.optim import CLIP_NORM, MUON_MOMENTUM, build_optimizer, set_learning_rate, state_bytes_per_parameter
 from model.transformer import Transformer
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
@@ -29,7 +29,7 @@ from tests.benchmarks.small_model import MODEL, SEQUENCE_TOKENS, SEQUENCES, benc
 RESULTS = Path("docs/benchmarks/optimizer_runs.jsonl")
 WARMUP_STEPS = 50
 PARTS = 4
-"""A step adds up the gradients of this many parts, as it does on a peer that cannot compute all sequences at once."""
+"""A step adds up the gradients of this many parts, as it does on a peer that uses several micro-batches."""
 METHODS = {
     "AdamW": ("adamw", torch.float32, (1.5e-3, 3e-3)),
     "Muon and AdamW": ("muon", torch.float32, (3e-3,)),

@@ -32,9 +32,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.data.shards import RoundBatches, Tokens, heldout_batches
+from model.data.batches import RoundBatches, heldout_batches
+from model.data.shards import Tokens
 from model.transformer import Stage
-from node.pipeline.messages import ActivationCodec
+from node.pipeline.codec import ActivationCodec
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.trainer import StageTrainer
 from protocol.identity import PeerId

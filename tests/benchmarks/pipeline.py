@@ -27,7 +27,7 @@ The results per method:
     bound_s                               lower bound for all plans with this partition
     less_than_full, less_per_world        by which share an iteration is shorter than with `full`
     returned, lost                        number of microbatches
-    processors_busy                       share of the machine's processor time that the peers used
+    cpu_busy_share                        share of the machine's CPU time that the peers used
     overruns                              share of passes that took longer than given. If it is not small, other
                                           programs used the cores, and the times mean little
 """
@@ -51,13 +51,15 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from node.pipeline.planning.live_planner import SPREAD, closing_s, live_case
-from node.pipeline.planning.planner import lower_bound, make_plan, search, solve, transfer_factor, with_slower_links
+from node.pipeline.planning.bounds import lower_bound
+from node.pipeline.planning.live_problem import SPREAD, closing_s, live_case
+from node.pipeline.planning.live_search import make_plan, transfer_factor, with_slower_links
+from node.pipeline.planning.planner import search, solve
 from node.pipeline.planning.problem import Case, Plan, orders
-from node.pipeline.planning.simulate import expected_s
-from protocol.directory import PeerRecord
+from node.pipeline.planning.variants import expected_s
 from protocol.identity import PeerId
 from protocol.manifest import PipelineSpec
+from protocol.records import PeerRecord
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.sync_peers.driver import Json, PeerProcesses, running
 from tests.net.namespaces import Namespaces, obstacle
@@ -254,7 +256,7 @@ class RandomPeers:
             "lost": sum(answer["lost"] for answer in answers),
             "incomplete": sum(not answer["complete"] for answer in answers),
             "failed_hops": sum(answer["failures"] for answer in answers),
-            "processors_busy": sum(answer["cpu_s"] for answer in answers) / wall_s / (os.cpu_count() or 1),
+            "cpu_busy_share": sum(answer["cpu_s"] for answer in answers) / wall_s / (os.cpu_count() or 1),
             "overruns": sum(passes) / max(len(passes), 1),
             "load": os.getloadavg()[0],
         }
@@ -298,7 +300,7 @@ def merged(worlds: Sequence[Json], full: Sequence[Json]) -> Json:
         "errors": [round(each, 3) for each in errors],
         "iterations": sum(len(world["seconds"]) for world in worlds),
     }
-    for name in ("predicted_s", "transfer_factor", "bound_s", "processors_busy", "overruns", "load"):
+    for name in ("predicted_s", "transfer_factor", "bound_s", "cpu_busy_share", "overruns", "load"):
         found[name] = median(name)
     for name in ("returned", "lost", "incomplete", "failed_hops"):
         found[name] = sum(world[name] for world in worlds)

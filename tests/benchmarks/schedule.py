@@ -35,7 +35,7 @@ Json = dict[str, Any]
 
 
 def problems() -> Iterator[Json]:
-    """SkipPipe's three cases, two regions with slow links between them, many nodes, and very unequal processors."""
+    """SkipPipe's three cases, two regions with slow links between them, many nodes, and very unequal CPUs."""
     for name in PUBLISHED:
         yield json.loads((Path(__file__).parent / "cases" / f"{name}.json").read_text())
     rng = np.random.default_rng(2026)

@@ -10,8 +10,9 @@ import functools
 
 import torch
 
+from model.data.batches import heldout_batches
 from model.data.corpus import iter_stdlib
-from model.data.shards import Tokens, build_dataset, decode_tokens, heldout_batches
+from model.data.shards import Tokens, build_dataset, decode_tokens
 from model.presets import PRESETS
 from model.tokenizer import Tokenizer, train_tokenizer
 from model.transformer import Transformer

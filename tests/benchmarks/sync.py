@@ -111,7 +111,7 @@ def main() -> None:
             }
             for name, measured in {"ours": result["ours"], **theirs}.items():
                 seconds, cpu_s = measured["seconds"]["median"], measured["cpu_seconds"]["median"]
-                print(f"{size}M {name:10s} {seconds:.3f} s, {cpu_s:.2f} s of processor per peer")
+                print(f"{size}M {name:10s} {seconds:.3f} s, {cpu_s:.2f} s of CPU per peer")
     finish({str(size): result for size, result in results.items()}, arguments)
 
 

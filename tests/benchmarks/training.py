@@ -4,7 +4,7 @@
 
 All train a model of the same size with the same number of tokens per step, on all cores of an otherwise idle machine.
 Only ours has norms for queries and keys. The rival may use fp32 or bfloat16, eager or compiled code, and one or four
-sequences at once. The speed of a shared machine changes by a third within a minute, so all comparisons are made in short
+sequences per micro-batch. The speed of a shared machine changes by a third within a minute, so all comparisons are made in short
 turns: first between the rival's variants, then between the fastest of them, our loop and `join`. Compiling is not measured.
 
 The last line is one JSON object with `rows`. For each preset it has
@@ -37,13 +37,15 @@ import torch
 from torch import Tensor
 
 from kernels import compiled
-from model.data.shards import RoundBatches, ShardIndex, decode_tokens
+from model.data.batches import RoundBatches
+from model.data.shards import ShardIndex, decode_tokens
 from model.presets import PRESETS
-from node.machine.capacity import LOADED_LATER_BYTES
 from node.machine.compute import reuse_freed_memory
-from node.peer.peer import PeerOptions
-from node.training.gradients import possible_formats
-from node.training.trainer import Recipe, Trainer
+from node.machine.memory import LOADED_LATER_BYTES
+from node.peer.options import PeerOptions
+from node.training.dtypes import possible_dtypes
+from node.training.recipe import Recipe
+from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.manifest import InnerSpec, Manifest, ModelSpec
@@ -115,12 +117,12 @@ def bare(folder: Path) -> Callable[[float], float]:
     shard, _ = ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries[0]
     tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)
     batches = RoundBatches(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
-    at_once = PeerOptions().forecast(manifest).sequences_at_once()
+    micro_batch_size = PeerOptions().estimate_memory(manifest).micro_batch_size()
     trainer = Trainer(
-        manifest, heldout=tokens, recipe=Recipe(formats=possible_formats("cpu"), sequences_at_once=at_once)
+        manifest, heldout=tokens, recipe=Recipe(dtypes=possible_dtypes("cpu"), micro_batch_size=micro_batch_size)
     )
     [*trainer.step(batches)]
-    compiled.LOOK_S, done = 0.0, threading.Event()
+    compiled.POLL_S, done = 0.0, threading.Event()
     with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda _: True).running(lambda _: done.set()):
         done.wait(timeout=600.0)  # compiling may fail
     return lambda seconds: mean_s(lambda: [*trainer.step(batches)], seconds)
@@ -146,7 +148,7 @@ def plain(config: ModelSpec, inner: InnerSpec, variant: Json) -> Callable[[float
     model: Any = LlamaForCausalLM(shape)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     computed: Any = torch.compile(model) if variant["compiled"] else model
-    count: int = variant["at_once"]
+    count: int = variant["micro_batch_size"]
     tokens: Tensor = torch.randint(config.vocab_size, (count, inner.sequence_tokens))
 
     def gradient() -> None:
@@ -166,11 +168,14 @@ def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
     """The name and the loop of the rival's fastest variant. Each variant is compared with the fastest one so far."""
     best: tuple[str, Loop] | None = None
     hopeless = set()
-    for compiles, precision, at_once in itertools.product((False, True), possible_formats("cpu"), (1, 4)):
-        if (precision, at_once) in hopeless:
+    for compiles, precision, micro_batch_size in itertools.product((False, True), possible_dtypes("cpu"), (1, 4)):
+        if (precision, micro_batch_size) in hopeless:
             continue
-        variant = {"precision": precision, "compiled": compiles, "at_once": at_once}
-        new = f"{precision}, {at_once} at once" + ", compiled" * compiles, Loop(plain, config, inner, variant)
+        variant = {"precision": precision, "compiled": compiles, "micro_batch_size": micro_batch_size}
+        new = (
+            f"{precision}, micro-batch size {micro_batch_size}" + ", compiled" * compiles,
+            Loop(plain, config, inner, variant),
+        )
         if best is None:
             best = new
             continue
@@ -179,7 +184,7 @@ def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
             best_s, new_s = best_s + best[1].step_s(TURN_S), new_s + new[1].step_s(TURN_S)
         print(f"  plain, {new[0]}: {best_s / new_s:.2f} times as fast as {best[0]}", flush=True)
         if new_s > HOPELESS * best_s:
-            hopeless.add((precision, at_once))
+            hopeless.add((precision, micro_batch_size))
         best, slower = (new, best) if new_s < best_s else (best, new)
         slower[1].close()
     assert best is not None
@@ -262,8 +267,8 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
             times.append({"join": join_s} | {name: loop.step_s(0.7 * join_s) for name, loop in loops.items()})
             print("  turn:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True)
     means = {name: statistics.mean(turn[name] for turn in times) for name in times[0]}
-    forecast = PeerOptions().forecast(manifest)
-    needed = forecast.needed_bytes(at_once=forecast.sequences_at_once()) + forecast.mean_bytes()
+    estimate = PeerOptions().estimate_memory(manifest)
+    needed = estimate.needed_bytes(micro_batch_size=estimate.micro_batch_size()) + estimate.ema_bytes()
     return {
         "join_tokens_per_s": round(step_tokens / means["join"], 1),
         "bare_tokens_per_s": round(step_tokens / means["bare"], 1),

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from bootstrap.document import swarm_status
 from bootstrap.store import StatusStore
-from protocol.directory import ExchangeNote, PeerRecord
+from bootstrap.summary import swarm_status
 from protocol.identity import PeerId
 from protocol.manifest import Manifest, PipelineSpec
+from protocol.records import ExchangeNote, PeerRecord
 from tests.protocol import samples
 
 NOW_S = 1_800_000_000.0

@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import BrowserContext, Page, ViewportSize, async_playwright, expect
 
-from bootstrap.document import swarm_status
 from bootstrap.store import StatusStore
+from bootstrap.summary import swarm_status
 from bootstrap.web import CONTENT_SECURITY_POLICY, serve_web
 from tests.bootstrap.samples import NOW_S, busy_store, document_of, manifest, note, record, staged_document
 from tests.protocol.samples import eventually

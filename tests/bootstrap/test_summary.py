@@ -1,28 +1,14 @@
 """The status document that is computed from all records, also when some peers send false numbers."""
 
-import json
-from typing import Any
-
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from bootstrap.document import (
-    FORGET_AFTER_S,
-    MAX_DOCUMENT_BYTES,
-    MAX_PEERS,
-    MAX_POINTS,
-    encode_document,
-    parse_document,
-    swarm_status,
-)
+from bootstrap.document import MAX_DOCUMENT_BYTES, MAX_PEERS, MAX_POINTS, encode_document, parse_document
 from bootstrap.store import StatusStore
-from protocol.directory import GONE_AFTER_S, MAX_ROUND
-from protocol.errors import ProtocolError
+from bootstrap.summary import FORGET_AFTER_S, swarm_status
+from protocol.directory import GONE_AFTER_S
 from protocol.manifest import PipelineSpec
+from protocol.records import MAX_ROUND
 from tests.bootstrap.samples import NOW_S, document_of, manifest, note, peer_id, record, staged_document
-
-GOOD = encode_document(document_of(record(1, val_loss=3.0, val_round=7), record(2)))
 
 
 def test_the_document_of_an_empty_swarm_has_the_run_and_no_peers() -> None:
@@ -180,73 +166,3 @@ def test_each_stage_of_a_pipeline_is_listed_and_a_stage_without_peers_causes_a_w
         store.observe([record(1, stage=0, run=long.run_id)], now_s=NOW_S)
         (warning,) = swarm_status(store, long, now_s=NOW_S)["warnings"]
     assert "stage 1, 2, 3, 4, 5, 6, 7, 8, 9, 10 and others of the pipeline" in warning
-
-
-# ---- documents from other peers are checked before they are used ----
-
-
-def _changed(path: list[str | int], value: Any) -> bytes:
-    document = json.loads(GOOD)
-    place = document
-    for key in path[:-1]:
-        place = place[key]
-    place[path[-1]] = value
-    return json.dumps(document).encode()
-
-
-@pytest.mark.parametrize(
-    "data",
-    [
-        b"",
-        b"null",
-        b"[]",
-        b"\xff\xfe",
-        b"[" * 100_000,
-        b'{"a":' * 50_000,
-        GOOD[:-1],
-        GOOD + b"x",
-        b" " * (MAX_DOCUMENT_BYTES + 1),
-        _changed(["format"], 2),
-        _changed(["surprise"], 1),
-        _changed(["swarm", "tokens"], -1),
-        _changed(["swarm", "tokens_per_s"], float("nan")),
-        _changed(["swarm", "tokens_per_s"], float("inf")),
-        _changed(["swarm", "round"], "8"),
-        _changed(["peers", 0, "peer"], "../../etc/passwd"),
-        _changed(["peers", 0, "state"], "dancing"),
-        _changed(["peers", 0, "name"], "x" * 300),
-        _changed(["warnings"], ["x"] * 100),
-        _changed(["val_loss"], [[1, 2.0]]),
-    ],
-)
-def test_an_invalid_document_is_a_protocol_error(data: bytes) -> None:
-    with pytest.raises(ProtocolError) as caught:
-        parse_document(data)
-    assert len(str(caught.value)) < 200
-    assert str(caught.value).isprintable()
-
-
-def test_control_characters_in_names_are_replaced() -> None:
-    parsed = parse_document(_changed(["peers", 0, "name"], "a\x1b[31mb\u202ec\nd é 漢"))
-    assert parsed["peers"][0]["name"] == "a·[31mb·c·d é 漢"
-
-
-def test_an_error_does_not_contain_text_of_the_sender() -> None:
-    with pytest.raises(ProtocolError) as caught:
-        parse_document(_changed(["swarm", "\x1b[2J evil"], 1))
-    assert "evil" not in str(caught.value)
-
-
-@settings(max_examples=150)
-@given(st.lists(st.tuples(st.integers(0, len(GOOD) - 1), st.integers(0, 255)), max_size=6), st.integers(0, len(GOOD)))
-def test_a_damaged_document_is_read_as_a_valid_one_or_raises_a_protocol_error(
-    changes: list[tuple[int, int]], length: int
-) -> None:
-    data = bytearray(GOOD)
-    for position, value in changes:
-        data[position] = value
-    try:
-        parsed = parse_document(bytes(data[:length]))
-    except ProtocolError:
-        return
-    assert parse_document(encode_document(parsed)) == parsed

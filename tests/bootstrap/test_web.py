@@ -9,12 +9,11 @@ from typing import Any
 import aiohttp
 import pytest
 import pytest_asyncio
-from prometheus_client.parser import text_string_to_metric_families
 
-from bootstrap.document import parse_document, swarm_status
+from bootstrap.document import parse_document
 from bootstrap.web import CONTENT_SECURITY_POLICY, MAX_HEADER_BYTES, serve_web
 from protocol.errors import UserError
-from tests.bootstrap.samples import NOW_S, busy_store, document_of, manifest, peer_id, record
+from tests.bootstrap.samples import document_of, record
 
 pytestmark = pytest.mark.net
 
@@ -168,23 +167,3 @@ async def test_the_error_for_an_impossible_address_is_one_line(host: str, port: 
         async with serve_web(host, port, lambda: DOCUMENT):
             pass
     assert "\n" not in str(caught.value)
-
-
-async def test_the_prometheus_metrics_have_the_numbers_of_the_document() -> None:
-    with busy_store() as store:
-        document = swarm_status(store, manifest(), now_s=NOW_S)
-    async with (
-        serve_web("127.0.0.1", 0, lambda: document) as url,
-        aiohttp.ClientSession() as session,
-        session.get(f"{url}metrics") as response,
-    ):
-        text = await response.text()
-    samples = {
-        (sample.name, sample.labels.get("peer")): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
-    assert samples["llm_node_swarm_tokens", None] == document["swarm"]["tokens"]
-    assert samples["llm_node_swarm_val_loss", None] == pytest.approx(document["swarm"]["val_loss"])
-    assert samples["llm_node_peer_tokens_per_s", peer_id(2)] == 2960.0
-    assert "kitchen-laptop" not in text

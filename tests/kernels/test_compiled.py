@@ -15,7 +15,7 @@ import torch
 from kernels import compiled
 from kernels.compiled import Compiler, compilable
 from model.presets import PRESETS
-from node.events.log import describe
+from node.events.logged import Logged
 from tests.model.shapes import small_model
 
 pytestmark = [pytest.mark.net, pytest.mark.filterwarnings("ignore::DeprecationWarning")]  # of torch's compiler
@@ -34,7 +34,7 @@ def increased(x: torch.Tensor) -> torch.Tensor:
 
 @pytest.fixture(autouse=True)
 def _nothing_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compiled, "LOOK_S", 0.0)
+    monkeypatch.setattr(compiled, "POLL_S", 0.0)
     monkeypatch.setattr(compiled, "_compiled", {})
     for name in ("TORCHINDUCTOR_CACHE_DIR", *compiled._TORCH_SETTINGS):
         monkeypatch.setenv(name, "1")  # so that it is restored afterwards
@@ -82,7 +82,7 @@ def test_without_a_compiler_there_is_one_warning(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("CXX", str(tmp_path / "missing"))
     increased(torch.zeros(3))
     line = str(compile_now(tmp_path / "compiled", monkeypatch))
-    shown = describe("log", {"level": "warning", "source": compiled.logger.name, "text": line})
+    shown = Logged(level="warning", source=compiled.logger.name, text=line).describe()
     assert shown is not None
     assert all(part in shown.text for part in ("No working C++ compiler", "--no-compile"))
     assert not (tmp_path / "compiled").exists()

@@ -7,12 +7,9 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from kernels import lattice
+from tests.kernels.vectors import normal
 
 NUMEL = 3 * 256 + 100
-
-
-def normal(numel: int, scale: float, seed: int = 0) -> Tensor:
-    return torch.randn(numel, generator=torch.Generator().manual_seed(seed)) * scale
 
 
 def encoded(x: Tensor, distance: float) -> Tensor:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from kernels import lattice, outer_step
-from tests.kernels.test_lattice import normal
+from tests.kernels.vectors import normal
 
 SIZES = [1, 255, 256, 257, 5 * 256 + 100]
 needs_library = pytest.mark.skipif(

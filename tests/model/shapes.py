@@ -1,10 +1,13 @@
 """Texts and small models for tests."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
+import torch
 from torch import Tensor
 
-from model.formats.weights import initialise
+from model.initial_weights import initialise
 from model.transformer import Stage, Transformer
 from protocol.manifest import ModelSpec
 
@@ -40,7 +43,7 @@ def small_model(config: ModelSpec | None = None, *, seed: int = 0) -> Transforme
 
 
 def run_path(stages: Sequence[Stage], tokens: Tensor) -> Tensor:
-    """Loss of one microbatch that passes these stages in this order, all in one process.
+    """Loss of one micro-batch that passes these stages in this order, all in one process.
 
     Args:
         stages: the path; the first one must be stage 0.
@@ -51,3 +54,7 @@ def run_path(stages: Sequence[Stage], tokens: Tensor) -> Tensor:
         hidden = stage(hidden)
     loss: Tensor = stages[0].final_loss(hidden, tokens[:, 1:])
     return loss
+
+
+def random_tokens(*shape: int, seed: int = 0, vocab_size: int = 300) -> torch.Tensor:
+    return torch.randint(0, vocab_size, shape, generator=torch.Generator().manual_seed(seed))

@@ -3,8 +3,9 @@
 import pytest
 import torch
 
+from model.data.batches import RoundBatches, heldout_batches
 from model.data.corpus import iter_stdlib, sample_texts
-from model.data.shards import RoundBatches, build_dataset, decode_tokens, heldout_batches
+from model.data.shards import build_dataset, decode_tokens
 from model.optim import CLIP_NORM, build_optimizer, set_learning_rate
 from model.tokenizer import Tokenizer, train_tokenizer
 from model.transformer import Transformer

@@ -1,6 +1,6 @@
-"""The inner optimizers and the learning rate. test_other_libraries.py compares AdamW with that of torch.
+"""The inner optimizers.
 
-Muon gives the same results as the version in torch, also where it computes in fp32 because bfloat16 is slow.
+AdamW and Muon give the same results as the versions in torch, also where Muon computes in fp32 because bfloat16 is slow.
 """
 
 import pytest
@@ -9,10 +9,10 @@ import torch
 from model import optim
 from model.optim import (
     ADAMW_RMS,
+    BETAS,
     InnerOptimizer,
     StatelessOptimizer,
     build_optimizer,
-    learning_rate,
     orthogonalised,
     set_learning_rate,
     state_bytes_per_parameter,
@@ -60,18 +60,6 @@ def loss_left(model: Transformer, optimizer: InnerOptimizer) -> float:
     return float(model.loss(tokens).detach()) / start
 
 
-def test_the_learning_rate_rises_stays_and_falls_at_the_end() -> None:
-    def rate(position: float, total: float = 100.0) -> float:
-        return learning_rate(position, 0.01, warmup=10.0, total=total)
-
-    assert rate(1.0) == pytest.approx(0.001)
-    assert rate(10.0) == rate(50.0) == rate(60.0) == 0.01
-    assert rate(80.0) == pytest.approx(0.0055)
-    assert rate(100.0) == rate(500.0) == pytest.approx(0.001)
-    assert rate(1e9, total=0.0) == 0.01
-    assert learning_rate(0.0, 0.01, warmup=0.0) == 0.01
-
-
 def test_muon_trains_the_matrices_of_the_layers_and_adamw_all_other_parameters() -> None:
     model = small_model()
     optimizer = optimizer_of(model, "muon")
@@ -109,9 +97,6 @@ def test_steps_smaller_than_the_resolution_of_16_bits_move_the_mean() -> None:
     for _ in range(100):
         optimizer.step()
     assert float(weight.float().mean()) == pytest.approx(1.0 - 100 * 1e-4, abs=5e-4)
-
-
-# ---- Muon ----
 
 
 def matrices() -> list[torch.nn.Parameter]:
@@ -159,7 +144,7 @@ def test_in_fp32_the_steps_differ_only_by_rounding(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("capability", ["amx_bf16", "avx512_bf16", None])
-def test_bfloat16_is_used_on_processors_with_instructions_for_it(
+def test_bfloat16_is_used_on_cpus_with_instructions_for_it(
     monkeypatch: pytest.MonkeyPatch, capability: str | None
 ) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {capability: True} if capability else {})
@@ -175,3 +160,23 @@ def test_the_singular_values_of_a_step_are_close_to_one(shape: tuple[int, int]) 
     values = torch.linalg.svdvals(orthogonalised(matrix, dtype=torch.float32))
     assert float(values.min()) > 0.4
     assert float(values.max()) < 1.3
+
+
+def test_adamw_takes_the_same_steps_as_torch_also_from_a_saved_state() -> None:
+    mine, theirs = small_model(), small_model()
+    groups = [
+        {"params": [parameter for parameter in theirs.parameters() if parameter.ndim == 2], "weight_decay": 0.1},
+        {"params": [parameter for parameter in theirs.parameters() if parameter.ndim == 1], "weight_decay": 0.0},
+    ]
+    optimizer, reference = optimizer_of(mine), torch.optim.AdamW(groups, lr=0.01, betas=BETAS, fused=True)
+    for seed in range(4):
+        if seed == 2:
+            saved, optimizer = optimizer.state_dict(), optimizer_of(mine)
+            optimizer.load_state_dict(saved)
+        tokens = torch.randint(0, 300, (2, 17), generator=torch.Generator().manual_seed(seed))
+        for model, each in ((mine, optimizer), (theirs, reference)):
+            model.zero_grad()
+            torch.autograd.backward([model.loss(tokens)])
+            each.step()
+    for one, other in zip(mine.parameters(), theirs.parameters(), strict=True):
+        assert torch.equal(one, other)

@@ -1,13 +1,13 @@
-"""Model configurations, presets and estimates of the memory needed."""
+"""Model shapes and presets have the right number of parameters."""
 
 from typing import get_args
 
 import pytest
 import torch
 
-from model.presets import PRESETS, activation_bytes
+from model.presets import PRESETS
 from model.transformer import Transformer
-from protocol.manifest import Family, ModelSpec
+from protocol.manifest import Family
 from tests.model.shapes import small_config, small_model
 
 NOMINAL = {
@@ -31,21 +31,3 @@ def test_the_parameters_of_each_family_are_counted(family: Family) -> None:
     config = small_config().model_copy(update={"family": family, "head_size": 12})
     counted = sum(parameter.numel() for parameter in small_model(config).parameters())
     assert config.num_parameters == counted
-
-
-@pytest.mark.parametrize("config", [PRESETS["1m"], PRESETS["3m"], small_config(tie=False)])
-def test_the_estimated_memory_for_activations_is_close_to_what_autograd_keeps(config: ModelSpec) -> None:
-    model = small_model(config)
-    owned = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
-    saved: dict[int, int] = {}
-
-    def keep(tensor: torch.Tensor) -> torch.Tensor:
-        storage = tensor.untyped_storage()
-        if storage.data_ptr() not in owned:
-            saved[storage.data_ptr()] = storage.nbytes()
-        return tensor
-
-    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
-        loss = model.loss(torch.zeros(4, 65, dtype=torch.int64))
-    assert loss.requires_grad
-    assert activation_bytes(config, 4 * 64) == pytest.approx(sum(saved.values()), rel=0.5)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from model.formats.weights import initialise
+from model.initial_weights import initialise
 from model.transformer import Stage, Transformer, stage_layers
 from protocol.errors import DataError
 from protocol.manifest import ModelSpec

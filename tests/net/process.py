@@ -22,7 +22,7 @@ import psutil
 
 from node.__main__ import main
 from node.pipeline.steps import PipelineSteps
-from node.training.rounds import BatchSteps
+from node.training.inner_steps import BatchSteps
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 1100.0

@@ -17,11 +17,11 @@ import pytest
 import torch
 
 from model.formats.weights import decode_weights
-from node.peer.peer import PeerOptions
+from node.peer.options import PeerOptions
 from node.training.initial_model import initial_model
 from node.training.memory_estimate import MEMORY_MARGIN
 from protocol.identity import Identity
-from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.manifest import Manifest
 from tests.net.faulty import faulty_main, give_order
@@ -89,7 +89,7 @@ def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) 
     with RealSwarm(tmp_path, settings) as swarm:
         manifest = Manifest.from_toml((tmp_path / "run.toml").read_text())
         needed = [
-            PeerOptions(threads=1).forecast(manifest).needed_bytes(stage) * MEMORY_MARGIN / 2**30
+            PeerOptions(threads=1).estimate_memory(manifest).needed_bytes(stage) * MEMORY_MARGIN / 2**30
             for stage in (None, 0, 1)
         ]
         assert needed[0] > 1.1 * max(needed[1:])

@@ -17,7 +17,7 @@ from bootstrap.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_docume
 from protocol.directory import validate_entry
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
-from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.transport import Stream
 from protocol.wire import read_frame, write_frame, write_message

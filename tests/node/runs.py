@@ -9,7 +9,8 @@ from typing import Any
 from node.organiser.new_run import RunRequest, make_run
 from protocol.blobs import BlobStore
 from protocol.identity import Identity
-from protocol.manifest import Manifest, SignedManifest
+from protocol.manifest import Manifest
+from protocol.signed_manifest import SignedManifest
 
 Run = tuple[SignedManifest, BlobStore]
 """A signed manifest, and a store with the run's blobs."""

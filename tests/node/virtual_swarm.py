@@ -5,7 +5,7 @@ import asyncio
 import contextlib
 import shutil
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar, cast
 
@@ -15,15 +15,20 @@ from node.events.log import EventLog
 from node.machine.compute import Compute
 from node.machine.home import Home, keep_manifest
 from node.organiser.serve import serve
-from node.peer.peer import Peer, PeerOptions, Summary
+from node.peer.options import PeerOptions
+from node.peer.peer import Peer
+from node.peer.summary import Summary
 from node.swarm.service import Resources
 from node.swarm.session import Session
 from protocol.blob_transfer import serve_blobs
 from protocol.blobs import BlobStore
-from protocol.directory import PeerRecord, SnapshotRef, validate_entry
+from protocol.directory import validate_entry
 from protocol.identity import Identity, PeerId
-from protocol.manifest import SignedManifest
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
+from protocol.records import PeerRecord, SnapshotRef
+from protocol.signed_manifest import SignedManifest
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import ORGANISER, Run
 from tests.protocol.samples import identity, record
 
@@ -33,9 +38,9 @@ Recorded = list[tuple[str, dict[str, Any]]]
 
 
 def recording() -> tuple[EventLog, Recorded]:
-    """An event log, and a list to which all its events are added, each with its fields."""
+    """An event log, and a list to which all its events are added, each as its name and fields."""
     log, recorded = EventLog(), Recorded()
-    log.listen(lambda event, fields: recorded.append((event, fields)))
+    log.listen(lambda event: recorded.append((event.NAME, asdict(event))))
     return log, recorded
 
 
@@ -110,7 +115,7 @@ class VirtualSwarm:
         events, recorded = recording()
         self.recorded.setdefault(name, recorded)
         if self.recorded[name] is not recorded:
-            events.listen(lambda event, fields: self.recorded[name].append((event, fields)))
+            events.listen(lambda event: self.recorded[name].append((event.NAME, asdict(event))))
         events.write_to(folder / "events.jsonl")
         own = Identity.generate(name.encode().ljust(32, b"."))
         async with MemoryTransport(self.network, own.peer_id, validator=validate_entry) as transport:
@@ -223,7 +228,7 @@ def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: 
         unix_time=node.transport.network.now_s,
     )
     session = Session.create(signed, resources, compute=VirtualCompute(seconds_per_call=0.1))
-    session.progress.state = "training"
+    session.announcement.state = "training"
     return session
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import psutil
 
 from protocol.identity import Identity, PeerId
-from protocol.libp2p.daemon import DaemonConfig
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
+from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.transport import Stream, Validator
 

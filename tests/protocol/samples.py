@@ -12,11 +12,17 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from protocol.directory import MAX_ROUND, PeerRecord
+from protocol.blobs import (
+    LEAF_BYTES,
+    LeafList,
+)
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.manifest import Manifest
-from protocol.simulated.network import LinkSpec, MemoryNetwork, run_virtual
+from protocol.records import MAX_ROUND, PeerRecord
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork
+from protocol.simulated.virtual_time import run_virtual
 from protocol.transport import Stream
 
 Log = pytest.LogCaptureFixture
@@ -195,3 +201,7 @@ async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
     """Wait until `condition` holds. It has no deadline, since it is for conditions that depend on other processes."""
     while not await condition():  # noqa: ASYNC110  # another process has no event to wait for
         await asyncio.sleep(0.02)
+
+
+def leaves_of(data: bytes) -> LeafList:
+    return LeafList.of_leaves(data[start : start + LEAF_BYTES] for start in range(0, len(data), LEAF_BYTES))

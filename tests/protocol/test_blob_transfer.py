@@ -27,11 +27,12 @@ from protocol.blob_transfer import (
 from protocol.blobs import LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList
 from protocol.errors import StreamClosedError, TransportError, UserError
 from protocol.identity import PeerId
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.transport import Handler, Stream
 from protocol.wire import Value, pack, read_message, write_bulk, write_frame, write_message
-from tests.protocol.samples import Log, bomb, eventually, now_s, offenders, set_link, stall, virtual
-from tests.protocol.test_blobs import largest_file, leaves_of
+from tests.protocol.full_disk import largest_file
+from tests.protocol.samples import Log, bomb, eventually, leaves_of, now_s, offenders, set_link, stall, virtual
 
 NUM_LEAVES = 6
 DATA = random.Random(7).randbytes((NUM_LEAVES - 1) * LEAF_BYTES + 1234)

@@ -3,9 +3,7 @@
 import hashlib
 import os
 import random
-import resource
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -24,38 +22,21 @@ from protocol.blobs import (
 )
 from protocol.errors import ProtocolError, UserError
 from protocol.identity import BlobId
-from tests.protocol.samples import fuzz
+from tests.protocol.full_disk import largest_file
+from tests.protocol.samples import fuzz, leaves_of
 
 
 def some_bytes(num_bytes: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(num_bytes)
 
 
-def leaves_of(data: bytes) -> LeafList:
-    return LeafList.of_leaves(data[start : start + LEAF_BYTES] for start in range(0, len(data), LEAF_BYTES))
-
-
 def sha(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
-
-
-@contextmanager
-def largest_file(num_bytes: int) -> Iterator[None]:
-    """Make every write beyond `num_bytes` of a file fail, as on a full disk."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> BlobStore:
     return BlobStore(tmp_path / "blobs")
-
-
-# ---- ids ----
 
 
 def test_a_blob_id_is_the_documented_tree_hash() -> None:
@@ -90,9 +71,6 @@ def test_text_that_is_no_blob_id_is_refused_by_every_method(store: BlobStore, te
     for method in (parse_blob_id, store.path, store.partial_path, store.has, store.read, store.remove, store.leaves):
         with pytest.raises(ValueError, match="64 lower-case"):
             method(BlobId(text))
-
-
-# ---- the store ----
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1, LEAF_BYTES - 1, LEAF_BYTES, LEAF_BYTES + 1, 3 * LEAF_BYTES + 17])
@@ -192,9 +170,6 @@ def test_a_blob_can_be_written_and_read_while_other_processes_use_the_store(
         assert read() == b"snapshot"
     with pytest.raises(BlobDamagedError, match="fetch it first"), store.opened(blob):
         pass
-
-
-# ---- partial blobs ----
 
 
 def test_a_partial_blob_keeps_only_correct_leaves_and_finds_them_again(store: BlobStore) -> None:

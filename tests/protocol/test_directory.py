@@ -1,4 +1,4 @@
-"""Peer records, their entries in the DHT, and which peers each peer sees."""
+"""The directory: its entries in the DHT, and which peers each peer sees."""
 
 import asyncio
 import hashlib
@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import ValidationError
 
 from protocol.directory import (
     BUCKET_RECORDS,
@@ -20,16 +19,14 @@ from protocol.directory import (
     Directory,
     bucket_key,
     bucket_to_visit,
-    pack_record,
-    unpack_record,
     validate_entry,
 )
-from protocol.errors import ProtocolError, StreamClosedError
+from protocol.errors import StreamClosedError
 from protocol.identity import PeerId, RunId
+from protocol.records import pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.transport import MAX_VALUE_BYTES, Dht, DhtEntry, is_admissible
-from protocol.wire import encode_message, pack
-from tests.protocol.samples import RUN, SENT_AT_S, damaged, fuzz, identity, largest_record, record, virtual
+from protocol.transport import Dht, DhtEntry, is_admissible
+from tests.protocol.samples import RUN, SENT_AT_S, damaged, fuzz, identity, record, virtual
 
 RUN_ID = RunId(RUN)
 A, B = identity(1), identity(2)
@@ -40,77 +37,6 @@ EXPIRES_AT_S = SENT_AT_S + 105.0
 
 def digest(peer: str) -> bytes:
     return hashlib.sha256(peer.encode()).digest()
-
-
-# ---- records ----
-
-
-@pytest.mark.parametrize(
-    "original", [record(A), record(A, state="leaving", val_loss=2.5, val_round=3), largest_record(A)]
-)
-def test_a_record_is_read_back(original: object) -> None:
-    packed = pack_record(original, A)  # type: ignore[arg-type]
-    assert len(packed) <= MAX_VALUE_BYTES
-    assert unpack_record(packed, run=RUN_ID) == original
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"sequence": -1},
-        {"sequence": 2**63},
-        {"run": "AB" * 32},
-        {"run": "ab" * 32 + "\n"},
-        {"peer": "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"},
-        {"role": "king"},
-        {"name": "x" * 33},
-        {"addresses": ["/x"] * 9},
-        {"addresses": ["x" * 257]},
-        {"tokens_per_s": math.inf},
-        {"val_loss": -0.1},
-        {"sent_at_s": 1e12},
-        {"recent": [{"round": 1, "partner": None, "outcome": "alone", "seconds": 1.0}] * 5},
-        {"recent": [{"round": 1, "partner": None, "outcome": "won", "seconds": 1.0}]},
-        {"snapshots": [{"round": 1, "root": "../../etc/passwd"}]},
-    ],
-)
-def test_invalid_fields_are_refused_when_written_and_when_read(changes: dict[str, Any]) -> None:
-    with pytest.raises(ValidationError):
-        record(A, **changes)
-    body = pack(record(A).model_dump() | changes)
-    with pytest.raises(ProtocolError) as error:
-        unpack_record(A.sign("record", body) + body, run=RUN_ID)
-    assert error.value.reason.isprintable()
-
-
-def test_a_record_of_a_newer_version_is_read_without_its_new_fields() -> None:
-    body = pack(record(A).model_dump() | {"temperature": 21.5})
-    assert unpack_record(A.sign("record", body) + body, run=RUN_ID) == record(A)
-
-
-def test_the_signature_run_and_length_of_a_record_are_checked() -> None:
-    body = encode_message(record(A))
-    no_key = pack(record(A).model_dump() | {"peer": "12D3KooW" + "z" * 44})
-    for signed in (B.sign("record", body) + body, A.sign("manifest", body) + body, A.sign("record", no_key) + no_key):
-        with pytest.raises(ProtocolError, match="not signed"):
-            unpack_record(signed, run=RUN_ID)
-    with pytest.raises(ProtocolError, match="another run"):
-        unpack_record(PACKED, run=RunId("cd" * 32))
-    with pytest.raises(ProtocolError, match="longer than"):
-        unpack_record(PACKED + bytes(MAX_VALUE_BYTES), run=RUN_ID)
-
-
-@fuzz
-@given(body=damaged(PACKED[64:]))
-def test_a_damaged_record_is_read_as_a_valid_one_or_raises_a_protocol_error(body: bytes) -> None:
-    try:
-        read = unpack_record(A.sign("record", body) + body, run=RUN_ID)
-    except ProtocolError:
-        return
-    assert unpack_record(pack_record(read, A), run=RUN_ID) == read
-
-
-# ---- entries of the DHT ----
 
 
 @pytest.mark.parametrize("level", [0, 1, 5, 17])
@@ -161,9 +87,6 @@ def test_a_record_with_an_impossible_expiry_is_refused(expires_at_s: float) -> N
     assert not is_admissible(validate_entry, KEY, A.peer_id, PACKED, expires_at_s, SENT_AT_S)
 
 
-# ---- what a peer sees ----
-
-
 class TableDht(Dht):
     """A table that several directories share in place of a DHT. Its clock is that of the event loop."""
 
@@ -205,7 +128,7 @@ class Member:
         fields = {"sequence": self._sequence, "sent_at_s": self._dht.now_s()} | changes
         return await self.directory.publish(record(self.identity, **fields))
 
-    async def look(self) -> set[PeerId]:
+    async def poll(self) -> set[PeerId]:
         return set(await self.directory.refresh())
 
 
@@ -217,19 +140,19 @@ def dht() -> TableDht:
 @virtual
 async def test_peers_see_each_other_until_they_leave(dht: TableDht) -> None:
     a, b, c = (Member(number, dht) for number in range(3))
-    assert await a.look() == set()
+    assert await a.poll() == set()
     assert a.directory.all_records == {}
     for peer in (a, b, c):
         assert await peer.publish(name=f"peer {peer.id[-4:]}")
-    assert await a.look() == {b.id, c.id} == set(a.directory.peers)
+    assert await a.poll() == {b.id, c.id} == set(a.directory.peers)
     assert a.directory.peers[b.id].name == f"peer {b.id[-4:]}"
     assert set(a.directory.all_records) == {a.id, b.id, c.id}
     await b.publish(state="leaving")
-    assert await a.look() == {c.id}
+    assert await a.poll() == {c.id}
     assert a.directory.all_records[b.id].state == "leaving"
     assert set(a.directory.departed) == {b.id}
     await b.publish()
-    assert await a.look() == {b.id, c.id}
+    assert await a.poll() == {b.id, c.id}
 
 
 @virtual
@@ -238,15 +161,15 @@ async def test_a_silent_peer_counts_as_gone_although_the_dht_still_has_its_recor
     await b.publish(round=7)
     seen_until_s = 0.0
     for _ in range(60):
-        if b.id in await a.look():
+        if b.id in await a.poll():
             seen_until_s = asyncio.get_running_loop().time()
         await asyncio.sleep(3.0)
     assert seen_until_s == GONE_AFTER_S
     assert a.directory.departed[b.id].round == 7
     await b.publish()
-    assert await a.look() == {b.id}
+    assert await a.poll() == {b.id}
     await asyncio.sleep(DEPARTED_S + 1.0)
-    await a.look()
+    await a.poll()
     assert a.directory.departed == {}
 
 
@@ -254,10 +177,10 @@ async def test_a_silent_peer_counts_as_gone_although_the_dht_still_has_its_recor
 async def test_two_machines_with_the_same_identity_notice_it(dht: TableDht) -> None:
     one, other = Member(1, dht), Member(1, dht)
     await one.publish()
-    await one.look()
+    await one.poll()
     assert not one.directory.is_shared_identity
     await other.publish(sequence=7)
-    await one.look()
+    await one.poll()
     assert one.directory.is_shared_identity
 
 
@@ -271,7 +194,7 @@ async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, 
         entry = DhtEntry(subkey=B.peer_id, value=value, expires_at_s=its_now_s + GONE_AFTER_S + 60.0)
         assert is_admissible(validate_entry, KEY, B.peer_id, value, entry.expires_at_s, dht.now_s())
         dht.table[KEY][B.peer_id] = entry
-        assert await reader.look() == {B.peer_id}
+        assert await reader.poll() == {B.peer_id}
         await asyncio.sleep(3.0)
 
 
@@ -288,7 +211,7 @@ async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_a
             (identity(5).peer_id, good.value[:64] + b"\x91" * 300),
         ]:
             dht.table[KEY][subkey] = DhtEntry(subkey=subkey, value=value, expires_at_s=good.expires_at_s)
-        assert await a.look() == {b.id}
+        assert await a.poll() == {b.id}
         assert a.directory.peers[b.id].round == seen
 
 
@@ -296,19 +219,16 @@ async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_a
 async def test_without_a_network_peers_stay_listed_until_their_records_are_old(dht: TableDht) -> None:
     a, b = Member(1, dht), Member(2, dht)
     await b.publish()
-    await a.look()
+    await a.poll()
     dht.is_down = True
     assert not await a.publish()
-    assert await a.look() == {b.id}
+    assert await a.poll() == {b.id}
     assert a.directory.num_failed_reads > 0
     await asyncio.sleep(GONE_AFTER_S + 1.0)
-    assert await a.look() == set()
+    assert await a.poll() == set()
     dht.is_down = False
     await b.publish()
-    assert await a.look() == {b.id}
-
-
-# ---- buckets ----
+    assert await a.poll() == {b.id}
 
 
 async def run_swarm(peers: Sequence[Member], *, num_beats: int, num_lookers: int | None = None) -> list[set[PeerId]]:
@@ -337,7 +257,7 @@ async def test_a_small_swarm_uses_one_bucket_and_two_reads_per_refresh(dht: Tabl
     assert all(len(seen) == 15 for seen in await run_swarm(peers, num_beats=2))
     assert {peer.directory.level for peer in peers} == {0}
     dht.num_reads = 0
-    await peers[0].look()
+    await peers[0].poll()
     assert dht.num_reads == 2
 
 
@@ -362,7 +282,7 @@ async def test_in_a_larger_swarm_a_survey_finds_all_peers_and_all_peers_find_the
     found = [record.peer for _ in range(6) for record in await bootstrap.directory.survey()]
     assert set(found) == {peer.id for peer in [*peers, bootstrap]}
     assert bootstrap.directory.peers == {}, "most of them do not have our record"
-    assert all([bootstrap.id in await peer.look() for peer in peers])
+    assert all([bootstrap.id in await peer.poll() for peer in peers])
 
 
 @virtual
@@ -383,7 +303,7 @@ async def test_a_new_peer_finds_the_bucket_level_of_a_large_swarm(dht: TableDht)
     neighbours = [Member(number, dht, level=7) for number in numbers[:20]]  # part of a swarm of about 20 · 2^7 peers
     for peer in neighbours:
         await peer.publish()
-    assert await newcomer.look() == {peer.id for peer in neighbours}
+    assert await newcomer.poll() == {peer.id for peer in neighbours}
     assert newcomer.directory.level == 7
 
 
@@ -396,10 +316,10 @@ async def test_a_small_group_that_was_separated_finds_the_swarm_again(dht: Table
     for _ in range(20):
         for peer in [*swarm, *group]:
             await peer.publish()
-        await group[0].look()
+        await group[0].poll()
         await asyncio.sleep(3.0)
     assert group[0].directory.level == 2
-    assert await group[0].look() >= {peer.id for peer in swarm}
+    assert await group[0].poll() >= {peer.id for peer in swarm}
 
 
 @virtual

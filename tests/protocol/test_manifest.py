@@ -1,9 +1,7 @@
-"""The manifest: its checks, canonical form and signature. Every problem is reported in one printable line."""
+"""The manifest: its checks, its TOML file and its canonical form. Every problem is reported in one printable line."""
 
 import hashlib
 import json
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -11,32 +9,11 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from protocol.errors import (
-    DeadlineError,
-    LlmNodeError,
-    PeerUnreachableError,
-    ProtocolError,
-    StreamClosedError,
     UserError,
 )
-from protocol.manifest import (
-    MANIFEST_PROTOCOL,
-    UPLINK_BYTES_PER_S,
-    Manifest,
-    SignedManifest,
-    SyncSpec,
-    describe_fields,
-    fetch_manifest,
-    publish_manifest,
-)
-from protocol.simulated.network import MemoryNetwork, MemoryTransport, run_virtual
-from protocol.transport import Handler, Stream
-from protocol.wire import MAX_MESSAGE_BYTES, write_frame
-from tests.protocol.samples import damaged, fuzz, identity, manifest, stall
-
-ORGANISER, PEER, NEWCOMER = identity(0), identity(1), identity(2)
-VALID = manifest(ORGANISER)
-CANONICAL = VALID.canonical()
-SIGNED = SignedManifest.sign(VALID, ORGANISER)
+from protocol.manifest import UPLINK_BYTES_PER_S, Manifest, SyncSpec, describe_fields
+from tests.protocol.manifests import CANONICAL, VALID
+from tests.protocol.samples import fuzz, manifest
 
 
 def problem(text: str) -> str:
@@ -63,9 +40,6 @@ def test_by_default_a_peer_has_two_partners_and_up_to_four_if_they_fit_into_a_qu
     round_s = payloads_per_round * VALID.payload_bytes / UPLINK_BYTES_PER_S
     sync = SyncSpec().model_copy(update={"round_s": round_s})
     assert VALID.model_copy(update={"sync": sync}).num_partners == expected
-
-
-# ---- the two forms ----
 
 
 @fuzz
@@ -122,9 +96,6 @@ def test_the_reference_describes_every_field() -> None:
                 assert field.description, f"{model.__name__}.{name}"
 
     check(Manifest)
-
-
-# ---- bad files ----
 
 
 @pytest.mark.parametrize(
@@ -191,128 +162,3 @@ def test_the_error_names_the_field_with_the_bad_value(section: str, key: str, va
 )
 def test_impossible_combinations_are_explained(section: str, key: str, value: str, reason: str) -> None:
     assert reason in problem(toml(section, key, value))
-
-
-# ---- the signed form ----
-
-
-def canonical_with(**changes: Any) -> bytes:
-    return json.dumps(json.loads(CANONICAL) | changes, sort_keys=True, separators=(",", ":")).encode()
-
-
-@pytest.mark.parametrize(
-    "canonical",
-    [
-        b"",
-        b"\xff\xfe",
-        b"null",
-        b"[]",
-        b"{}",
-        b"[" * 60_000,
-        b'{"a":' * 10_000,
-        b"1" * 60_000,
-        b" " + CANONICAL,
-        CANONICAL + b"\n",
-        CANONICAL.replace(b'"seed":0', b'"seed":0,"seed":0'),
-        CANONICAL.replace(b'"seed":0', b'"seed":1,"seed":0'),
-        CANONICAL.replace(b'"seed":0', b'"seed":-0'),
-        CANONICAL.replace(b'"name":"a-test"', b'"name":"\\u0061-test"'),
-        CANONICAL.replace(b'"name":', b'"\\u001b[2J\\u202e":0,"name":'),
-        CANONICAL.replace(b"0.001", b"1e-3"),
-        CANONICAL.replace(b"0.001", b"NaN"),
-        CANONICAL.replace(b"0.001", b"1e999"),
-        CANONICAL.replace(b"1000000", b"1" + b"0" * 5000),
-        canonical_with(extra=1),
-        canonical_with(name="A"),
-        canonical_with(pipeline={}),  # defaults left out
-    ],
-)
-def test_only_the_exact_canonical_form_is_accepted_even_if_signed(canonical: bytes) -> None:
-    with pytest.raises(UserError) as error:
-        SignedManifest.unpack(ORGANISER.sign("manifest", canonical) + canonical)
-    assert str(error.value).isprintable()
-
-
-def test_a_manifest_must_be_signed_by_its_organiser() -> None:
-    assert SignedManifest.unpack(SIGNED.pack()) == SIGNED
-    with pytest.raises(UserError, match="use the organiser's identity"):
-        SignedManifest.sign(VALID, PEER)
-    for signature in (PEER.sign("manifest", CANONICAL), ORGANISER.sign("record", CANONICAL)):
-        with pytest.raises(UserError, match="not signed by the organiser"):
-            SignedManifest.unpack(signature + CANONICAL)
-    with pytest.raises(UserError, match="longer than"):
-        SignedManifest.unpack(SIGNED.pack() + bytes(MAX_MESSAGE_BYTES))
-
-
-@fuzz
-@given(data=damaged(SIGNED.pack()).filter(lambda data: data != SIGNED.pack()))
-def test_a_damaged_signed_manifest_is_refused_in_one_line(data: bytes) -> None:
-    with pytest.raises(UserError) as error:
-        SignedManifest.unpack(data)
-    assert str(error.value).isprintable()
-
-
-# ---- fetching the manifest from a peer ----
-
-
-def fetch_from(prepare: Callable[[MemoryTransport], None]) -> SignedManifest:
-    """Run `prepare(peer)`, and fetch the manifest from that peer."""
-
-    async def scenario() -> SignedManifest:
-        network = MemoryNetwork()
-        async with (
-            MemoryTransport(network, PEER.peer_id) as peer,
-            MemoryTransport(network, NEWCOMER.peer_id) as newcomer,
-        ):
-            prepare(peer)
-            return await fetch_manifest(newcomer, PEER.peer_id)
-
-    return run_virtual(scenario())
-
-
-def test_a_manifest_is_asked_for_again_if_the_stream_breaks() -> None:
-    answers = iter([b"", b"\0", SIGNED.pack()])
-
-    async def break_twice(stream: Stream) -> None:
-        answer = next(answers)
-        await (write_frame(stream, answer) if len(answer) > 1 else stream.write(answer))
-
-    assert fetch_from(lambda peer: peer.handle(MANIFEST_PROTOCOL, break_twice)) == SIGNED
-
-
-async def forge(stream: Stream) -> None:
-    await write_frame(stream, SIGNED.pack().replace(b"a-test", b"b-test"))
-
-
-async def claim_4_gib(stream: Stream) -> None:
-    await stream.write(b"\xff\xff\xff\xff" + bytes(1000))
-
-
-async def leave(stream: Stream) -> None:
-    await stream.write(b"\0\0\1")
-
-
-def test_a_manifest_can_be_fetched_from_a_peer() -> None:
-    assert fetch_from(lambda peer: publish_manifest(peer, SIGNED)) == SIGNED
-
-
-@pytest.mark.parametrize(
-    ("handler", "expected", "reason"),
-    [
-        (forge, ProtocolError, "not signed"),
-        (claim_4_gib, ProtocolError, "allowed"),
-        (stall, DeadlineError, "within 20 s"),
-        (leave, StreamClosedError, "early"),
-    ],
-)
-def test_an_invalid_answer_raises_an_error_with_the_reason(
-    handler: Handler, expected: type[LlmNodeError], reason: str
-) -> None:
-    with pytest.raises(expected, match=reason) as error:
-        fetch_from(lambda peer: peer.handle(MANIFEST_PROTOCOL, handler))
-    assert not isinstance(error.value, ProtocolError) or error.value.peer == PEER.peer_id
-
-
-def test_a_peer_that_serves_no_manifest_counts_as_unreachable() -> None:
-    with pytest.raises(PeerUnreachableError):
-        fetch_from(lambda peer: None)

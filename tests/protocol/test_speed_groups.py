@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
-from protocol.directory import Directory, pack_record, validate_entry
+from protocol.directory import Directory, validate_entry
 from protocol.identity import RunId
+from protocol.records import pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.speed_groups import UPDATE_S, SpeedGroups
 from tests.protocol.samples import RUN, SENT_AT_S, identity, record, virtual

@@ -20,11 +20,14 @@ from pydantic import Field
 from protocol import wire
 from protocol.blob_transfer import BlobReply, BlobRequest
 from protocol.blobs import MAX_BLOB_BYTES, LeafList
-from protocol.directory import unpack_record, validate_entry
+from protocol.directory import validate_entry
 from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError
 from protocol.identity import RunId
-from protocol.manifest import SignedManifest
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport, run_virtual
+from protocol.records import unpack_record
+from protocol.signed_manifest import SignedManifest
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from protocol.transport import Stream
 from protocol.wire import Message, Value, decode_message, pack, unpack
 from tests.protocol.samples import RUN, ByteStream, bomb, damaged, fuzz, identity, stall

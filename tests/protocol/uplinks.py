@@ -5,7 +5,9 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from protocol.identity import PeerId
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryStream, MemoryTransport
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.streams import MemoryStream
 
 SLICE_S = 0.02
 """A stream sends for this long before the next stream of the same peer has its turn."""

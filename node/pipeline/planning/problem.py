@@ -1,6 +1,6 @@
-"""The planning problem of a pipeline (`Case`), its solution (`Plan`), and the rules for the paths of microbatches.
+"""The planning problem of a pipeline (`Case`), its solution (`Plan`), and the rules for the paths of micro-batches.
 
-A microbatch starts in stage 0, visits `path_length` different stages, and returns along the same path with its
+A micro-batch starts in stage 0, visits `path_length` different stages, and returns along the same path with its
 gradient. The stages are visited roughly in order, by the rules of SkipPipe's published code (arXiv 2502.19913):
 
 - A step leads at most four stages beyond the furthest stage reached so far.
@@ -8,7 +8,7 @@ gradient. The stages are visited roughly in order, by the rules of SkipPipe's pu
 
 A path through all stages visits them strictly in order. This is an ordinary pipeline, and computes the unsplit model.
 
-All times are seconds per microbatch. node/pipeline/planning/simulate.py computes how long an iteration takes with a plan.
+All times are seconds per micro-batch. node/pipeline/planning/simulate.py computes how long an iteration takes with a plan.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from pydantic.types import NonNegativeFloat, PositiveFloat, PositiveInt
 
 from protocol.errors import UserError, first_problem
 
-MAX_NODES, MAX_STAGES = 4096, 64
+MAX_NODES = 4096
+MAX_STAGES = 64
 MAX_SWAPS = 2
 MAX_STEP = 4
 MAX_ORDERS = 50_000
@@ -40,7 +41,7 @@ Partition = tuple[tuple[int, ...], ...]
 
 
 def is_order(stages: Sequence[int], num_stages: int) -> bool:
-    """Whether a microbatch may visit these stages in this order."""
+    """Whether a micro-batch may visit these stages in this order."""
     if not stages or stages[0] != 0 or len(set(stages)) != len(stages):
         return False
     if len(stages) == num_stages:
@@ -84,11 +85,11 @@ def orders(num_stages: int, path_length: int) -> tuple[tuple[int, ...], ...]:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The path of every microbatch in one iteration.
+    """The path of every micro-batch in one iteration.
 
     Args:
         partition: the nodes that hold each stage.
-        paths: the nodes that each microbatch visits, in the order in which the microbatches start.
+        paths: the nodes that each micro-batch visits, in the order in which the micro-batches start.
     """
 
     partition: Partition
@@ -112,27 +113,27 @@ class Case(BaseModel):
     num_nodes: int = Field(ge=1, le=MAX_NODES)
     """Nodes are numbered 0 … num_nodes − 1."""
     stage_sizes: tuple[PositiveInt, ...] = Field(min_length=1, max_length=MAX_STAGES)
-    """Number of nodes that hold each stage. The nodes of stage 0 start the microbatches and compute their loss."""
+    """Number of nodes that hold each stage. The nodes of stage 0 start the micro-batches and compute their loss."""
     path_length: int = Field(ge=1)
-    """Number of stages that a microbatch visits, including stage 0."""
+    """Number of stages that a micro-batch visits, including stage 0."""
     slots_per_node: tuple[PositiveInt, ...]
-    """Microbatches that a node can hold between their forward and backward pass; one number applies to all nodes."""
+    """Micro-batches that a node can hold between their forward and backward pass; one number applies to all nodes."""
     rounds: int = Field(default=1, ge=1, le=1000)
-    """A node of stage 0 starts slots × rounds microbatches per iteration."""
+    """A node of stage 0 starts slots × rounds micro-batches per iteration."""
     microbatches_per_node: int = Field(default=0, ge=0, le=100_000)
-    """Microbatches that a node of stage 0 starts per iteration; 0 means slots × rounds."""
+    """Micro-batches that a node of stage 0 starts per iteration; 0 means slots × rounds."""
     max_visits: tuple[PositiveInt, ...] = ()
-    """Most microbatches that may visit each node in one iteration; by default as many as it would start in stage 0."""
+    """Most micro-batches that may visit each node in one iteration; by default as many as it would start in stage 0."""
     forward_s: tuple[PositiveFloat, ...]
     """Time of a forward pass on each node."""
     backward_multiplier: float = Field(gt=0.0, le=100.0)
     """Time of a backward pass, as a multiple of the forward pass."""
     loss_multiplier: float = Field(ge=0.0, le=100.0)
-    """Time of head and loss, as a multiple of the forward pass on the node that started the microbatch."""
+    """Time of head and loss, as a multiple of the forward pass on the node that started the micro-batch."""
     gap_s: float = Field(default=0.0, ge=0.0)
     """Pause of a node after each task."""
     gap_first_s: float = Field(default=0.0, ge=0.0)
-    """Pause after the first task of a microbatch, instead of `gap_s`."""
+    """Pause after the first task of a micro-batch, instead of `gap_s`."""
     link_s: tuple[tuple[NonNegativeFloat, ...], ...]
     """Time to send activations from node [row] to node [column] while there are no other transfers."""
     uplink_s: tuple[float, ...] = ()
@@ -154,7 +155,8 @@ class Case(BaseModel):
 
     @model_validator(mode="after")
     def _fields_agree(self) -> Self:
-        nodes, stages = self.num_nodes, self.stage_sizes
+        nodes = self.num_nodes
+        stages = self.stage_sizes
         for name in ("slots_per_node", "max_visits", "uplink_s", "downlink_s"):
             values = getattr(self, name)
             if len(values) == 1:
@@ -190,7 +192,7 @@ class Case(BaseModel):
         return len(self.stage_sizes)
 
     def starts(self, node: int) -> int:
-        """Microbatches that a node of stage 0 starts in one iteration."""
+        """Micro-batches that a node of stage 0 starts in one iteration."""
         return self.microbatches_per_node or self.slots_per_node[node] * self.rounds
 
     def scaled(self, *, links: ArrayLike = 1.0, lines: float = 1.0, passes: ArrayLike = 1.0) -> Case:

@@ -1,8 +1,8 @@
 """An event simulation that computes how long an iteration takes with a given plan.
 
-A microbatch runs forward along its path, returns to its first node for the loss, and runs backward along the same path.
+A micro-batch runs forward along its path, returns to its first node for the loss, and runs backward along the same path.
 A node computes one task at a time, in order of arrival. A forward pass takes one of the node's slots; the slot is free
-again when the microbatch's backward pass starts there. A forward pass that waits for a slot does not hold up other
+again when the micro-batch's backward pass starts there. A forward pass that waits for a slot does not hold up other
 tasks.
 
 Sending activations takes `link_s`. If the case has uplinks and downlinks, simultaneous transfers share them with
@@ -38,12 +38,11 @@ FORWARD, LOSS, BACKWARD = 0, 1, 2
 SAME_TIME_S = 1e-12
 NOTHING = 1e-9
 """A transfer has ended when less than this share of its payload is left; rounding can leave a remainder."""
-NUM_VARIANTS = 8
 
 Paths = NDArray[np.int32]
 Numbers = NDArray[np.float64]
 Event = tuple[float, int, int]
-"""(time, microbatch, task): the task arrives at its node. (time, microbatch, ~task): the transfer to that task's node
+"""(time, micro-batch, task): the task arrives at its node. (time, micro-batch, ~task): the transfer to that task's node
 begins. (time, −1 − node, 0): the node is free."""
 
 
@@ -58,11 +57,11 @@ class Done(NamedTuple):
 
 
 class _Step(NamedTuple):
-    """One task of a microbatch.
+    """One task of a micro-batch.
 
     Args:
         link_s: time to send its result to the node of the next task.
-        left_s: time from the task's arrival to the end of the microbatch's last task, if nothing has to wait.
+        left_s: time from the task's arrival to the end of the micro-batch's last task, if nothing has to wait.
     """
 
     node: int
@@ -90,7 +89,8 @@ class Simulator:
     """
 
     def __init__(self, case: Case, *, is_native: bool = True) -> None:
-        self._case, self._function = case, _compiled() if is_native else None
+        self._case = case
+        self._function = _compiled() if is_native else None
         self._steps = functools.lru_cache(1 << 14)(functools.partial(_steps_of, case))
         times = (case.forward_s, case.link_s, case.uplink_s, case.downlink_s)
         self._arrays: list[NDArray[Any]] = [np.array(each, dtype=np.float64) for each in times]
@@ -103,8 +103,8 @@ class Simulator:
         """Seconds until the last backward pass has ended; infinite if that never happens, or happens after `cutoff_s`.
 
         Args:
-            paths: [microbatches, path length], C-contiguous, in the order in which microbatches start.
-            ends: [microbatches], receives the time at which each microbatch ended if the result is finite.
+            paths: [micro-batches, path length], C-contiguous, in the order in which micro-batches start.
+            ends: [micro-batches], receives the time at which each micro-batch ended if the result is finite.
         """
         if self._function is None:
             steps = [self._steps(tuple(path)) for path in paths.tolist()]
@@ -129,47 +129,19 @@ def _compiled() -> ctypes._FuncPointer | None:
 
 
 def simulate(case: Case, plan: Plan) -> tuple[float, list[Done]]:
-    """The iteration's seconds and its tasks in order; infinity if microbatches wait for each other forever."""
+    """The iteration's seconds and its tasks in order; infinity if micro-batches wait for each other forever."""
     iteration = _Iteration(case, [_steps_of(case, path) for path in plan.paths])
     return iteration.run(math.inf, np.empty(len(plan.paths))) + case.closing_s, iteration.done
 
 
-# ---- varying times of transfers and passes
-
-
-def expected_s(case: Case, plan: Plan) -> float:
-    """Mean seconds per iteration over the variants of the case.
-
-    The planner searches with the case itself and finds plans that depend on its exact times. Such plans take longer as
-    soon as the times vary, so this mean is the better estimate.
-    """
-    paths, drawn = np.array(plan.paths, dtype=np.int32), variants(case)
-    return sum(Simulator(each).run(paths, ends=np.empty(len(paths))) for each in drawn) / len(drawn) + case.closing_s
-
-
-@functools.lru_cache(2)
-def variants(case: Case) -> tuple[Case, ...]:
-    """Copies of the case with random changes to its times, or only the case itself if its `spread` is 0.
-
-    The copies come in pairs: times that are longer in the first are shorter in the second by the same factor.
-    """
-    found, rng, size = [], np.random.default_rng(0), case.num_nodes
-    for _ in range(NUM_VARIANTS // 2 if case.spread else 0):
-        links, passes = rng.normal(0.0, case.spread, (size, size)), rng.normal(0.0, case.spread / 2, size)
-        found += [case.scaled(links=np.exp(sign * links), passes=np.exp(sign * passes)) for sign in (1.0, -1.0)]
-    return tuple(found) or (case,)
-
-
-# ---- the simulation in Python
-
-
 def _steps_of(case: Case, path: Sequence[int]) -> tuple[_Step, ...]:
-    """The tasks of a microbatch on this path, in order."""
+    """The tasks of a micro-batch on this path, in order."""
     nodes = (*path, path[0], *reversed(path))
     kinds = (*[FORWARD] * len(path), LOSS, *[BACKWARD] * len(path))
     factors = (1.0, case.loss_multiplier, case.backward_multiplier)
     links = (*(0.0 if a == b else case.link_s[a][b] for a, b in pairwise(nodes)), 0.0)
-    steps, left_s = [], 0.0
+    steps = []
+    left_s = 0.0
     for node, kind, link_s in reversed([*zip(nodes, kinds, links, strict=True)]):
         duration_s = factors[kind] * case.forward_s[node]
         left_s = left_s + link_s + duration_s
@@ -178,29 +150,34 @@ def _steps_of(case: Case, path: Sequence[int]) -> tuple[_Step, ...]:
 
 
 class _Iteration:
-    """One simulated iteration. `steps` are the tasks of every microbatch."""
+    """One simulated iteration. `steps` are the tasks of every micro-batch."""
 
     def __init__(self, case: Case, steps: Sequence[tuple[_Step, ...]]) -> None:
-        self._case, self._steps = case, steps
+        self._case = case
+        self._steps = steps
         self._events: list[Event] = [(0.0, number, 0) for number in range(len(steps))]
         self._lines = _Lines(case, steps, self._events) if case.uplink_s else None
         self.done: list[Done] = []
 
     def run(self, cutoff_s: float, ends: Numbers) -> float:
         """See `Simulator.run`."""
-        case, events = self._case, self._events
-        free_at, slots = [0.0] * case.num_nodes, list(case.slots_per_node)
+        case = self._case
+        events = self._events
+        free_at = [0.0] * case.num_nodes
+        slots = list(case.slots_per_node)
         wakes = [False] * case.num_nodes  # whether the event that the node is free is queued
-        # Waiting tasks as (arrival, microbatch, task). Only forward passes need a slot.
+        # Waiting tasks as (arrival, micro-batch, task). Only forward passes need a slot.
         forward: list[list[Event]] = [[] for _ in free_at]
         others: list[list[Event]] = [[] for _ in free_at]
-        num_left, latest = len(self._steps), 0.0
+        num_left = len(self._steps)
+        latest = 0.0
         while True:
             if self._lines:
                 self._lines.carry()
             if not events:
                 return math.inf if num_left else latest
-            now, touched = events[0][0], set()
+            now = events[0][0]
+            touched = set()
             # All events of this moment are handled before any node chooses its next task.
             while events and events[0][0] <= now + SAME_TIME_S and events[0][2] >= 0:
                 _, number, task = heappop(events)
@@ -229,7 +206,9 @@ class _Iteration:
                     free_at[node] = end + (case.gap_s if task else case.gap_first_s)
                     self.done.append(Done(node, number, kind, now, end))
                     if task + 1 == len(self._steps[number]):
-                        num_left, latest, ends[number] = num_left - 1, max(latest, end), end
+                        num_left = num_left - 1
+                        latest = max(latest, end)
+                        ends[number] = end
                     elif self._lines and self._steps[number][task + 1].node != node:
                         heappush(events, (end, number, ~(task + 1)))
                     else:
@@ -240,7 +219,7 @@ class _Iteration:
 
 
 @dataclass(slots=True)
-class _Transfer:
+class _LineTransfer:
     """A running transfer.
 
     Args:
@@ -267,11 +246,13 @@ class _Lines:
     """
 
     def __init__(self, case: Case, steps: Sequence[tuple[_Step, ...]], events: list[Event]) -> None:
-        self._case, self._steps, self._events = case, steps, events
+        self._case = case
+        self._steps = steps
+        self._events = events
         self._speeds = [1.0 / each if each > 0.0 else math.inf for each in (*case.uplink_s, *case.downlink_s)]
-        self._transfers: list[_Transfer] = []
+        self._transfers: list[_LineTransfer] = []
         self._now = 0.0
-        self._first: _Transfer | None = None
+        self._first: _LineTransfer | None = None
         """The transfer that ends first."""
 
     def carry(self) -> None:
@@ -286,17 +267,20 @@ class _Lines:
                 return
 
     def _begin(self, now: float, number: int, task: int) -> None:
-        case, sender, receiver = self._case, self._steps[number][~task - 1].node, self._steps[number][~task].node
-        link_s, line_s = case.link_s[sender][receiver], max(case.uplink_s[sender], case.downlink_s[receiver])
+        case = self._case
+        sender = self._steps[number][~task - 1].node
+        receiver = self._steps[number][~task].node
+        link_s = case.link_s[sender][receiver]
+        line_s = max(case.uplink_s[sender], case.downlink_s[receiver])
         if line_s > 0.0:
             self._advance(now)
             lines = sender, case.num_nodes + receiver
-            self._transfers.append(_Transfer(lines, max(link_s - line_s, 0.0), number, ~task))
+            self._transfers.append(_LineTransfer(lines, max(link_s - line_s, 0.0), number, ~task))
             self._share()
         else:
             heappush(self._events, (now + link_s, number, ~task))
 
-    def _end(self, first: _Transfer) -> None:
+    def _end(self, first: _LineTransfer) -> None:
         self._advance(first.end_s)
         first.left = 0.0  # exactly, despite rounding
         for each in self._transfers:
@@ -312,7 +296,8 @@ class _Lines:
 
     def _share(self) -> None:
         """Compute the speed and the end of every transfer."""
-        free, waiting = self._speeds.copy(), self._transfers
+        free = self._speeds.copy()
+        waiting = self._transfers
         num = Counter(line for each in waiting for line in each.lines)  # transfers whose speed is not known yet
         while waiting:
             order = [line for each in waiting for line in each.lines]

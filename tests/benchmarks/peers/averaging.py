@@ -23,7 +23,7 @@ from hivemind.averaging.control import StepControl
 from hivemind.compression import Uniform8BitQuantization
 from torch import Tensor
 
-from averaging.replica import FlatParameters
+from averaging.flat_parameters import FlatParameters
 from model.optim import build_optimizer, set_learning_rate
 from model.transformer import Transformer
 from protocol.manifest import ModelSpec

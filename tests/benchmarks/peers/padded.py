@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 from unittest.mock import patch
 
-from model.data.shards import RoundBatches
+from model.data.batches import RoundBatches
 from node.__main__ import main as node_main
-from node.training.trainer import StepStats, Trainer
+from node.training.trainer import Trainer
+from node.training.training_state import StepStats
 
 T = TypeVar("T")
 
@@ -69,5 +70,5 @@ def padded_main(step_s: float, log: Path) -> None:
             yield steps.run(lambda: [*super(PaddedTrainer, self).step(batches)][-1])
 
     # With the same priority as hivemind's peers, so that other programs slow down both equally.
-    with patch("node.peer.peer.Trainer", PaddedTrainer), patch("node.machine.compute.NICENESS", os.nice(0)):
+    with patch("node.peer.whole_model.Trainer", PaddedTrainer), patch("node.machine.compute.NICENESS", os.nice(0)):
         node_main()

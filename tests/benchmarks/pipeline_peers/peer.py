@@ -11,6 +11,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 from unittest.mock import patch
@@ -20,19 +21,19 @@ import uvloop
 
 from node.events.log import EventLog
 from node.machine.compute import ThreadCompute
-from node.pipeline.messages import ActivationCodec
-from node.pipeline.microbatches import StageTerms
+from node.pipeline.codec import ActivationCodec
+from node.pipeline.iterations import Iterations
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
-from node.pipeline.steps import Iterations
+from node.pipeline.terms import StageTerms
 from node.pipeline.trainer import StageTrainer
 from node.swarm.service import HEARTBEAT_S
-from protocol.directory import PeerRecord
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.manifest import Manifest
+from protocol.records import PeerRecord
 from protocol.transport import Stream
 from protocol.wire import read_bulk, write_bulk
 from tests.benchmarks.sync_peers.driver import Json, read_command, reply, used_cpu_s
@@ -49,7 +50,7 @@ NUM_TRIES = 60
 
 
 class PaddedCompute(ThreadCompute):
-    """Makes each pass take a given time, as on a slower processor: after the computation, the compute thread sleeps.
+    """Makes each pass take a given time, as on a slower CPU: after the computation, the compute thread sleeps.
 
     Args:
         durations_s: durations by the name of the function that computes the pass.
@@ -116,7 +117,7 @@ class BenchmarkPeer:
         self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
         self._stages.update({PeerId(peer): Holder(stage=held) for peer, held in holders.items()})
         self._failures: Counter[str] = Counter()
-        events.listen(lambda event, fields: self._failures.update([f"{event}: {fields['reason']}"]))
+        events.listen(lambda event: self._failures.update([f"{event.NAME}: {asdict(event)['reason']}"]))
         terms = StageTerms(
             run=run.run_id, codec=codec, slots=spec.slots, per_origin=spec.microbatches, hop_timeout_s=TIMEOUT_S
         )

@@ -5,18 +5,24 @@ import contextlib
 import random
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 from unittest import mock
 
 from torch import Tensor
 
+from node.events.event import NodeEvent
 from node.events.log import EventLog
-from node.peer.peer import Peer, PeerOptions
+from node.events.training import (
+    ExchangeEnded,
+)
+from node.peer.options import PeerOptions
+from node.peer.peer import Peer
 from node.swarm.service import Resources
 from node.training.trainer import Trainer
 from protocol.directory import validate_entry
 from protocol.identity import Identity
-from protocol.simulated.network import MemoryTransport, run_virtual
+from protocol.simulated.network import MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 from tests.node.virtual_swarm import StepCompute
 from tests.protocol.uplinks import SharedUplinks
@@ -147,9 +153,9 @@ class _Swarm:
             finally:
                 self._sent_bytes += transport.traffic.sent_bytes
 
-    def _count(self, event: str, fields: dict[str, Any]) -> None:
-        if event == "exchange" and fields["round"] < self._row.rounds:  # not the final averaging
-            self._exchanges[fields["outcome"]] += 1
+    def _count(self, event: NodeEvent) -> None:
+        if isinstance(event, ExchangeEnded) and event.round < self._row.rounds:  # not the final averaging
+            self._exchanges[event.outcome] += 1
 
     async def _sleep_until(self, round: float) -> None:
         await asyncio.sleep(round * self._round_s - asyncio.get_running_loop().time())

@@ -2,7 +2,8 @@
 
 import torch
 
-from model.data.shards import RoundBatches, ShardIndex, decode_tokens
+from model.data.batches import RoundBatches
+from model.data.shards import ShardIndex, decode_tokens
 from node.training.trainer import Trainer
 from protocol.identity import BlobId
 from tests.benchmarks.rivals import diloco

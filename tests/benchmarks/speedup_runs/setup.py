@@ -12,10 +12,11 @@ from torch import Tensor
 from model.data.corpus import iter_stdlib
 from model.data.shards import decode_tokens
 from node.organiser.new_run import RunRequest, make_run
-from node.training.trainer import Recipe, Trainer
+from node.training.recipe import Recipe
+from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
-from protocol.manifest import SignedManifest
+from protocol.signed_manifest import SignedManifest
 from tests.benchmarks.speedup_runs.rows import Row
 from tests.node.runs import ORGANISER
 
@@ -64,7 +65,7 @@ class Setup:
 
     def new_trainer(self) -> Trainer:
         """A trainer of the whole model with its initial weights."""
-        return Trainer(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(sequences_at_once=8))
+        return Trainer(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
 
     def loss(self, weights: Mapping[str, Tensor]) -> float:
         """The held-out loss of the whole model with these weights, in nats per token."""

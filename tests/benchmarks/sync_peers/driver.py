@@ -52,7 +52,7 @@ def drift(theta: Tensor, random: torch.Generator) -> None:
 
 
 def used_cpu_s() -> float:
-    """Processor time that this process and its child processes have used so far."""
+    """CPU time that this process and its child processes have used so far."""
     own = psutil.Process()
     return sum(sum(process.cpu_times()[:2]) for process in (own, *own.children(recursive=True)))
 

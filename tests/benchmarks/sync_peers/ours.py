@@ -19,9 +19,9 @@ import uvloop
 
 from averaging.averager import Averager
 from averaging.replica import Replica
-from kernels.native import in_huge_pages
+from kernels.huge_pages import in_huge_pages
 from protocol.identity import Identity, PeerId, RunId
-from protocol.libp2p.daemon import Libp2pStream
+from protocol.libp2p.streams import Libp2pStream
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.transport import Stream
 from tests.averaging.replicas import TrustingAdmission

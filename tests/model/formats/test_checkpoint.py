@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import itertools
 import json
-import os
 import random
 from collections.abc import Callable
 from multiprocessing.connection import Connection
@@ -14,12 +13,13 @@ from typing import Any
 import pytest
 import torch
 
-from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint, write_durably
+from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from model.formats.weights import encode_chunks
 from protocol.errors import CheckpointError
+from protocol.files import write_atomically
 from tests.net.process import FORKS
+from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import flip_bit
-from tests.protocol.test_blobs import largest_file
 
 _SHAPES = {"small": (100,), "large": (400_000,)}
 
@@ -62,7 +62,7 @@ def test_a_checkpoint_is_read_back_and_the_last_two_are_kept(tmp_path: Path) -> 
 
 
 def test_a_checkpoint_of_an_earlier_version_is_read_and_later_removed(tmp_path: Path) -> None:
-    data = write_durably(tmp_path / "00000004-0000.safetensors", encode_chunks(tensors_of(4)))
+    data = write_atomically(tmp_path / "00000004-0000.safetensors", encode_chunks(tensors_of(4)))
     file = {"name": data.name, "sha256": hashlib.sha256(data.read_bytes()).hexdigest()}
     description = json.dumps({"files": [file], "meta": {"step": 40}}).encode()
     (tmp_path / "00000004.json").write_bytes(hashlib.sha256(description).hexdigest().encode() + b"\n" + description)
@@ -71,24 +71,6 @@ def test_a_checkpoint_of_an_earlier_version_is_read_and_later_removed(tmp_path: 
     assert generations(tmp_path) == [4, 4, 5]
     save(tmp_path, 6)
     assert generations(tmp_path) == [5, 6]
-
-
-def test_a_file_gets_its_name_after_its_content_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    steps: list[str] = []
-    real_fsync, real_replace = os.fsync, os.replace
-
-    def fsync(descriptor: int) -> None:
-        steps.append(f"flush {Path(os.readlink(f'/proc/self/fd/{descriptor}')).name}")
-        real_fsync(descriptor)
-
-    def replace(source: Path, target: Path) -> None:
-        steps.append(f"rename to {target.name}")
-        real_replace(source, target)
-
-    monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(os, "replace", replace)
-    write_durably(tmp_path / "file", [b"new"])
-    assert steps == ["flush file.tmp", "rename to file", f"flush {tmp_path.name}"]
 
 
 def test_if_the_disk_is_full_the_previous_checkpoint_stays(tmp_path: Path) -> None:

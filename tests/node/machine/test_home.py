@@ -85,7 +85,7 @@ def test_a_stored_manifest_survives_a_full_disk(tmp_path: Path, run: Run, monkey
     def refuse(*_args: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(Path, "write_bytes", refuse)
+    monkeypatch.setattr(os, "fsync", refuse)
     keep_manifest(tmp_path, run[0])  # does not write, because the file is up to date
     (tmp_path / "manifest.bin").rename(tmp_path / "elsewhere.bin")
     with pytest.raises(UserError, match="No space left on device; free some space"):

@@ -9,10 +9,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from node.events.network import NoPublicAddress
 from node.machine.home import Home
 from node.organiser.serve import read_manifest, serve_run
 from protocol.identity import Identity
-from protocol.libp2p.daemon import DaemonConfig
+from protocol.libp2p.process import DaemonConfig
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.node.runs import ORGANISER, Run
 from tests.protocol.nodes import transport_in
@@ -47,7 +48,7 @@ async def test_the_organiser_is_warned_if_only_the_local_network_can_reach_the_n
     node = *home_and_manifest(tmp_path, run), DaemonConfig(runtime_dir=tmp_path, announce=announce)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(serve_run(*node, http=None, name="", events=events), timeout=30)
-    assert ("no_public_address" in [call.args[0] for call in events.emit.call_args_list]) == is_warned
+    assert (NoPublicAddress() in [call.args[0] for call in events.emit.call_args_list]) == is_warned
 
 
 @pytest.mark.net

@@ -7,9 +7,11 @@ import pytest
 
 from node.machine.home import Home
 from node.peer.join import _device_for, _find_manifest, _known_addresses, _relays, _remember_run, usable_device
-from node.peer.peer import PeerOptions, newer_run
+from node.peer.options import PeerOptions
+from node.peer.peer import newer_run
 from protocol.errors import UserError
-from protocol.manifest import MANIFEST_PROTOCOL, SignedManifest, publish_manifest
+from protocol.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
+from protocol.signed_manifest import SignedManifest
 from protocol.transport import Stream
 from protocol.wire import write_frame
 from tests.node.runs import ORGANISER, Run

@@ -2,90 +2,43 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 
-from model.formats.checkpoint import load_newest, save_checkpoint
-from node.results.trained_model import load_trained
-from node.training.gradients import FastestFormat
-from node.training.memory_estimate import Forecast
-from protocol.blobs import BlobStore
-from protocol.errors import CheckpointError, UserError, first_leaf
-from protocol.manifest import SignedManifest, publish_manifest
-from protocol.simulated.network import MemoryTransport, run_virtual
+from node.training.dtypes import FastestDtype
+from node.training.memory_estimate import MemoryEstimate
+from protocol.errors import UserError
+from protocol.manifest_transfer import publish_manifest
+from protocol.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
+from tests.node.peer.outcomes import NAMES, assert_one_model
 from tests.node.runs import ORGANISER, Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
-
-NAMES = ("a", "b", "c")
-
-
-def assert_one_model(swarm: VirtualSwarm, *names: str) -> None:
-    """All peers hold exactly the same weights, and report that they do."""
-    assert all(swarm.summaries[name].finished for name in names)
-    assert all(swarm.summaries[name].agreed for name in names)
-    assert all(torch.equal(swarm.weights(names[0]), swarm.weights(name)) for name in names)
-
-
-@pytest.mark.parametrize(("num_peers", "partners"), [(2, 2), (3, "all"), (4, 2), (5, 1)])
-def test_peers_learn_together_and_save_the_same_final_model(
-    run: Run, tmp_path: Path, num_peers: int, partners: int | str
-) -> None:
-    swarm = VirtualSwarm(changed(run, sync__partners=partners, sync__total_rounds=4), tmp_path)
-    names = "abcde"[:num_peers]
-    swarm.train(*names)
-    assert_one_model(swarm, *names)
-    for name, summary in swarm.summaries.items():
-        assert summary.exchanges_ok > 0
-        assert summary.val_loss_start is not None
-        assert summary.val_loss_end is not None
-        assert summary.val_loss_end < summary.val_loss_start - 0.3
-        saved = load_newest(swarm.folder(name) / "checkpoints")
-        assert saved is not None
-        assert torch.equal(saved.tensors["replica.base"], swarm.weights(name))
-
-
-def test_peers_agree_on_a_model_even_if_measuring_its_loss_takes_longer_than_a_round(run: Run, tmp_path: Path) -> None:
-    swarm = VirtualSwarm(changed(run, sync__round_s=1.0, sync__total_rounds=12), tmp_path)
-    swarm.train("a", "b", call_s=1.2)
-    assert_one_model(swarm, "a", "b")
-
-
-def test_a_peer_without_others_finishes_the_run_alone(run: Run, tmp_path: Path) -> None:
-    swarm = VirtualSwarm(changed(run, sync__total_rounds=3), tmp_path)
-    swarm.train("a")
-    assert swarm.summaries["a"].finished
-    assert swarm.summaries["a"].agreed
-    assert swarm.summaries["a"].exchanges_ok == 0
 
 
 def test_the_owner_can_choose_how_a_peer_trains_and_its_measurements_are_kept(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.training.gradients.fast_dtype", lambda device: torch.bfloat16)
+    monkeypatch.setattr("node.training.dtypes.fast_dtype", lambda device: torch.bfloat16)
     swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
-    for at_once, seconds in ((1, {"bf16": 2.0, "fp32": 1.0}), (1, {}), (2, {})):
-        monkeypatch.setattr(FastestFormat, "measure", lambda self, _, seconds=seconds: self.seconds.update(seconds))
-        swarm.train("a", max_rounds=1, precision="auto", sequences_at_once=at_once)
+    for micro_batch_size, seconds in ((1, {"bf16": 2.0, "fp32": 1.0}), (1, {}), (2, {})):
+        monkeypatch.setattr(FastestDtype, "measure", lambda self, _, seconds=seconds: self.seconds.update(seconds))
+        swarm.train("a", max_rounds=1, precision="auto", micro_batch_size=micro_batch_size)
     swarm.train("a", max_rounds=1, precision="fp32", saves_memory=True)
     *told, last = (fields for event, fields in swarm.recorded["a"] if event == "training")
-    assert [(each["precision"], each["at_once"]) for each in told] == [("fp32", 1), ("fp32", 1), ("bf16", 2)]
-    assert (last["precision"], last["optimizer"], last["recomputes"]) == ("fp32", "stateless", True)
-    monkeypatch.setattr(Forecast, "needed_bytes", lambda _, stage=None, at_once=1, **__: 2**50 * (at_once - 1))
-    with pytest.raises(BaseExceptionGroup) as raised:
-        swarm.train("a", sequences_at_once=3)
-    assert raised.group_contains(
-        UserError, match="--at-once 3 needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free"
+    assert [(each["precision"], each["micro_batch_size"]) for each in told] == [("fp32", 1), ("fp32", 1), ("bf16", 2)]
+    assert (last["precision"], last["optimizer"], last["activation_checkpointing"]) == ("fp32", "stateless", True)
+    monkeypatch.setattr(
+        MemoryEstimate, "needed_bytes", lambda _, stage=None, micro_batch_size=1, **__: 2**50 * (micro_batch_size - 1)
     )
-
-
-def test_without_averaging_each_peer_keeps_its_own_model(run: Run, tmp_path: Path) -> None:
-    swarm = VirtualSwarm(changed(run, sync__partners=0, sync__total_rounds=2), tmp_path)
-    swarm.train("a", "b")
-    assert not torch.equal(swarm.weights("a"), swarm.weights("b"))
-    assert all(summary.exchanges_ok == 0 for summary in swarm.summaries.values())
+    with pytest.raises(BaseExceptionGroup) as raised:
+        swarm.train("a", micro_batch_size=3)
+    assert raised.group_contains(
+        UserError, match="--micro-batch-size 3 needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free"
+    )
 
 
 @virtual
@@ -134,23 +87,6 @@ async def test_a_peer_that_returns_soon_continues_from_its_checkpoint(run: Run, 
     assert swarm.summaries["a"].rounds == 1
 
 
-def test_the_final_model_is_saved_as_soon_as_there_is_space(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    full = iter(range(8))
-
-    def save(*arguments: Any, **options: Any) -> None:
-        if next(full, None) is not None:
-            raise CheckpointError("No space left on device")
-        save_checkpoint(*arguments, **options)
-
-    monkeypatch.setattr("node.state.snapshots.save_checkpoint", save)
-    swarm = VirtualSwarm(changed(run, sync__total_rounds=2), tmp_path)
-    swarm.train("a")
-    events = [event for event, _ in swarm.recorded["a"]]
-    assert events.index("checkpoint_saved") < events.index("finished")
-
-
 def test_a_run_whose_peers_all_slept_continues_where_it_stopped(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,26 +133,6 @@ async def test_a_peer_that_returns_late_downloads_the_weights_of_the_others(run:
 
 
 @virtual
-async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_replace(run: Run, tmp_path: Path) -> None:
-    swarm = VirtualSwarm(changed(run, sync__total_rounds=6), tmp_path)
-    async with swarm.organiser() as home:
-        await swarm.live("left early", max_rounds=3)
-        assert load_trained(home, None).round < 6
-        async with asyncio.TaskGroup() as tasks:
-            swarm.start(tasks, *NAMES[:2])
-        for name in ("left early", "a"):
-            await swarm.live(name)
-        assert_one_model(swarm, *NAMES[:2], "left early")
-        with pytest.raises(ExceptionGroup) as caught:
-            await swarm.live("late")
-        assert "ask its organiser for the model" in str(first_leaf(caught.value))
-    trained = load_trained(home, None)
-    assert trained.round == 6
-    assert torch.equal(torch.cat([p.detach().flatten() for p in trained.model.parameters()]), swarm.weights("a"))
-    assert len(BlobStore(home.blobs).blobs()) == len(run[1].blobs()) + 1, "older copies must be deleted"
-
-
-@virtual
 async def test_if_no_other_peer_trains_a_new_one_continues_from_the_copy_of_the_organiser(
     run: Run, tmp_path: Path
 ) -> None:
@@ -226,20 +142,6 @@ async def test_if_no_other_peer_trains_a_new_one_continues_from_the_copy_of_the_
     async with swarm.organiser():  # also after a restart
         await swarm.live("second", max_rounds=1)
     assert [event["donors"] for event in swarm.events("second", "state_adopted")] == [1]
-
-
-@pytest.mark.parametrize("event", ["exchange", "final_averaging"])
-@virtual
-async def test_the_others_end_with_one_model_if_a_peer_crashes(run: Run, tmp_path: Path, event: str) -> None:
-    swarm = VirtualSwarm(changed(run, sync__total_rounds=3), tmp_path)
-    async with asyncio.TaskGroup() as tasks:
-        survivors = [tasks.create_task(swarm.live(name)) for name in NAMES]
-        victim = tasks.create_task(swarm.live("victim"))
-        await swarm.until("a", event)
-        swarm.network.crash(swarm.peers["victim"].progress.peer)
-        victim.cancel()
-        await asyncio.wait(survivors)
-    assert_one_model(swarm, *NAMES)
 
 
 @pytest.mark.parametrize("event", ["training", "exchange", "final_averaging"])
@@ -257,17 +159,6 @@ async def test_a_peer_can_leave_within_seconds_at_any_time(run: Run, tmp_path: P
     assert_one_model(swarm, *NAMES[1:])
 
 
-@virtual
-async def test_a_peer_whose_partner_left_does_not_claim_to_hold_the_common_model(run: Run, tmp_path: Path) -> None:
-    swarm = VirtualSwarm(changed(run, sync__total_rounds=8), tmp_path)
-    async with asyncio.TaskGroup() as tasks:
-        swarm.start(tasks, "last", "other")
-        await swarm.until("last", "exchange", outcome="averaged")
-        swarm.peers["other"].stop()
-    assert swarm.summaries["last"].finished
-    assert not swarm.summaries["last"].agreed
-
-
 @pytest.mark.parametrize("others", [("b",), ("b", "c")])
 @virtual
 async def test_peers_that_started_apart_soon_train_in_the_same_round(
@@ -278,7 +169,7 @@ async def test_peers_that_started_apart_soon_train_in_the_same_round(
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(swarm.live("a"))
         await swarm.until("a", "step", round=20)
-        swarm.network.partition([swarm.peers["a"].progress.peer])
+        swarm.network.partition([swarm.peers["a"].session.announcement.peer])
         for name in others:
             tasks.create_task(swarm.live(name))
             await swarm.until(name, "step", round=1)

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from model.data.shards import decode_tokens, heldout_batches
+from model.data.batches import heldout_batches
+from model.data.shards import decode_tokens
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
 from model.optim import InnerOptimizer
@@ -18,12 +19,14 @@ from node.organiser.new_run import RunRequest, make_run
 from node.pipeline.trainer import StageTrainer
 from node.results.trained_model import load_trained
 from node.training.initial_model import max_weights_bytes
-from node.training.memory_estimate import MEMORY_MARGIN, Forecast
-from node.training.trainer import Recipe, Trainer
+from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from node.training.recipe import Recipe
+from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from protocol.manifest import Manifest, SignedManifest
+from protocol.manifest import Manifest
+from protocol.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
 from tests.node.runs import ORGANISER, TINY, Run, write_corpus
 
@@ -168,15 +171,17 @@ def test_a_model_on_the_hub_is_checked_before_its_weights_are_downloaded(
 
 def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path, inner__sequence_tokens=64, inner__step_sequences=8)
-    needed = int(Forecast(signed.manifest).needed_bytes() * MEMORY_MARGIN)
-    assert Forecast(signed.manifest, needed + 1).fits()
-    assert not Forecast(signed.manifest, needed - 1).fits()
-    assert Forecast(signed.manifest, needed - 1).problem() is None
+    needed = int(MemoryEstimate(signed.manifest).needed_bytes() * MEMORY_MARGIN)
+    assert MemoryEstimate(signed.manifest, needed + 1).fits()
+    assert not MemoryEstimate(signed.manifest, needed - 1).fits()
+    assert MemoryEstimate(signed.manifest, needed - 1).problem() is None
 
 
 def test_saving_memory_helps_on_graphics_cards_too(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path)
-    normal, saving = (Forecast(signed.manifest, device="cuda").needed_bytes(saves_memory=s) for s in (False, True))
+    normal, saving = (
+        MemoryEstimate(signed.manifest, device="cuda").needed_bytes(saves_memory=s) for s in (False, True)
+    )
     assert saving < 0.5 * normal
 
 

@@ -1,10 +1,8 @@
-"""Small planning problems, records, and real stages on a simulated network, for the tests of pipelines."""
+"""Real stages of a small model on a simulated network, for the tests of pipelines."""
 
 import asyncio
-import itertools
-import random
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from types import TracebackType
@@ -13,106 +11,32 @@ from typing import Any, ParamSpec, Self, TypeVar
 import torch
 from torch import Tensor
 
-from model.formats.weights import initialise
+from model.initial_weights import initialise
 from model.transformer import Stage, Transformer
 from node.events.log import EventLog
-from node.pipeline.messages import ActivationCodec
-from node.pipeline.microbatches import StageTerms
-from node.pipeline.planning.problem import Case, Plan
+from node.pipeline.codec import ActivationCodec
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
-from node.pipeline.trainer import StageWorker
-from protocol.directory import PeerRecord, SnapshotRef, SwarmView
-from protocol.identity import Identity, PeerId, RunId
+from node.pipeline.terms import StageTerms
+from node.pipeline.worker import StageWorker
+from protocol.identity import PeerId
 from protocol.manifest import Manifest
-from protocol.simulated.network import LinkSpec, MemoryNetwork, MemoryTransport
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.transport import Transport
 from tests.model.shapes import SIX_LAYERS
-from tests.node.pipeline.planning import referee
+from tests.node.pipeline.records import RUN, peer_id
 from tests.node.virtual_swarm import VirtualCompute
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 CONFIG = SIX_LAYERS
-RUN = RunId("5a" * 32)
 SEQUENCES, TOKENS = 2, 16
 PER_MICROBATCH = SEQUENCES * TOKENS
 STEP_S = 0.1
 FORWARD, LOSS, BACKWARD = "_run_forward", "_run_loss", "_run_backward"
 """The functions that compute the passes, for `StallingCompute`."""
-
-# ---- planning problems
-
-
-def case_fields(seed: int, **fields: Any) -> dict[str, Any]:
-    """A random planning problem with six to fifteen nodes in three to five stages, as decoded JSON."""
-    rng = random.Random(seed)
-    num_stages, size = rng.randint(3, 5), rng.randint(2, 3)
-    nodes = range(num_stages * size)
-    return {
-        "name": f"drawn {seed}",
-        "num_nodes": len(nodes),
-        "stage_sizes": [size] * num_stages,
-        "path_length": num_stages - 1,
-        "slots_per_node": rng.randint(1, 3),
-        "rounds": rng.randint(1, 2),
-        "forward_s": [round(rng.uniform(0.5, 3.0), 2) for _ in nodes],
-        "backward_multiplier": 1.5,
-        "loss_multiplier": 0.25,
-        "gap_s": 0.13,
-        "gap_first_s": 0.09,
-        "link_s": [[0.0 if a == b else round(rng.uniform(0.1, 2.0), 2) for b in nodes] for a in nodes],
-    } | fields
-
-
-def drawn_case(seed: int, **fields: Any) -> Case:
-    """The same problem as a `Case`."""
-    return Case.model_validate(case_fields(seed, **fields))
-
-
-def violations(case: Case, plan: Plan) -> list[str]:
-    """The rules of the case that a plan breaks, in words."""
-    return referee.violations(case.model_dump(mode="json"), plan.to_json())
-
-
-# ---- records
-
-
-def identity(number: int) -> Identity:
-    """The identity of peer `number`."""
-    return Identity.generate(bytes([number]) * 32)
-
-
-def peer_id(number: int) -> PeerId:
-    """The id of peer `number`."""
-    return identity(number).peer_id
-
-
-def record(number: int, stage: int | None, **fields: Any) -> PeerRecord:
-    """The record of peer `number`, which trains this stage."""
-    known = {"run": RUN, "role": "trainer", "state": "training", "sequence": 1, "sent_at_s": 0.0}
-    return PeerRecord.model_validate({"peer": peer_id(number), "stage": stage} | known | fields)
-
-
-class FixedView(SwarmView):
-    """A directory with these records of live peers and of peers that have left."""
-
-    def __init__(self, *records: PeerRecord, departed: Iterable[PeerRecord] = ()) -> None:
-        self.records = {PeerId(each.peer): each for each in records}
-        self.departed = {PeerId(each.peer): each for each in departed}
-        self.published: Iterator[list[SnapshotRef]] = iter(())
-        """The snapshots that the peers of stage 0 list after each refresh."""
-
-    @property
-    def peers(self) -> Mapping[PeerId, PeerRecord]:
-        return self.records
-
-    async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
-        for snapshots in itertools.islice(self.published, 1):
-            for peer in [each for each, r in self.records.items() if r.stage == 0]:
-                self.records[peer] = self.records[peer].model_copy(update={"snapshots": snapshots})
-        return self.records
 
 
 def staged_manifest(stages: int = 3, *, total_rounds: int = 0, **pipeline: Any) -> Manifest:
@@ -132,11 +56,8 @@ def staged_manifest(stages: int = 3, *, total_rounds: int = 0, **pipeline: Any) 
     )
 
 
-# ---- stages on a network
-
-
 def microbatches(count: int) -> list[Tensor]:
-    """Microbatches of random token ids [B, T + 1], always the same."""
+    """Micro-batches of random token ids [B, T + 1], always the same."""
     generator = torch.Generator().manual_seed(7)
     return [torch.randint(CONFIG.vocab_size, (SEQUENCES, TOKENS + 1), generator=generator) for _ in range(count)]
 
@@ -228,12 +149,12 @@ class Pipeline:
         return [self.at(stage).peer for stage in stages]
 
     def counted(self) -> list[int]:
-        """For each stage, how many microbatches its peers have counted in their gradients, all together."""
+        """For each stage, how many micro-batches its peers have counted in their gradients, all together."""
         tokens = [sum(p.worker.num_tokens for p in self.peers if p.stage == stage) for stage in range(self.num_stages)]
         return [each // PER_MICROBATCH for each in tokens]
 
     async def train(self, *paths: list[PeerId]) -> list[Any]:
-        """Send a microbatch along each path, all at the same time. Returns the loss of each, or its error."""
+        """Send a micro-batch along each path, all at the same time. Returns the loss of each, or its error."""
         servers = {each.peer: each.server for each in self.peers}
         sent = zip(microbatches(len(paths)), paths, strict=True)
         return await asyncio.gather(

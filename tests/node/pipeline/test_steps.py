@@ -4,7 +4,6 @@ import asyncio
 import math
 import weakref
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -13,16 +12,16 @@ import pytest
 import torch
 
 from model.data.shards import Tokens
-from model.formats.weights import initialise
+from model.initial_weights import initialise
 from model.transformer import Transformer
-from node.pipeline.assignment import Balance
+from node.pipeline.balance import Balance
 from node.pipeline.planning.live_planner import LivePlanner
-from node.pipeline.steps import Iterations, heldout_microbatches
+from node.pipeline.steps import heldout_microbatches
 from node.pipeline.trainer import StageTrainer
-from node.state.snapshots import StateSync
+from node.state.joining import Joining, Start
 from protocol.errors import TransportError
-from protocol.simulated.network import LinkSpec, run_virtual
-from tests.node.pipeline.stages import Pipeline
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import set_link, virtual
@@ -33,7 +32,7 @@ PASS_S = 0.4
 
 @pytest.fixture(scope="module")
 def staged(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """A run with three stages, of which each microbatch visits two."""
+    """A run with three stages, of which each micro-batch visits two."""
     torch.set_num_threads(1)
     return tiny_run(
         tmp_path_factory.mktemp("staged"),
@@ -49,13 +48,13 @@ def staged(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @pytest.fixture(scope="module")
 def two_stages(staged: Run) -> Run:
-    """A run with two stages, of which each microbatch visits both."""
+    """A run with two stages, of which each micro-batch visits both."""
     return changed(staged, pipeline__stages=2, pipeline__skip_ratio=0.0)
 
 
 def stages(swarm: VirtualSwarm) -> dict[str, int | None]:
     """The current stage of each peer."""
-    return {name: peer.progress.stage for name, peer in swarm.peers.items()}
+    return {name: peer.session.announcement.stage for name, peer in swarm.peers.items()}
 
 
 def losses(swarm: VirtualSwarm) -> list[float]:
@@ -110,26 +109,6 @@ def test_held_out_microbatches_are_spread_over_the_whole_held_out_set() -> None:
 
 
 @virtual
-async def test_the_length_of_an_iteration_does_not_include_the_inner_step() -> None:
-    """The planner compares it with the length of a simulated iteration, which has no inner step."""
-    async with Pipeline(2) as pipeline:
-        peer = pipeline.at(1)
-        peer.compute.stalls["step"] = 30.0
-
-        def step() -> int:
-            return 0
-
-        trainer: Any = SimpleNamespace(stage=1, step=step)
-        asyncio.get_running_loop().call_later(2.0, peer.server.microbatches.note_end, pipeline.at(0).peer, 0)
-        stats = await Iterations(peer.server, trainer, choose_paths=lambda *_: []).run(timeout_s=60.0)
-        assert stats.is_complete
-        assert stats.seconds == pytest.approx(2.0)
-
-
-# ---- peers that join, leave, fail or move
-
-
-@virtual
 async def test_training_goes_on_when_peers_join_leave_crash_or_become_very_slow(staged: Run, tmp_path: Path) -> None:
     swarm = VirtualSwarm(changed(staged, sync__total_rounds=10), tmp_path)
     async with asyncio.TaskGroup() as tasks:
@@ -140,7 +119,7 @@ async def test_training_goes_on_when_peers_join_leave_crash_or_become_very_slow(
         held = stages(swarm)
         origin, other, slow = (next(n for n in NAMES if held[n] == stage) for stage in (0, 1, 2))
         swarm.peers[origin].stop()
-        swarm.network.crash(swarm.peers[other].progress.peer)
+        swarm.network.crash(swarm.peers[other].session.announcement.peer)
         lives[other].cancel()
         compute = swarm.peers[slow].session.compute
         with mock.patch.object(compute, "_seconds", 12.0):  # a pass takes longer than two rounds
@@ -195,10 +174,10 @@ def test_a_broken_link_delays_only_a_few_iterations(two_stages: Run, tmp_path: P
                 tasks.create_task(swarm.live(name, step_s=0.1))
             for name in NAMES[:4]:
                 await swarm.until(name, "iteration", number=cut_at)
-            peers = {peer.progress.stage: peer.progress.peer for peer in swarm.peers.values()}
+            peers = {peer.session.announcement.stage: peer.session.announcement.peer for peer in swarm.peers.values()}
             set_link(swarm.network, peers[0], peers[1], LinkSpec(latency_s=1e6))
 
-    # Plans are disabled, because with a plan no microbatch might use the broken link.
+    # Plans are disabled, because with a plan no micro-batch might use the broken link.
     with mock.patch.object(LivePlanner, "_make", mock.AsyncMock()):
         run_virtual(story())
     for name in NAMES[:4]:
@@ -210,14 +189,14 @@ def test_a_broken_link_delays_only_a_few_iterations(two_stages: Run, tmp_path: P
 
 @virtual
 async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged: Run, tmp_path: Path) -> None:
-    """It uses a copy of the stage. test_recovery.py has what happens if there is none."""
+    """It uses a copy of the stage. The case without a copy has its own tests."""
     swarm = VirtualSwarm(changed(staged, sync__total_rounds=16), tmp_path)
     async with asyncio.TaskGroup() as tasks:
         lives = {name: tasks.create_task(swarm.live(name, step_s=PASS_S)) for name in NAMES}
         await swarm.until("a", "step", round=3)
         for name, stage in stages(swarm).items():
             if stage == 1:
-                swarm.network.crash(swarm.peers[name].progress.peer)
+                swarm.network.crash(swarm.peers[name].session.announcement.peer)
                 lives[name].cancel()
     survivors = [name for name in NAMES if name in swarm.summaries]
     (rebuilt,) = [event for name in survivors for event in swarm.events(name, "stage_rebuilt")]
@@ -231,15 +210,15 @@ async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged:
 def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
     two_stages: Run, tmp_path: Path, gets_state: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm, start, trainers = VirtualSwarm(two_stages, tmp_path), StateSync.start, list[weakref.ref[Any]]()
+    swarm, start, trainers = VirtualSwarm(two_stages, tmp_path), Joining.start, list[weakref.ref[Any]]()
     left_over: list[object] = []
 
-    def look(self: Balance, records: Any) -> int | None:
-        is_first = self._peer == swarm.peers["a"].progress.peer and not swarm.events("a", "moving")
+    def poll(self: Balance, records: Any) -> int | None:
+        is_first = self._peer == swarm.peers["a"].session.announcement.peer and not swarm.events("a", "moving")
         return 1 - self._stage if is_first and records[self._peer].round >= 2 else None
 
-    async def start_or_fail(self: StateSync, *args: Any, **kwargs: Any) -> int | None:
-        is_mover = self._peer == swarm.peers["a"].progress.peer
+    async def start_or_fail(self: Joining, *args: Any, **kwargs: Any) -> Start:
+        is_mover = self._session.identity.peer_id == swarm.peers["a"].session.announcement.peer
         if is_mover:
             left_over.extend(each() for each in trainers)
             trainers.append(weakref.ref(self._trainer))
@@ -247,8 +226,8 @@ def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
             raise TransportError("no peer offers a state")
         return await start(self, *args, **kwargs)
 
-    monkeypatch.setattr(Balance, "look", look)
-    monkeypatch.setattr(StateSync, "start", start_or_fail)
+    monkeypatch.setattr(Balance, "poll", poll)
+    monkeypatch.setattr(Joining, "start", start_or_fail)
     swarm.train(*NAMES[:4], step_s=1.0)
     assert all(summary.finished for summary in swarm.summaries.values())
     first, second, *third = [event["stage"] for event in swarm.events("a", "stage")]

@@ -14,12 +14,11 @@ from safetensors.torch import load_file
 
 from model.tokenizer import Tokenizer
 from node.machine.home import Home, keep_manifest
-from node.results.trained_model import generate, load_run, load_trained
+from node.results.trained_model import load_run, load_trained
 from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
-from protocol.errors import CheckpointError, DataError, UserError
-from protocol.manifest import SignedManifest
-from tests.model.shapes import small_config, small_model
+from protocol.errors import CheckpointError, UserError
+from protocol.signed_manifest import SignedManifest
 from tests.node.homes import left_home
 from tests.node.runs import ORGANISER, Run
 from tests.protocol.samples import flip_bit
@@ -90,9 +89,6 @@ def test_an_export_to_a_path_that_is_a_file_is_refused(home: Home, tmp_path: Pat
         load_trained(home, None).export(tmp_path / "file")
 
 
-# ---- choosing the run
-
-
 def test_a_run_is_found_by_its_name_or_the_beginning_of_its_id(home: Home, run: Run) -> None:
     manifest = run[0].manifest
     for name in (None, "tiny", manifest.run_id, manifest.run_id[:8]):
@@ -123,9 +119,6 @@ def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run:
         load_run(home, None)
 
 
-# ---- damage
-
-
 def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, trainer: Trainer) -> None:
     with pytest.raises(UserError, match="no checkpoint yet"):
         load_trained(left_home(tmp_path, run, trainer, num_checkpoints=0), None)
@@ -149,52 +142,3 @@ def test_a_damaged_or_lost_tokenizer_is_an_error_with_a_remedy(
     with pytest.raises(UserError, match="fetch it") as caught:
         load_trained(home, None)
     assert "\n" not in str(caught.value)
-
-
-# ---- sampling ----
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_greedy_generation_takes_the_most_likely_token_each_time(dtype: torch.dtype) -> None:
-    model, text = small_model(), [5, 9, 77]
-    model.model.embed_tokens.to(dtype)  # also the output head; fixed weights have 16 bits
-    got = list(generate(model, text, max_tokens=12, temperature=0))
-    for _ in range(12):
-        with torch.no_grad():
-            text = [*text, int(model.logits(torch.tensor([text]))[0, -1].argmax())]
-    assert got == text[3:]
-
-
-def test_the_same_seed_gives_the_same_text() -> None:
-    model = small_model()
-    first = list(generate(model, [1], max_tokens=20, seed=3))
-    assert first == list(generate(model, [1], max_tokens=20, seed=3))
-    assert first != list(generate(model, [1], max_tokens=20, seed=4))
-
-
-@pytest.mark.parametrize("settings", [{"temperature": 1.0, "top_p": 1e-6}, {"temperature": 1e-300}])
-def test_with_a_very_small_top_p_or_temperature_generation_is_greedy(settings: dict[str, Any]) -> None:
-    model = small_model()
-    greedy = list(generate(model, [1, 2], max_tokens=8, temperature=0))
-    assert list(generate(model, [1, 2], max_tokens=8, **settings)) == greedy
-
-
-def test_beyond_the_context_length_generation_continues_from_the_last_half() -> None:
-    config = small_config(context=16)
-    model = small_model(config)
-    prompt = [i % 300 for i in range(40)]
-    got = list(generate(model, prompt, max_tokens=50, temperature=0))
-    assert len(got) == 50
-    with torch.no_grad():
-        assert got[0] == int(model.logits(torch.tensor([prompt[-16:]]))[0, -1].argmax())
-        text = [*prompt, got[0]]
-        assert got[1] == int(model.logits(torch.tensor([text[-8:]]))[0, -1].argmax())
-
-
-@pytest.mark.parametrize(
-    ("prompt", "settings"),
-    [([], {}), ([300], {}), ([-1], {}), ([1], {"temperature": -0.1}), ([1], {"top_p": 0.0}), ([1], {"top_p": 1.1})],
-)
-def test_invalid_settings_are_refused_before_generation_starts(prompt: list[int], settings: dict[str, Any]) -> None:
-    with pytest.raises(DataError):
-        generate(small_model(), prompt, max_tokens=1, **settings)

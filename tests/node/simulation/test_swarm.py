@@ -7,27 +7,18 @@ from unittest import mock
 
 import pytest
 
-from averaging.averager import Averager, ExchangeResult
+from averaging.averager import Averager
 from averaging.replica import Update
+from averaging.transfer import ExchangeResult
 from model.presets import PRESETS
-from node.simulation.report import Tally
+from node.events.pipeline import HopFailed, IterationDone
 from node.simulation.scenario import Scenario
 from node.simulation.swarm import Swarm, simulate
+from node.simulation.tally import Tally
 from node.simulation.toy import STEP_TOKENS
-from protocol.errors import UserError
-from tests.node.cli.test_app import done, invoke, refused
 
 LATENCY_S, BYTES_PER_S = 0.02, 2e6
 Json = dict[str, Any]
-SCENARIO = """
-name = "small"
-[swarm]
-peers = 4
-rounds = 15
-parameters = 8
-[sync]
-round_s = 5.0
-"""
 
 
 def run(peers: int = 8, rounds: int = 4, folder: Path = Path(), **sections: Json) -> Json:
@@ -145,9 +136,9 @@ def test_a_pipeline_without_churn_loses_no_microbatch_and_its_replicas_average()
     assert pipeline["path_length"] == 2
     assert pipeline["by_iteration"]["returned"][:-1] == [2 * 2] * len(others)
     assert pipeline["by_iteration"]["lost"][:-1] == [0] * len(others)
-    events = [call.args[1:] for call in hear.call_args_list]
-    refused = {fields["iteration"] for event, fields in events if event == "hop_failed"}
-    overdue = {fields["number"] for event, fields in events if event == "iteration" and not fields["complete"]}
+    events = [call.args[1] for call in hear.call_args_list]
+    refused = {event.iteration for event in events if isinstance(event, HopFailed)}
+    overdue = {event.number for event in events if isinstance(event, IterationDone) and not event.complete}
     assert refused | overdue <= {last}
     assert pipeline["by_stage"]["peers"] == [2, 2, 2]
     assert result["exchanges"]["averaged"] > 0
@@ -157,54 +148,6 @@ def test_the_simulation_ends_if_a_pipeline_has_lost_a_stage() -> None:
     result = run(4, 5, **STAGES, churn={"crashes_per_hour": 200.0})
     assert result["population"]["crashed"] >= 1
     json.dumps(result, allow_nan=False)
-
-
-# ---- the command `llm-node simulate` ----
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    (tmp_path / "small.toml").write_text(SCENARIO)
-    return tmp_path / "small.toml"
-
-
-def test_the_result_is_printed_as_tables(path: Path) -> None:
-    printed = done("simulate", path)
-    for words in ("small: 4 peers, 15 rounds", "successful exchanges", "spread"):
-        assert words in printed
-    assert "│ 14 " in printed, "the last round must be shown even if others are left out"
-
-
-def test_the_result_can_be_printed_as_json_and_written_to_a_folder(path: Path, tmp_path: Path) -> None:
-    printed = json.loads(done("simulate", path, "--json", "--out", tmp_path / "out", "--set", "swarm.peers=2"))
-    assert printed["peers"] == 2
-    assert printed == json.loads((tmp_path / "out" / "result.json").read_text())
-
-
-def test_there_are_additional_tables_for_pipelines(path: Path) -> None:
-    settings = ["pipeline.stages=2", "pipeline.microbatches=1", "model.preset=100m", "swarm.rounds=1"]
-    settings += ["model.sequence_tokens=64", "sync.round_s=60.0"]
-    printed = done("simulate", path, *(text for setting in settings for text in ("--set", setting)))
-    for words in ("stages per microbatch", "tokens per second", "busy share"):
-        assert words in printed
-
-
-@pytest.mark.parametrize(
-    ("arguments", "reason"),
-    [
-        (["--set", "swarm.peers=0"], "swarm.peers"),
-        (["--set", "name.first=1"], "name"),
-        (["--set", "peers=4"], "not of the form section.field=value"),
-    ],
-)
-def test_invalid_settings_are_refused_in_one_line(path: Path, arguments: list[str], reason: str) -> None:
-    assert reason in refused("simulate", path, *arguments)
-
-
-def test_a_folder_that_cannot_be_written_is_reported(path: Path) -> None:
-    result = invoke("simulate", path, "--out", path / "below a file", "--set", "swarm.rounds=1")
-    assert isinstance(result.exception, UserError)
-    assert "choose another folder" in str(result.exception)
 
 
 def test_rare_fast_peers_average_with_each_other_in_a_swarm_with_several_buckets(

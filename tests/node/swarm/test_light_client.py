@@ -1,7 +1,6 @@
-"""`llm-node status`: the client, which runs in a process of its own, and the view of a status document."""
+"""The client of `llm-node status`, which runs in a process of its own."""
 
 import asyncio
-import io
 import json
 import signal
 import socket
@@ -14,11 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rich.console import Console
 
-from bootstrap.document import serve_status, swarm_status
-from node.cli.live import render_status
-from tests.bootstrap.samples import NOW_S, busy_store, document_of, manifest, record, staged_document
+from bootstrap.document import serve_status
+from tests.bootstrap.samples import document_of, record
 from tests.protocol.nodes import transport_in
 
 net = pytest.mark.net
@@ -163,55 +160,3 @@ def test_addresses_that_the_client_cannot_use_are_refused(ask: Ask) -> None:
     for (address, reason), outcome in zip(reasons.items(), ask(*reasons), strict=True):
         assert outcome["error"] == "UserError", address
         assert reason in outcome["text"]
-
-
-# ---- the view
-
-
-def rendered(document: dict[str, Any], *, width: int = 110) -> str:
-    console = Console(width=width, color_system=None, file=io.StringIO())
-    with console.capture() as capture:
-        console.print(render_status(document))
-    return capture.get()
-
-
-def test_the_view_shows_the_run_its_peers_their_exchanges_and_warnings() -> None:
-    with busy_store() as store:
-        text = rendered(swarm_status(store, manifest(), now_s=NOW_S))
-    assert "stdlib-1m  870k parameters" in text
-    assert "held-out loss 2.690 (round 24)" in text
-    assert "8,880 tokens/s" in text
-    assert "kitchen-laptop" in text
-    assert "silent 70 s" in text
-    assert "Zoë's tower with garage-pi" in text
-    assert "! The clock of Zoë's tower is 63 s ahead" in text
-
-
-def test_the_view_fits_eighty_columns() -> None:
-    with busy_store() as store:
-        text = rendered(swarm_status(store, manifest(), now_s=NOW_S), width=80)
-    row = next(line for line in text.splitlines() if line.startswith("kitchen-laptop"))
-    assert " ".join(row.split()) == "kitchen-laptop training 25 13 1,480 2.584 2.664 82.5 MB 80.0 MB"
-
-
-def test_the_view_of_a_run_without_peers() -> None:
-    text = rendered(document_of())
-    assert "no peers yet" in text
-    assert "none yet" in text
-    assert "not measured yet" in text
-
-
-def test_markup_in_the_name_of_a_peer_is_shown_as_text() -> None:
-    text = rendered(document_of(record(1, name="[red]x[/red]")))
-    assert "[red]x[/red]" in text
-
-
-def test_only_the_first_twenty_peers_are_listed() -> None:
-    text = rendered(document_of(*(record(i) for i in range(30))))
-    assert "and 10 more peers" in text
-
-
-def test_the_view_shows_how_many_peers_hold_each_stage() -> None:
-    text = rendered(staged_document(), width=120)
-    assert "peers per stage  0: 2  1: 2  2: 2  3: 1  4: 0  5: 2" in text
-    assert "peer-7 stage 3" in text

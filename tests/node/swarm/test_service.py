@@ -1,60 +1,21 @@
 """The services of a node: heartbeats, the functions that run after them, reports of problems, and cached addresses."""
 
 import asyncio
-import contextlib
 import json
 import logging
-from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from node.events.log import LogToEvents, describe
-from node.swarm.service import HEARTBEAT_S, PATIENCE_S, Contact, Resources, StatusService
-from protocol.directory import Directory, PeerRecord
+from node.events.event import NodeEvent
+from node.events.logged import LogToEvents
+from node.swarm.contact import PATIENCE_S
+from node.swarm.service import HEARTBEAT_S
 from protocol.errors import TransportError
-from protocol.manifest import SignedManifest
 from tests.node.runs import ORGANISER, Run
-from tests.node.virtual_swarm import Node, neighbourhood, recording
-from tests.protocol.samples import identity, record, virtual
-
-BEAT_S = 3.0
-
-
-class ServiceScene:
-    """A service on each node. Events are recorded, and files written, only by the first."""
-
-    def __init__(self, run: Run, nodes: list[Node], folder: Path | None) -> None:
-        self.run, self.nodes = run[0].manifest.run_id, nodes
-        self.events, self.recorded = recording()
-        self._sequence = 0
-        self.services = [self._service(run[0], node, folder if node is nodes[0] else None) for node in nodes]
-
-    def _service(self, signed: SignedManifest, node: Node, folder: Path | None) -> StatusService:
-        def own_record(addresses: Sequence[str]) -> PeerRecord:
-            self._sequence += 1
-            fields = {"run": self.run, "sequence": self._sequence, "sent_at_s": node.transport.network.now_s()}
-            return record(node.identity, addresses=list(addresses), **fields)
-
-        events = self.events if node is self.nodes[0] else recording()[0]
-        resources = Resources(
-            identity=node.identity, transport=node.transport, store=node.store, events=events, folder=folder
-        )
-        return StatusService(signed, resources, record=own_record)
-
-    def named(self, *events: str) -> list[str]:
-        """The recorded events with one of these names, in order."""
-        return [name for name, _ in self.recorded if name in events]
-
-
-@contextlib.asynccontextmanager
-async def scene(run: Run, tmp_path: Path, num_nodes: int, *, folder: Path | None = None) -> AsyncIterator[ServiceScene]:
-    async with neighbourhood(tmp_path, num_nodes) as nodes, contextlib.AsyncExitStack() as stack:
-        made = ServiceScene(run, nodes, folder)
-        for service in made.services:
-            await stack.enter_async_context(service.running())
-        yield made
+from tests.node.swarm.scenes import scene
+from tests.protocol.samples import virtual
 
 
 @virtual
@@ -82,11 +43,13 @@ async def test_a_failing_watcher_is_reported_and_runs_again_after_the_next_heart
         async def fail() -> None:
             raise ZeroDivisionError("first line\nsecond line")
 
+        events: list[NodeEvent] = []
+        here.events.listen(events.append)
         here.services[0].on_heartbeat(fail)
         logging.getLogger().addHandler(handler := LogToEvents(here.events))
         await asyncio.sleep(10.5 * HEARTBEAT_S)
         logging.getLogger().removeHandler(handler)
-        shown = [message.text for name, fields in here.recorded if (message := describe(name, fields))]
+        shown = [message.text for event in events if (message := event.describe())]
         assert shown == ["a background task failed and will run again: ZeroDivisionError: first line second line"] * 10
 
 
@@ -146,22 +109,14 @@ async def test_the_addresses_of_the_others_are_cached_and_a_write_error_is_repor
 ) -> None:
     folder = tmp_path / "run"
     folder.mkdir()
-    (folder / "peers.tmp").mkdir()  # so that the file cannot be written
+    (folder / "peers.json.tmp").mkdir()  # so that the file cannot be written
     async with scene(run, tmp_path, 2, folder=folder) as here:
         await asyncio.sleep(5 * HEARTBEAT_S)
         assert here.named("disk_error", "disk_recovered") == ["disk_error"]
-        (folder / "peers.tmp").rmdir()
+        (folder / "peers.json.tmp").rmdir()
         await asyncio.sleep(3 * HEARTBEAT_S)
         assert here.named("disk_error", "disk_recovered") == ["disk_error", "disk_recovered"]
         assert here.nodes[1].peer in (folder / "peers.json").read_text()
-
-
-@virtual
-async def test_the_status_is_renewed_after_the_clock_was_set_back(run: Run, tmp_path: Path) -> None:
-    async with scene(run, tmp_path, 1) as here:
-        earlier_s = here.services[0].status()["generated_at_s"] - 3600.0
-        with patch("node.swarm.service.time.time", return_value=earlier_s):
-            assert here.services[0].status()["generated_at_s"] == earlier_s
 
 
 @virtual
@@ -190,70 +145,3 @@ async def test_bootstrap_nodes_are_the_last_to_be_asked_for_blobs(run: Run, tmp_
         as_bootstrap = service.directory._alive[first].model_copy(update={"role": "bootstrap"})
         service.directory._alive[first] = as_bootstrap
         assert service.donors()[-2:] == [first, ORGANISER.peer_id]
-
-
-@virtual
-async def test_the_status_of_the_organisers_node_includes_peers_in_other_buckets(run: Run, tmp_path: Path) -> None:
-    manifest = run[0].manifest.model_copy(update={"organiser": identity(0).peer_id})
-    async with scene((SignedManifest.sign(manifest, identity(0)), run[1]), tmp_path, 2) as here:
-        far = Directory(dht=here.nodes[1].transport.dht, identity=identity(2), run=here.run)
-        far.level = 1
-        await far.publish(record(identity(2), run=here.run, sent_at_s=here.nodes[1].transport.network.now_s()))
-        await asyncio.sleep(3.5 * HEARTBEAT_S)
-        assert {peer["peer"] for peer in here.services[0].status()["peers"]} == {identity(n).peer_id for n in range(3)}
-        assert identity(2).peer_id not in here.services[0].directory.peers
-
-
-# ---- when a peer reports that it cannot reach the swarm, or that it has no other peers ----
-
-
-class Heartbeats:
-    """Simulated heartbeats, and the events that they cause."""
-
-    def __init__(self, *, has_met: bool = False) -> None:
-        log, self.recorded = recording()
-        self.contact = Contact(log, has_met=has_met)
-        self.now_s = 0.0
-
-    @property
-    def events(self) -> list[str]:
-        return [event for event, _ in self.recorded]
-
-    def beat(self, seconds: float, problem: str | None, num_peers: int) -> list[str]:
-        """Simulate heartbeats with this result for some seconds, and return the names of the new events."""
-        before = len(self.recorded)
-        end_s = self.now_s + seconds
-        while self.now_s < end_s:
-            self.contact.note(problem, num_peers=num_peers, now_s=self.now_s)
-            self.now_s += BEAT_S
-        return self.events[before:]
-
-
-def test_short_problems_are_not_reported() -> None:
-    heart = Heartbeats()
-    for _ in range(10):
-        heart.beat(PATIENCE_S - BEAT_S, "down", 2)
-        heart.beat(BEAT_S, None, 2)
-    assert heart.events == []
-
-
-def test_only_a_peer_that_has_had_others_reports_that_it_is_alone() -> None:
-    for has_met, expected in ((False, []), (True, ["alone"])):
-        heart = Heartbeats(has_met=has_met)
-        assert heart.beat(1000.0, None, 0) == expected
-
-
-def test_a_peer_that_cannot_reach_the_swarm_does_not_also_report_that_it_is_alone() -> None:
-    heart = Heartbeats()
-    heart.beat(60.0, None, 3)
-    assert heart.beat(60.0, "down", 3) == ["swarm_unreachable"]
-    assert heart.beat(60.0, "down", 0) == []
-    assert heart.beat(60.0, None, 3) == ["swarm_reachable"]
-
-
-def test_a_peer_that_is_alone_does_not_report_others_when_the_network_fails() -> None:
-    heart = Heartbeats()
-    heart.beat(BEAT_S, None, 1)
-    assert heart.beat(10 * PATIENCE_S, None, 0) == ["alone"]
-    assert heart.beat(10 * PATIENCE_S, "down", 0) == ["swarm_unreachable"]
-    assert heart.beat(60.0, None, 1) == ["swarm_reachable", "no_longer_alone"]

@@ -14,8 +14,8 @@ from node.training.batches import RETRY_S, LocalSource, ShardSource, open_source
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, TransportError, UserError
 from protocol.identity import BlobId
-from protocol.manifest import SignedManifest
-from protocol.simulated.network import run_virtual
+from protocol.signed_manifest import SignedManifest
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run, write_corpus
 from tests.node.virtual_swarm import neighbourhood, recording, session_of
 from tests.protocol.samples import flip_bit, identity, manifest, virtual
@@ -172,7 +172,7 @@ async def test_a_shard_that_is_damaged_on_disk_is_downloaded_again(shelf: Shelf)
     assert [name for name, _ in shelf.recorded] == ["blob_damaged"]
 
 
-async def test_batches_from_own_text_differ_between_rounds_and_are_the_same_after_a_restart() -> None:
+async def test_batches_from_local_data_differ_between_rounds_and_are_the_same_after_a_restart() -> None:
     tokens = np.arange(300, dtype=np.uint16)
     source = LocalSource(tokens, seed="x", sequence_tokens=16)
     await source.prefetch(1)
@@ -189,7 +189,7 @@ def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_
     """Open the source of a peer that has no data, and return two sequences.
 
     Args:
-        local_data: the peer's own text.
+        local_data: folder with the peer's text.
         with_blobs: whether another peer has the run's data.
     """
 
@@ -209,7 +209,7 @@ def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_
 
 
 def local(run: Run) -> Run:
-    """The same run, but trained on each volunteer's own text."""
+    """The same run, but trained on each volunteer's local data."""
     data = run[0].manifest.data.model_copy(update={"kind": "local", "index": None, "train_tokens": 0})
     return SignedManifest(run[0].manifest.model_copy(update={"data": data}), b""), run[1]
 
@@ -228,7 +228,7 @@ def test_a_local_run_trains_on_the_files_of_the_volunteer(run: Run, tmp_path: Pa
     assert batch.shape == (2, run[0].manifest.inner.sequence_tokens + 1)
 
 
-def test_own_text_is_refused_in_a_run_on_public_text(run: Run, tmp_path: Path) -> None:
+def test_local_data_is_refused_in_a_run_on_public_text(run: Run, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="join without --data"):
         first_batch(run, tmp_path, local_data=write_corpus(tmp_path / "mine"))
 

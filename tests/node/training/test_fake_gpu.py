@@ -1,6 +1,6 @@
-"""Training on a fake graphics card, whose tensors have a device, a type and a shape, but no values.
+"""Training on a fake GPU, whose tensors have a device, a type and a shape, but no values.
 
-This finds tensors on a wrong device. It needs a build of torch for CUDA, and a machine without a card:
+This finds tensors on a wrong device. It needs a build of torch for CUDA, and a machine without a GPU:
 
     make test-gpu ARGS=tests/node/training/test_fake_gpu.py
 """
@@ -15,19 +15,20 @@ import torch
 from torch import nn
 from torch._subclasses import FakeTensor, FakeTensorMode
 
-from model.data.shards import RoundBatches
+from model.data.batches import RoundBatches
 from model.lora import add_adapters
 from node.pipeline.trainer import StageTrainer
-from node.training.trainer import Recipe, Trainer
+from node.training.recipe import Recipe
+from node.training.trainer import Trainer
 from tests.node.pipeline.stages import SEQUENCES, TOKENS, staged_manifest
 
 _CAN_FAKE = torch.version.cuda and not torch.cuda.device_count()
-pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not _CAN_FAKE, reason="needs torch for CUDA, without a card")]
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not _CAN_FAKE, reason="needs torch for CUDA, without a GPU")]
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _no_context() -> Iterator[None]:
-    """Before a backward pass, torch calls `hasPrimaryContext` of a C++ object, which fails without a card. Give this object
+    """Before a backward pass, torch calls `hasPrimaryContext` of a C++ object, which fails without a GPU. Give this object
     a copy of its table of methods, in which that method (number 4 in AcceleratorHooksInterface.h) returns false."""
     get_hooks = ctypes.CDLL(f"{torch.__path__[0]}/lib/libtorch_cpu.so")._ZN2at6detail12getCUDAHooksEv
     get_hooks.restype = ctypes.POINTER(ctypes.POINTER(ctypes.c_void_p))
@@ -40,7 +41,7 @@ def _no_context() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, params=["all weights", "adapters"])
-def _fake_card(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[None]:
+def _fake_gpu(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[None]:
     def move(model: nn.Module, device: Any) -> nn.Module:
         """`Module.to` does not work with fake tensors."""
         if request.param == "adapters":
@@ -62,11 +63,11 @@ def _fake_card(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) 
         yield
 
 
-@pytest.mark.parametrize("formats", [["fp32"], ["bf16"], ["bf16", "fp32"]])
+@pytest.mark.parametrize("dtypes", [["fp32"], ["bf16"], ["bf16", "fp32"]])
 @pytest.mark.parametrize("saves_memory", [False, True])
-def test_a_whole_model_has_all_tensors_on_the_right_device(formats: list[str], saves_memory: bool) -> None:
+def test_a_whole_model_has_all_tensors_on_the_right_device(dtypes: list[str], saves_memory: bool) -> None:
     tokens, devices = np.zeros(1000, dtype=np.uint16), [torch.device("cuda", 0)]
-    recipe = Recipe(devices=devices, formats=formats, saves_memory=saves_memory)
+    recipe = Recipe(devices=devices, dtypes=dtypes, saves_memory=saves_memory)
     trainer = Trainer(staged_manifest(1), heldout=tokens, recipe=recipe)
     [*trainer.step(RoundBatches(tokens, seed=0, sequence_tokens=TOKENS))]
     trainer.evaluate(trainer.flat.views(trainer.result))

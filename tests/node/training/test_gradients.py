@@ -1,37 +1,53 @@
-"""The choice of devices and of the fastest number format."""
+"""Gradients on one device, with several threads or little memory."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
 
 import pytest
 import torch
 
-from node.training.gradients import FastestFormat, all_devices, possible_formats
+from tests.node.runs import tiny_run
+from tests.node.training.trainers import batches_of, step, trainer_of
 
-FORMATS = "bf16", "fp32"
+
+@pytest.mark.usefixtures("six_threads")
+def test_threads_that_compute_different_sequences_give_the_same_gradient(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path, inner__step_sequences=8)
+    trainer, sequences = trainer_of(signed.manifest, store), batches_of(signed.manifest, store).next(8)
+    together = float(trainer.model.loss(sequences).detach())
+    assert trainer.gradients.compute(sequences) == pytest.approx(together, abs=1e-5)
+    gradient = trainer.gradients.vector.clone()
+    for must_pause in (False, True):
+        parts = trainer.gradients.compute_in_parts(sequences, must_pause=functools.partial(bool, must_pause))
+        assert bool([*parts]) == must_pause
+        torch.testing.assert_close(trainer.gradients.vector, gradient)
 
 
-def test_a_measurement_at_a_busy_time_is_corrected_by_the_next_and_does_not_undo_an_earlier_one(
-    monkeypatch: pytest.MonkeyPatch,
+def test_if_memory_runs_out_the_micro_batch_size_is_halved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    choice, passes = FastestFormat(FORMATS), [0.0]
-    monkeypatch.setattr("time.perf_counter", lambda: sum(passes))
-    for seconds, best in (((3.0, 2.0), "fp32"), ((1.0, 2.0), "bf16"), ((6.0, 1.5), "bf16")):
+    signed, store = tiny_run(tmp_path, inner__step_sequences=4)
+    plain, small = trainer_of(signed.manifest, store), trainer_of(signed.manifest, store)
+    most, compute = 2, small.model.loss
 
-        def compute(name: str, seconds: tuple[float, float] = seconds) -> torch.Tensor:
-            passes.append(seconds[FORMATS.index(name)])
-            return torch.zeros(())
+    def loss(tokens: torch.Tensor) -> torch.Tensor:
+        if len(tokens) > most:
+            raise RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried to allocate 8000 bytes.")
+        return compute(tokens)
 
-        choice.measure(compute)
-        assert choice.best == best
-
-
-def test_bfloat16_is_compared_only_where_it_may_be_fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    for fast, expected in ((torch.float32, ["fp32"]), (torch.bfloat16, [*FORMATS])):
-        monkeypatch.setattr("node.training.gradients.fast_dtype", lambda device, fast=fast: fast)
-        assert possible_formats(torch.device("cpu")) == expected
-
-
-def test_of_several_cards_only_those_like_the_first_are_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = ["large", "small", "large"]
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(names))
-    monkeypatch.setattr(torch.cuda, "get_device_name", names.__getitem__)
-    assert all_devices("cuda") == [torch.device("cuda", number) for number in (0, 2)]
-    assert all_devices("cuda:1") == [torch.device("cuda", 1)]
+    monkeypatch.setattr(small.model, "loss", loss)
+    for _ in range(2):
+        expected = step(plain, batches_of(signed.manifest, store))
+        assert step(small, batches_of(signed.manifest, store)).loss == pytest.approx(expected.loss, abs=1e-5)
+    assert small.gradients.micro_batch_size == 2
+    assert [record.getMessage() for record in caplog.records] == [
+        "memory ran out; for an hour, the micro-batch size is at most 2"
+    ]
+    most = 4
+    step(small, batches_of(signed.manifest, store))
+    assert small.gradients.micro_batch_size == 2  # an hour after memory ran out
+    small.gradients._grows_at_s = 0.0
+    step(small, batches_of(signed.manifest, store))
+    assert small.gradients.micro_batch_size == 4

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from model.presets import PRESETS
-from node.training.memory_estimate import MEMORY_MARGIN, Forecast
+from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from protocol.manifest import Manifest, ModelSpec, SyncSpec
 from tests.averaging.replicas import new_replica
 from tests.node.pipeline.stages import staged_manifest
@@ -27,10 +27,10 @@ def manifest_of(config: ModelSpec, **inner: Any) -> Manifest:
 def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int, part: str) -> None:
     manifest = staged_manifest(num_stages, slots=2, microbatches=1)
     stages = range(3) if num_stages > 1 else [None]
-    needed = [Forecast(manifest).needed_bytes(stage, saves_memory=True) for stage in stages]
-    assert num_stages == 1 or max(needed) < 0.8 * Forecast(manifest).needed_bytes(saves_memory=True)
-    assert Forecast(manifest, 1 << 32).problem() is None
-    line = str(Forecast(manifest, int(min(needed))).problem())
+    needed = [MemoryEstimate(manifest).needed_bytes(stage, saves_memory=True) for stage in stages]
+    assert num_stages == 1 or max(needed) < 0.8 * MemoryEstimate(manifest).needed_bytes(saves_memory=True)
+    assert MemoryEstimate(manifest, 1 << 32).problem() is None
+    line = str(MemoryEstimate(manifest, int(min(needed))).problem())
     assert re.match(f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free", line)
 
 
@@ -58,51 +58,60 @@ def test_the_expected_memory_is_close_to_measurements(
     )
     momentum = new_replica().state_dict()["momentum"]
     measured += config.num_parameters * momentum.element_size() >> 20
-    forecast = Forecast(manifest, precision=precision, num_threads=threads)
-    assert forecast.needed_bytes(at_once=threads, saves_memory=saves_memory) / 2**20 == pytest.approx(measured, rel=0.1)
+    estimate = MemoryEstimate(manifest, precision=precision, num_threads=threads)
+    assert estimate.needed_bytes(micro_batch_size=threads, saves_memory=saves_memory) / 2**20 == pytest.approx(
+        measured, rel=0.1
+    )
 
 
 @pytest.mark.parametrize("name", ["10m", "1b"])
-def test_the_number_of_sequences_at_once_fits_into_memory(name: str) -> None:
+def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
     manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)
     numbers = set()
     for saves_memory in (False, True):
-        least = Forecast(manifest).needed_bytes(saves_memory=saves_memory) * MEMORY_MARGIN
+        least = MemoryEstimate(manifest).needed_bytes(saves_memory=saves_memory) * MEMORY_MARGIN
         for factor in (0.5, 1.0, 1.1, 1.5, 9.0):
-            forecast = Forecast(manifest, int(factor * least) + 1)
-            numbers.add(number := forecast.sequences_at_once(saves_memory=saves_memory))
-            assert forecast.fits(at_once=number, saves_memory=saves_memory) == (factor >= 1.0)
-    assert (min(numbers), max(numbers)) == (1, 8), "a thread computes at most 1,024 tokens at once"
+            estimate = MemoryEstimate(manifest, int(factor * least) + 1)
+            numbers.add(number := estimate.micro_batch_size(saves_memory=saves_memory))
+            assert estimate.fits(micro_batch_size=number, saves_memory=saves_memory) == (factor >= 1.0)
+    assert (min(numbers), max(numbers)) == (1, 8), "a micro-batch has at most 1,024 tokens per thread"
 
 
 def test_the_outer_momentum_and_all_payloads_are_expected(run: Run) -> None:
     manifest = run[0].manifest
     replica = new_replica(torch.zeros(manifest.num_trained))
     needed = sum(tensor.nbytes for tensor in replica.state_dict().values()) + (1 + 4) * replica.payload_bytes
-    assert Forecast(manifest)._averaging_bytes * manifest.num_trained == pytest.approx(needed, rel=0.02)
+    assert MemoryEstimate(manifest)._averaging_bytes * manifest.num_trained == pytest.approx(needed, rel=0.02)
 
 
 def test_further_sequences_use_at_most_half_of_the_main_memory_that_is_left(run: Run) -> None:
     manifest = changed(run, inner__sequence_tokens=64, inner__step_sequences=100)[0].manifest
-    for_one, for_three = (Forecast(manifest).needed_bytes(at_once=number) * MEMORY_MARGIN for number in (1, 3))
+    for_one, for_three = (
+        MemoryEstimate(manifest).needed_bytes(micro_batch_size=number) * MEMORY_MARGIN for number in (1, 3)
+    )
     enough = int(2 * for_three - for_one) + 2
-    assert [Forecast(manifest, free).sequences_at_once() for free in (0, enough - 4, enough, 1 << 40)] == [1, 2, 3, 16]
+    assert [MemoryEstimate(manifest, free).micro_batch_size() for free in (0, enough - 4, enough, 1 << 40)] == [
+        1,
+        2,
+        3,
+        16,
+    ]
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_mean_weights_are_kept_only_with_enough_memory_and_in_runs_without_end(run: Run, device: str) -> None:
+def test_the_ema_is_kept_only_with_enough_memory_and_in_runs_without_end(run: Run, device: str) -> None:
     endless, ending = changed(run, sync__total_rounds=0)[0].manifest, run[0].manifest
-    sizes = [Forecast(endless, free, device).mean_bytes() for free in (10**5, 1 << 30)]
+    sizes = [MemoryEstimate(endless, free, device).ema_bytes() for free in (10**5, 1 << 30)]
     assert sizes == [0, 4 * endless.model.num_parameters]
-    assert Forecast(ending, 1 << 30, device).mean_bytes() == 0
+    assert MemoryEstimate(ending, 1 << 30, device).ema_bytes() == 0
 
 
-def test_a_graphics_card_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
-    manifest, on_card = staged_manifest(1), 1 << 30
-    monkeypatch.setattr("node.training.memory_estimate.free_on", lambda device, main: on_card)
-    too_little_without_card = int(Forecast(manifest).needed_bytes(saves_memory=True))
-    assert Forecast(manifest, too_little_without_card, "cuda").problem() is None
-    assert "of memory and" in str(Forecast(manifest, too_little_without_card).problem())
-    assert "of main memory and" in str(Forecast(manifest, 1000, "cuda").problem())
-    on_card = 1000
-    assert "of memory on the graphics card and" in str(Forecast(manifest, 1 << 30, "cuda").problem())
+def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
+    manifest, on_gpu = staged_manifest(1), 1 << 30
+    monkeypatch.setattr("node.training.memory_estimate.free_on", lambda device, main: on_gpu)
+    too_little_without_gpu = int(MemoryEstimate(manifest).needed_bytes(saves_memory=True))
+    assert MemoryEstimate(manifest, too_little_without_gpu, "cuda").problem() is None
+    assert "of memory and" in str(MemoryEstimate(manifest, too_little_without_gpu).problem())
+    assert "of main memory and" in str(MemoryEstimate(manifest, 1000, "cuda").problem())
+    on_gpu = 1000
+    assert "of memory on the GPU and" in str(MemoryEstimate(manifest, 1 << 30, "cuda").problem())

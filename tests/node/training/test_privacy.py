@@ -13,7 +13,7 @@ from node.organiser.new_run import RunRequest, make_run
 from node.training.privacy import MAX_NORM, NoisyGradient, check_noise, epsilon
 from protocol.blobs import BlobStore
 from protocol.errors import UserError, first_leaf
-from protocol.manifest import SignedManifest
+from protocol.signed_manifest import SignedManifest
 from tests.node.runs import ORGANISER, TINY, tiny_run, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 

@@ -1,97 +1,17 @@
-"""Rounds are slots of time: peers agree on the current round, and the network does not delay training."""
+"""The round loop: its data, its evaluations, and exchanges that must not delay training."""
 
 import asyncio
 from pathlib import Path
 
 import pytest
 
-from averaging.clock import RoundClock
-from model.data.shards import RoundBatches
+from model.data.batches import RoundBatches
 from node.training.batches import ShardSource
 from node.training.rounds import RoundLoop
-from protocol.directory import PeerRecord
-from protocol.identity import PeerId
-from protocol.simulated.network import LinkSpec
+from protocol.simulated.links import LinkSpec
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.samples import identity, record, virtual
-
-ROUND_S = 60.0
-NOW_S = 1.8e9
-
-
-def clock(own_error_s: float = 0.0, *, has_end: bool = True) -> RoundClock:
-    """The round clock of a machine whose system clock is wrong by `own_error_s`."""
-    return RoundClock(round_s=ROUND_S, has_end=has_end, unix_time=lambda: NOW_S + own_error_s)
-
-
-def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, PeerRecord]:
-    """Records of peers, which say that round 0 began so many seconds ago."""
-    found = {}
-    for number, ago_s in enumerate(started_ago_s):
-        fields = {"round": max(0, int(ago_s // ROUND_S)), "run_started_at_s": NOW_S - ago_s, "sequence": sequence}
-        found[identity(number).peer_id] = record(identity(number), sent_at_s=NOW_S, **fields)
-    return found
-
-
-def test_the_time_of_a_peer_that_has_just_been_suspended_is_ignored() -> None:
-    woken = record(identity(0), round=5, run_started_at_s=NOW_S - 12 * 3600.0, sent_at_s=NOW_S)
-    own = clock()
-    own.start(5, {identity(0).peer_id: woken}, is_online=True)
-    assert own.position == 5.0
-
-
-def test_the_first_peer_decides_when_the_rounds_begin() -> None:
-    own = clock()
-    own.start(7, {}, is_online=True)
-    assert own.position == 7.0
-    assert own.left_s(7) == ROUND_S
-
-
-@pytest.mark.parametrize("own_error_s", [0.0, 3600.0, -3600.0])
-def test_a_joiner_finds_the_current_round_even_if_its_system_clock_is_wrong(own_error_s: float) -> None:
-    own = clock(own_error_s)
-    own.follow(trainers(330.0, 331.0, 329.0))
-    assert own.position == pytest.approx(5.5, abs=0.1)
-
-
-def test_a_minority_of_peers_cannot_change_the_current_round() -> None:
-    own = clock()
-    own.follow(trainers(330.0, 330.0, 330.0))
-    own.follow(trainers(330.0, 330.0, 330.0, 1e6, 1e6, sequence=2))
-    assert own.position == pytest.approx(5.5)
-
-
-@pytest.mark.parametrize(("has_end", "expected"), [(True, 2.0), (False, 100.0)])
-def test_a_single_other_peer_can_change_the_round_only_in_runs_without_end(has_end: bool, expected: float) -> None:
-    own = clock(has_end=has_end)
-    own.start(2, {}, is_online=True)
-    own.follow(trainers(100 * ROUND_S))
-    assert own.position == expected
-
-
-@pytest.mark.parametrize("theirs", [2.0, 100.0])
-def test_a_peer_that_started_without_a_network_takes_over_the_time_of_the_others(theirs: float) -> None:
-    own = clock()
-    own.start(50, {}, is_online=False)
-    own.follow(trainers(theirs * ROUND_S))
-    own.follow(trainers(theirs * ROUND_S, sequence=2))
-    assert own.position == theirs
-    own.follow(trainers(500 * ROUND_S, sequence=3))
-    assert own.position == theirs, "from now on, a single other peer cannot change it"
-
-
-def test_peers_with_slightly_different_start_times_agree_on_their_median() -> None:
-    starts = (300.0, 310.0, 320.0)
-    positions = set()
-    for number, ago_s in enumerate(starts):
-        own = clock()
-        own.follow(trainers(ago_s))
-        others = trainers(*starts, sequence=2)
-        del others[identity(number).peer_id]
-        own.follow(others)
-        positions.add(own.position)
-    assert positions == {310.0 / ROUND_S}
+from tests.protocol.samples import virtual
 
 
 def test_a_fast_peer_uses_several_shards_in_a_round(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,9 +40,6 @@ def test_a_slow_machine_measures_the_held_out_loss_only_after_some_rounds(run: R
     assert [event["round"] for event in swarm.events("a", "validation")] == [0, 4, 8, 10]
 
 
-# ---- training does not wait for the network
-
-
 def test_training_goes_on_during_slow_exchanges(run: Run, tmp_path: Path) -> None:
     """Here an exchange takes most of a round."""
     swarm = VirtualSwarm(changed(run, sync__round_s=10.0, sync__total_rounds=5), tmp_path)
@@ -149,7 +66,7 @@ def test_one_round_with_many_timeouts_does_not_pause_the_exchanges(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     swarm = VirtualSwarm(changed(run, sync__partners="all", sync__round_s=10.0, sync__total_rounds=0), tmp_path)
-    monkeypatch.setattr("averaging.averager.write_bulk", lambda stream, payload: asyncio.Event().wait())
+    monkeypatch.setattr("averaging.transfer.write_bulk", lambda stream, payload: asyncio.Event().wait())
     swarm.train(*"abcdef", max_rounds=1)
     assert [fields["outcome"] for fields in swarm.events("a", "exchange")] == ["timeout"] * 5
     assert not swarm.events("a", "connection_slow")

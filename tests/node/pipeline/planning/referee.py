@@ -14,7 +14,7 @@ def replay(case: Json, plan: Json) -> float | None:
     """Simulate an iteration, in which each node computes its tasks in the order of their arrival.
 
     Returns:
-        The length of the iteration in seconds; None if it never ends, because microbatches wait for each other.
+        The length of the iteration in seconds; None if it never ends, because micro-batches wait for each other.
     """
     forward_s, link_s = case["forward_s"], case["link_s"]
     tasks: list[list[tuple[int, str, float]]] = []
@@ -85,16 +85,16 @@ def violations(case: Json, plan: Json) -> list[str]:
         is_wrong = len(path) != case["path_length"] or -1 in stages or len(set(stages)) != len(stages)
         is_wrong |= len(stages) == len(sizes) and stages != sorted(stages)
         if is_wrong or stages[0] != 0:
-            found.append(f"microbatch {number}: path {path} visits stages {stages}")
+            found.append(f"micro-batch {number}: path {path} visits stages {stages}")
             continue
         furthest = swaps = 0
         for stage in stages[1:]:
             if abs(stage - furthest) > 4 or furthest - stage > 1:
-                found.append(f"microbatch {number}: step from {furthest} to {stage}")
+                found.append(f"micro-batch {number}: step from {furthest} to {stage}")
             swaps += stage < furthest
             furthest = max(furthest, stage)
         if swaps > 2:
-            found.append(f"microbatch {number}: {swaps} swaps")
+            found.append(f"micro-batch {number}: {swaps} swaps")
         starts[path[0]] += 1
         for node in path:
             visits[node] += 1

@@ -1,0 +1,47 @@
+"""The trained parameters of a model as one vector, which is the form that averaging needs."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from kernels.huge_pages import in_huge_pages
+
+
+class FlatParameters:
+    """All trained parameters of a module as one contiguous vector θ.
+
+    The parameters become views of θ. So the optimizer writes into θ, and adding a correction to θ changes the model at
+    once. Copying all parameters out and back in each round would need a second copy of the model.
+
+    Args:
+        module: its trained parameters must have one dtype and be on one device. Do not move it to another device
+            afterwards.
+
+    Raises:
+        ValueError: there are no trained parameters, or they have several dtypes or are on several devices.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}  # tied parameters once
+        if not parameters:
+            raise ValueError("module has no parameters to train")
+        kinds = {(parameter.device, parameter.dtype) for parameter in parameters.values()}
+        if len(kinds) > 1:
+            raise ValueError("parameters must have one type and be on one device")
+        self._shapes = {name: parameter.shape for name, parameter in parameters.items()}
+        numel = sum(shape.numel() for shape in self._shapes.values())
+        device, dtype = kinds.pop()
+        self.theta = in_huge_pages(torch.empty(numel, device=device, dtype=dtype))
+        for name, view in self.views(self.theta).items():
+            view.copy_(parameters[name].detach())
+            parameters[name].data = view
+
+    def views(self, flat: Tensor) -> dict[str, Tensor]:
+        """The parameters by name as views of any vector that is laid out like θ.
+
+        Raises:
+            RuntimeError: `flat` has another length.
+        """
+        pieces = torch.split(flat, [shape.numel() for shape in self._shapes.values()])
+        return {name: piece.view(shape) for (name, shape), piece in zip(self._shapes.items(), pieces, strict=True)}

@@ -1,0 +1,70 @@
+"""The status document as Prometheus metrics.
+
+The labels are peer ids and not names, because a peer could otherwise create any number of time series by changing its name.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from prometheus_client import Metric, generate_latest
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+_SWARM_GAUGES = {
+    "peers": "Trainers with a recent record",
+    "training": "Trainers that are training",
+    "round": "Round that half of the trainers have reached",
+    "tokens_per_s": "Tokens trained per second by all live peers",
+    "val_loss": "Mean validation loss in nats per token at the newest measured round",
+    "tokens": "Tokens trained in this run",
+    "exchanges_ok": "Averages since the present peers started; both partners count each",
+    "exchanges_failed": "Exchanges without an average since the present peers started",
+    "sent_bytes": "Payload bytes sent since the present peers started",
+    "received_bytes": "Payload bytes received since the present peers started",
+}
+_STAGE_GAUGES = {
+    "peers": "Trainers of a pipeline stage with a recent record",
+    "microbatches_per_s": "Forward passes per second that the peers of the stage can do together",
+}
+_PEER_GAUGES = {
+    "round": "Round the peer is in",
+    "tokens_per_s": "Tokens trained per second",
+    "train_loss": "Training loss in nats per token",
+    "val_loss": "Validation loss in nats per token",
+    "age_s": "Seconds since the peer's newest record arrived",
+}
+
+
+def encode_metrics(document: Mapping[str, Any]) -> bytes:
+    """The numbers of a status document in Prometheus's text format."""
+    return generate_latest(_DocumentCollector(document))
+
+
+class _DocumentCollector(Collector):
+    """Translates a status document into metrics."""
+
+    def __init__(self, document: Mapping[str, Any]) -> None:
+        self._document = document
+
+    def collect(self) -> Iterator[Metric]:
+        document = self._document
+        run = document["run"]
+        swarm = document["swarm"]
+        peers = document["peers"]
+        info = GaugeMetricFamily("llm_node_run_info", "The run", labels=["run", "name", "partners"])
+        info.add_metric([run["id"], run["name"], run["partners"]], 1)
+        yield info
+        for field, text in _SWARM_GAUGES.items():
+            if swarm[field] is not None:
+                yield GaugeMetricFamily(f"llm_node_swarm_{field}", text, value=swarm[field])
+        for field, text in _STAGE_GAUGES.items():
+            family = GaugeMetricFamily(f"llm_node_stage_{field}", text, labels=["stage"])
+            for stage in document["stages"]:
+                family.add_metric([str(stage["stage"])], stage[field])
+            yield family
+        for field, text in _PEER_GAUGES.items():
+            family = GaugeMetricFamily(f"llm_node_peer_{field}", text, labels=["peer", "role"])
+            for peer in peers:
+                if peer[field] is not None:
+                    family.add_metric([peer["peer"], peer["role"]], peer[field])
+            yield family

@@ -1,0 +1,166 @@
+"""The organiser's commands: `llm-node init` prepares a run, `llm-node bootstrap` publishes it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from node.cli.options import (
+    AnnounceOption,
+    EventsOption,
+    HomeOption,
+    HttpOption,
+    ListenOption,
+    NameOption,
+    folder_option,
+    host_port,
+    network_options,
+    setting,
+)
+from node.cli.output import say
+from protocol.errors import UserError
+from protocol.files import write_atomically
+
+
+def init(
+    manifest: Annotated[Path, typer.Argument(help="Manifest file to write.")] = Path("run.toml"),
+    name: Annotated[str, typer.Option("--name", help="Name of the run.")] = "my-run",
+    model: Annotated[
+        str,
+        typer.Option(
+            "--model",
+            help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published model of the "
+            "family Llama, Mistral, Qwen 2 or Qwen 3: its folder, or its name on the Hugging Face Hub.",
+        ),
+    ] = "10m",
+    from_scratch: Annotated[
+        bool,
+        typer.Option(
+            "--from-scratch",
+            help="Take only the shape and tokenizer of a published model, and start from random weights.",
+        ),
+    ] = False,
+    lora: Annotated[
+        int,
+        typer.Option(
+            "--lora",
+            metavar="RANK",
+            min=0,
+            help="Train only small adapters of this rank on top of a published model, such as 16. This needs much less "
+            "memory and traffic.",
+        ),
+    ] = 0,
+    data: Annotated[
+        str,
+        typer.Option(
+            "--data",
+            help="Text to train on: a folder of text files or `.jsonl` files (with a field `text` in each line, or `messages` "
+            "for published chat models), `stdlib` (the source code of Python's standard library) or `local` (each "
+            "volunteer trains on local data).",
+        ),
+    ] = "stdlib",
+    heldout: Annotated[
+        Path | None,
+        typer.Option(
+            "--heldout",
+            parser=folder_option,
+            metavar="PATH",
+            help="Folder of text for testing the model, which is not trained on; only with --data local. It is sent to all "
+            "volunteers, so choose public text.",
+        ),
+    ] = None,
+    seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
+    stages: Annotated[
+        int,
+        typer.Option(
+            "--stages",
+            min=1,
+            help="Split the model into this many stages, so that each peer trains only one. For large models.",
+        ),
+    ] = 1,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="SECTION.FIELD=VALUE",
+            help="Set a field listed below, in section model, inner, sync or pipeline; may be repeated.",
+        ),
+    ] = None,
+    max_chars: Annotated[
+        int, typer.Option("--max-chars", min=0, help="Use at most this many characters of text; 0 means all.")
+    ] = 0,
+    heldout_tokens: Annotated[
+        int, typer.Option("--heldout-tokens", help="Number of tokens kept for testing the model.")
+    ] = 1 << 13,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
+    home: HomeOption = None,
+) -> None:
+    """Prepare a new run: train a tokenizer, split up the text, and write the manifest that describes the run."""
+    from model.data.corpus import TextReport
+    from node.machine.home import Home
+    from node.organiser.new_run import RunRequest, make_run
+    from protocol.blobs import BlobStore
+    from protocol.identity import Identity
+
+    place = Home.at(home)
+    if manifest.exists() and not force:
+        raise UserError(f"{manifest} exists already; choose another file, or add --force to overwrite it")
+    if not manifest.absolute().parent.is_dir():
+        raise UserError(f"cannot write {manifest}: its folder does not exist; create the folder or choose another file")
+    request = RunRequest(
+        name=name,
+        organiser=Identity.load_or_create(place.identity).peer_id,
+        model=model,
+        from_scratch=from_scratch,
+        data=data,
+        heldout=heldout,
+        heldout_tokens=heldout_tokens,
+        seed=seed,
+        max_chars=max_chars,
+        overrides={"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or []),
+    )
+    report = TextReport()
+    made = make_run(request, BlobStore(place.blobs), report=report)
+    try:
+        write_atomically(manifest, [made.to_toml().encode()])
+    except OSError as error:
+        raise UserError(f"cannot write {manifest}: {error.strerror}; choose another file") from None
+    from node.cli.descriptions import run_lines
+
+    read = [str(report)] if report.num_files else []  # 0 for the standard library
+    say(
+        *run_lines(made),
+        f"Optimizer {made.inner.optimizer}, learning rate {made.inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
+        *read,
+        f"Wrote {manifest}. Next: llm-node bootstrap {manifest} --http 0.0.0.0:8080",
+    )
+
+
+def bootstrap(
+    manifest: Annotated[Path, typer.Argument(help="Manifest made by `llm-node init`.")],
+    listen: ListenOption = None,
+    announce: AnnounceOption = None,
+    peer: Annotated[
+        list[str] | None, typer.Option("--peer", help="Address of a peer of this run, to find the others again.")
+    ] = None,
+    http: HttpOption = None,
+    name: NameOption = "bootstrap",
+    events: EventsOption = False,
+    home: HomeOption = None,
+) -> None:
+    """Publish a run: give volunteers an address to join, provide the data, and serve the status page.
+
+    This node also stores the newest weights, so `llm-node export` with the same --home writes the trained model. Let it run
+    until the run has ended.
+    """
+    addresses = network_options(peer, listen, announce, port=4001)
+    page = host_port(http)
+    from node.cli import terminal
+    from node.machine.home import Home
+    from protocol.libp2p.process import DaemonConfig
+
+    place = Home.at(home)
+    config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, **addresses)
+    terminal.run_bootstrap(place, manifest, config, http=page, name=name, as_json=events)

@@ -1,0 +1,33 @@
+"""`llm-node status`: shows a run without joining it.
+
+This command must not load torch or hivemind. It uses py-libp2p, which cannot be loaded into the same
+process as hivemind.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+from rich.console import Console
+
+from node.cli.output import say
+
+
+def status(
+    peer: Annotated[
+        str, typer.Option("--peer", help="Address of a node that can be reached directly, such as the organiser's.")
+    ],
+    as_json: Annotated[bool, typer.Option("--json", help="Print the whole status as JSON.")] = False,
+    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer.")] = 10.0,
+) -> None:
+    """Show how a run is doing."""
+    from node.cli.status_table import render_status
+    from node.swarm.light_client import fetch_status
+
+    document = fetch_status(peer, timeout_s=timeout_s)
+    if as_json:
+        say(json.dumps(document))
+    else:
+        Console().print(render_status(document))

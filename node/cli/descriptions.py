@@ -1,0 +1,64 @@
+"""Describes a run before a peer starts, and the peer's contribution when it ends."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from node.units import count, duration, size
+from protocol.manifest import Manifest
+
+if TYPE_CHECKING:
+    from node.peer.summary import Summary
+
+
+def run_lines(manifest: Manifest) -> list[str]:
+    """A description of the run, one sentence per line."""
+    model, sync, data, pipeline = manifest.model, manifest.sync, manifest.data, manifest.pipeline
+    text = f"{count(data.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
+    rounds = f"{sync.total_rounds} rounds of" if sync.total_rounds else "No fixed end, rounds of"
+    layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
+    averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
+    partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
+    stages = f"Split into {pipeline.stages} stages; a peer trains one, a micro-batch visits {pipeline.path_length}"
+    return [
+        f"Run {manifest.name}, signed by {manifest.organiser}",
+        f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}",
+        *([stages] if pipeline.stages > 1 else []),
+        f"{rounds} {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
+        *_traffic_lines(manifest),
+    ]
+
+
+def _traffic_lines(manifest: Manifest) -> list[str]:
+    """What a peer sends and receives in a day."""
+    sync, num_stages = manifest.sync, manifest.pipeline.stages
+    rounds_per_day = 86_400 / sync.round_s
+    per_partner = manifest.payload_bytes * rounds_per_day
+    # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers take turns to send it.
+    snapshots = 4 * manifest.num_trained / num_stages * rounds_per_day / sync.snapshot_rounds
+    total = size(manifest.num_partners * per_partner + snapshots)
+    parts = f"{size(per_partner)} per partner, {size(snapshots)} snapshots" if sync.partners else "snapshots"
+    lines = [f"Traffic: up to {total} a day each way ({parts})"]
+    return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole link"]
+
+
+def summary_lines(summary: Summary) -> list[str]:
+    """What this peer contributed, and what its owner can do next."""
+    rounds = f"{summary.rounds} round{'s' * (summary.rounds != 1)}"
+    lines = [
+        f"Trained on {summary.tokens:,} tokens in {rounds}. Exchanges with other peers: {summary.exchanges_ok}, "
+        f"failed: {summary.exchanges_failed}. Sent {size(summary.sent_bytes)}, received {size(summary.received_bytes)}."
+    ]
+    if summary.val_loss_start is not None and summary.val_loss_end is not None:
+        lines.append(f"Held-out loss {summary.val_loss_start:.3f} → {summary.val_loss_end:.3f} nats per token.")
+    if summary.privacy:
+        lines.append(summary.privacy)
+    if summary.finished and summary.stage is not None:
+        lines.append(f"The run is complete. This peer has stage {summary.stage}; the bootstrap node has all stages.")
+    elif summary.finished:
+        lines.append(
+            "The run is complete. `llm-node generate` continues a text with the model, `llm-node export` saves it."
+        )
+    elif not summary.is_replaced:
+        lines.append("Thank you. The same command continues later.")
+    return lines

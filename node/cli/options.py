@@ -1,0 +1,90 @@
+"""The options that several commands share, with their parsers."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from protocol.errors import UserError
+from protocol.libp2p.addresses import check_announced, check_port_is_free, split_address
+
+
+def folder_option(text: str) -> Path | None:
+    """The path in a folder option. An empty value, such as `--home "$UNSET"`, counts as not given, because `Path("")`
+    is the current folder."""
+    return Path(text) if text else None
+
+
+HomeOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--home",
+        parser=folder_option,
+        metavar="PATH",
+        help="Folder for this node's key, data and checkpoints [default: ~/.llm-node]",
+    ),
+]
+ListenOption = Annotated[
+    list[str] | None,
+    typer.Option("--listen", help="Address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated."),
+]
+AnnounceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--announce",
+        help="Address at which other peers can reach this node, such as /ip4/203.0.113.7/tcp/4001, if the detected "
+        "addresses are wrong; may be repeated.",
+    ),
+]
+HttpOption = Annotated[
+    str | None,
+    typer.Option(
+        "--http",
+        metavar="HOST:PORT",
+        help="Serve the status page at this address, such as 0.0.0.0:8080 for everybody, or 127.0.0.1:8080.",
+    ),
+]
+NameOption = Annotated[str, typer.Option("--name", help="Name shown on the status page, at most 32 characters.")]
+EventsOption = Annotated[
+    bool, typer.Option("--events", help="Print every event as a line of JSON, for other programs to read.")
+]
+RunOption = Annotated[str | None, typer.Option("--run", help="Name or id of the run [default: the run used last]")]
+
+
+def setting(text: str) -> tuple[str, Any]:
+    """`inner.lr=0.01` → ("inner.lr", 0.01); a value that is not valid JSON is taken as text."""
+    key, separator, value = text.partition("=")
+    if not separator or "." not in key:
+        raise UserError(f"--set {text!r} is not of the form section.field=value, such as sync.round_s=30")
+    try:
+        return key, json.loads(value)
+    except ValueError:
+        return key, value
+
+
+def network_options(
+    peer: list[str] | None, listen: list[str] | None, announce: list[str] | None, *, port: int
+) -> dict[str, Any]:
+    """The addresses for a `DaemonConfig`, checked before the slow imports. `port` is the default port to listen on."""
+    peers = peer or []
+    listen = listen or [f"/ip4/0.0.0.0/tcp/{port}"]
+    for address in peers:
+        split_address(address)
+    for address in listen:
+        check_port_is_free(address)
+    for address in announce or []:
+        check_announced(address)
+    return {"initial_peers": peers, "listen": listen, "announce": announce or []}
+
+
+def host_port(text: str | None) -> tuple[str, int] | None:
+    """`127.0.0.1:8080` → ("127.0.0.1", 8080)."""
+    if text is None:
+        return None
+    host, _, port = text.rpartition(":")
+    if not host or not port.isdecimal() or not 0 <= int(port) < 65536:
+        raise UserError(f"--http {text!r} is not HOST:PORT, such as 127.0.0.1:8080")
+    return host.strip("[]"), int(port)

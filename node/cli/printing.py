@@ -1,0 +1,55 @@
+"""Prints events one per line: as sentences for people, or as JSON for programs."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from node.events.event import EventText, NodeEvent
+from node.events.network import Connecting
+
+if TYPE_CHECKING:
+    pass
+
+
+OUTCOME_STYLE = {
+    "averaged": "green",
+    "clipped": "yellow",
+    "alone": "dim",
+    "refused": "red",
+    "timeout": "red",
+    "lost": "red",
+}
+
+
+def print_json(console: Console, event: NodeEvent) -> None:
+    """Print an event as a line of JSON, for programs that watch a node."""
+    console.file.write(event.json_line())
+    console.file.flush()
+
+
+def print_event(console: Console, event: NodeEvent) -> None:
+    """Print a line for an event that matters to people. Used when the output is not a terminal."""
+    message = event.describe()
+    if message is not None and not isinstance(event, Connecting):  # a command that cannot connect prints only its error
+        print_message(console, message)
+
+
+def print_message(console: Console, message: EventText) -> None:
+    """Print a message after the time; in a terminal, wrapped between words and indented."""
+    text, style = message.text, ""
+    if message.level == "warning":
+        text, style = f"warning: {text}", "yellow"
+    clock = Text(time.strftime("%H:%M:%S"), style="dim")
+    if console.is_terminal:
+        line = Table.grid(padding=(0, 1))
+        line.add_column()
+        line.add_column(overflow="fold")
+        line.add_row(clock, Text(text, style=style))
+        console.print(line)
+    else:
+        console.print(Text.assemble(clock, " ", text), soft_wrap=True)

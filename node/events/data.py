@@ -1,0 +1,90 @@
+"""Events about the training data. Shards and blobs are named by the first digits of their ids."""
+
+from dataclasses import dataclass
+
+from node.events.event import NodeEvent
+
+
+@dataclass(frozen=True, kw_only=True)
+class WaitingForData(NodeEvent):
+    """No node has delivered the tokenizer or the list of shards yet."""
+
+    NAME = "waiting_for_data"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    reason: str
+
+    def sentence(self) -> str:
+        return f"Waiting for the run's data: {self.reason}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalDataRead(NodeEvent):
+    """The volunteer's local data was read."""
+
+    NAME = "text_read"
+
+    summary: str
+
+    def sentence(self) -> str:
+        return self.summary
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlobDamaged(NodeEvent):
+    """A stored blob does not match its hash."""
+
+    NAME = "blob_damaged"
+    LEVEL = "warning"
+
+    blob: str
+    reason: str
+
+    def sentence(self) -> str:
+        return f"{self.reason.partition(';')[0]}; downloading it again"
+
+
+@dataclass(frozen=True, kw_only=True)
+class PrefetchFailed(NodeEvent):
+    """A shard could not be downloaded in advance."""
+
+    NAME = "prefetch_failed"
+    LEVEL = "detail"
+
+    shard: str
+    round: int
+    reason: str
+
+    def sentence(self) -> str:
+        return f"Could not download data shard {self.shard}… for round {self.round} in advance: {self.reason}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardLate(NodeEvent):
+    """A shard is needed before its download has ended."""
+
+    NAME = "shard_late"
+    LEVEL = "detail"
+
+    shard: str
+
+    def sentence(self) -> str:
+        return f"Data shard {self.shard}… has not arrived yet; using another one meanwhile"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardUnavailable(NodeEvent):
+    """No node delivers a shard that is needed now."""
+
+    NAME = "shard_unavailable"
+    LEVEL = "warning"
+
+    shard: str
+    reason: str
+    fallback: bool
+    """Whether another shard is stored here."""
+
+    def sentence(self) -> str:
+        instead = "using another one instead" if self.fallback else "waiting for a peer that has it"
+        return f"Data shard {self.shard}… is not available ({self.reason}); {instead}"

@@ -1,0 +1,78 @@
+"""Events about files that are written or cannot be written."""
+
+from dataclasses import dataclass
+
+from node.events.event import NodeEvent
+
+
+@dataclass(frozen=True, kw_only=True)
+class DiskFailed(NodeEvent):
+    """A file can no longer be written."""
+
+    NAME = "disk_error"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    path: str
+    reason: str
+
+    def sentence(self) -> str:
+        return f"Cannot write {self.path}: {self.reason}; check free space and permissions. Training goes on"
+
+    @property
+    def subject(self) -> str:
+        return self.path
+
+
+@dataclass(frozen=True, kw_only=True)
+class DiskRecovered(NodeEvent):
+    """A file can be written again."""
+
+    NAME = "disk_recovered"
+    ENDS = DiskFailed
+
+    path: str
+
+    def sentence(self) -> str:
+        return f"{self.path} can be written again"
+
+    @property
+    def subject(self) -> str:
+        return self.path
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointFailed(NodeEvent):
+    """A checkpoint could not be saved."""
+
+    NAME = "checkpoint_failed"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    reason: str
+
+    def sentence(self) -> str:
+        return f"Could not save a checkpoint: {self.reason}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointSaved(NodeEvent):
+    """A checkpoint was saved, which took `seconds`."""
+
+    NAME = "checkpoint_saved"
+    ENDS = CheckpointFailed
+
+    seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class HistoryUnusable(NodeEvent):
+    """The file with the history of the swarm cannot be opened."""
+
+    NAME = "history_unusable"
+    LEVEL = "warning"
+
+    reason: str
+
+    def sentence(self) -> str:
+        return f"{self.reason}. Until then the history for the status page is kept in memory only"

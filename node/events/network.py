@@ -1,0 +1,168 @@
+"""Events about the connection to the swarm."""
+
+from dataclasses import dataclass
+
+from node.events.event import NodeEvent
+from node.units import count, duration
+
+
+@dataclass(frozen=True, kw_only=True)
+class Connecting(NodeEvent):
+    """The node begins to connect."""
+
+    NAME = "connecting"
+
+    def sentence(self) -> str:
+        return "Connecting to the swarm"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Listening(NodeEvent):
+    """A peer accepts connections at these addresses."""
+
+    NAME = "listening"
+    LEVEL = "detail"
+
+    addresses: list[str]
+
+    def sentence(self) -> str:
+        return f"Other peers can join through {self.addresses[0]}" if self.addresses else "Listening for other peers"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunPublished(NodeEvent):
+    """A bootstrap node has published its run."""
+
+    NAME = "serving"
+
+    run: str
+    name: str
+    addresses: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class WebPageStarted(NodeEvent):
+    """The status page can be opened."""
+
+    NAME = "web_page"
+
+    url: str
+
+    def sentence(self) -> str:
+        return f"Status page: {self.url}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class NoPublicAddress(NodeEvent):
+    """A bootstrap node has found no address that works from the internet."""
+
+    NAME = "no_public_address"
+    LEVEL = "warning"
+
+    def sentence(self) -> str:
+        return (
+            "This machine has no public address, so volunteers outside its network cannot join. If one leads here, "
+            "for example that of a cloud server, name it: --announce /ip4/ADDRESS/tcp/PORT"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmChanged(NodeEvent):
+    """A bootstrap node sees another number of peers, or another round."""
+
+    NAME = "swarm"
+    LEVEL = "detail"
+
+    peers: int
+    training: int
+    round: int
+    val_loss: float | None
+    tokens_per_s: float
+
+    def sentence(self) -> str:
+        parts = [f"{self.training} of {self.peers} peers training", f"round {self.round}"]
+        if self.val_loss is not None:
+            parts.append(f"held-out loss {self.val_loss:.3f}")
+        return " · ".join([*parts, f"{count(self.tokens_per_s)} tokens/s"])
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmUnreachable(NodeEvent):
+    """The network has failed for a while."""
+
+    NAME = "swarm_unreachable"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    seconds: int
+    reason: str
+
+    def sentence(self) -> str:
+        return f"The swarm has been unreachable for {duration(self.seconds)} ({self.reason}); training goes on alone"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmReachable(NodeEvent):
+    """The network works again."""
+
+    NAME = "swarm_reachable"
+    ENDS = SwarmUnreachable
+
+    def sentence(self) -> str:
+        return "The swarm is reachable again"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeftAlone(NodeEvent):
+    """The network works, but all other nodes have gone."""
+
+    NAME = "alone"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    def sentence(self) -> str:
+        return "No other node of the run has answered for a while; training goes on alone"
+
+
+@dataclass(frozen=True, kw_only=True)
+class NoLongerAlone(NodeEvent):
+    """Another node has appeared."""
+
+    NAME = "no_longer_alone"
+    ENDS = LeftAlone
+
+    def sentence(self) -> str:
+        return "Other nodes answer again"
+
+
+@dataclass(frozen=True, kw_only=True)
+class IdentityShared(NodeEvent):
+    """Another machine publishes records with the key in the file `path`."""
+
+    NAME = "identity_shared"
+    LEVEL = "warning"
+
+    path: str
+
+    def sentence(self) -> str:
+        return (
+            f"Another machine uses a copy of this peer's key, so the two cannot average. Delete {self.path} on the "
+            "machine that does not run `llm-node bootstrap`, and start again"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConnectionSlow(NodeEvent):
+    """All exchanges have timed out in many rounds in a row."""
+
+    NAME = "connection_slow"
+    LEVEL = "warning"
+
+    mbit_per_s: float
+
+    def sentence(self) -> str:
+        return (
+            f"The last exchanges took too long. This run needs an upload speed of {self.mbit_per_s} Mbit/s here and at "
+            "the other peers. End other uploads, or join a run with a smaller model. If peers are behind routers, the "
+            "organiser's node may be too slow to connect them"
+        )

@@ -1,0 +1,179 @@
+"""Events of a training peer, from its first round to the end of the run."""
+
+from dataclasses import dataclass
+from typing import Self
+
+from node.events.data import WaitingForData
+from node.events.event import NodeEvent, loss_clause, peers_in_words, short_id
+from protocol.records import ExchangeNote, ExchangeOutcome
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingStarted(NodeEvent):
+    """Training begins, with these settings."""
+
+    NAME = "training"
+    ENDS = WaitingForData
+
+    round: int
+    device: str
+    precision: str
+    optimizer: str
+    micro_batch_size: int | None
+    activation_checkpointing: bool
+    compiles: bool
+
+    def sentence(self) -> str:
+        return (
+            f"Training from round {self.round} on {self.device} in {self.precision}; optimizer: {self.optimizer}; "
+            f"micro-batch size: {self.micro_batch_size}"
+            + ("; with activation checkpointing" if self.activation_checkpointing else "")
+            + ("; compiling in the background" if self.compiles else "")
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompilingDone(NodeEvent):
+    """The background compiler has made this many functions faster."""
+
+    NAME = "compiled"
+    LEVEL = "detail"
+
+    functions: int
+
+    def sentence(self) -> str:
+        return f"Compiling is done; functions that have become faster: {self.functions}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepDone(NodeEvent):
+    """One inner step is done. `step` counts from the beginning of the round."""
+
+    NAME = "step"
+
+    round: int
+    step: int
+    loss: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class LossMeasured(NodeEvent):
+    """The held-out loss after `round` rounds, in nats per token."""
+
+    NAME = "validation"
+    LEVEL = "detail"
+
+    round: int
+    loss: float
+
+    def sentence(self) -> str:
+        return f"Round {self.round}: held-out loss {self.loss:.3f}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExchangeEnded(NodeEvent):
+    """An exchange has ended. The fields are those of `ExchangeNote`."""
+
+    NAME = "exchange"
+    LEVEL = "detail"
+
+    round: int
+    partner: str | None
+    outcome: ExchangeOutcome
+    seconds: float
+
+    def sentence(self) -> str:
+        partner = "the partner" if self.partner is None else short_id(self.partner)
+        outcomes: dict[ExchangeOutcome, str] = {
+            "averaged": f"averaged with {partner} in {self.seconds:.1f} s",
+            "clipped": f"averaged with {partner} in {self.seconds:.1f} s; its weights differ a lot and count less",
+            "refused": f"refused the weights of {partner}, because they differ too much from ours",
+            "alone": "no partner was free",
+            "timeout": f"{partner} did not finish in time; training goes on without this exchange",
+            "lost": f"the connection to {partner} was lost; training goes on without this exchange",
+        }
+        return f"Round {self.round}: {outcomes[self.outcome]}"
+
+    @classmethod
+    def of(cls, note: ExchangeNote) -> Self:
+        """The event for a note in the peer's record."""
+        return cls(round=note.round, partner=note.partner, outcome=note.outcome, seconds=note.seconds)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingDiverged(NodeEvent):
+    """The weights were not finite at the end of a round."""
+
+    NAME = "diverged"
+    LEVEL = "warning"
+
+    round: int
+
+    def sentence(self) -> str:
+        return f"Training diverged in round {self.round}; continuing from the weights before that round"
+
+
+@dataclass(frozen=True, kw_only=True)
+class FinalAveragingStarted(NodeEvent):
+    """The last round is done."""
+
+    NAME = "final_averaging"
+
+    peers: int
+
+    def sentence(self) -> str:
+        return f"The last round is done; averaging with {peers_in_words(self.peers)} to end with one common model"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunFinished(NodeEvent):
+    """The final model is saved."""
+
+    NAME = "finished"
+
+    loss: float | None
+    agreed: bool
+    """Whether this peer has the same model as the others."""
+
+    def sentence(self) -> str:
+        outcome = "The run has ended and all peers hold the same model"
+        if not self.agreed:
+            outcome = "The run has ended. This peer has no model in common with the others and keeps its own"
+        return outcome + loss_clause(self.loss)
+
+
+@dataclass(frozen=True, kw_only=True)
+class HandingOver(NodeEvent):
+    """The peer waits at most `seconds` until the organiser's node has the final model."""
+
+    NAME = "handing_over"
+
+    seconds: float
+
+    def sentence(self) -> str:
+        return (
+            f"The run is over; staying up to {self.seconds:.0f} s, so that the organiser's node can download the "
+            "final weights"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewRunFound(NodeEvent):
+    """The organiser has replaced this run by the one called `name`."""
+
+    NAME = "new_run"
+
+    name: str
+
+    def sentence(self) -> str:
+        return f"The organiser has started a new run: {self.name}. Saving, then joining it"
+
+
+@dataclass(frozen=True, kw_only=True)
+class StopRequested(NodeEvent):
+    """The owner has stopped the peer."""
+
+    NAME = "leaving"
+
+    def sentence(self) -> str:
+        return "Saving and leaving; Ctrl-C again quits at once"

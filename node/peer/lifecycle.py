@@ -1,0 +1,132 @@
+"""The life of a peer as a state machine.
+
+    JOINING ──► TRAINING ──► FINISHING ──► LEAVING
+       ▲           │ │                        ▲
+       └─ MOVING ◄─┘ └──► FOLLOWING ──────────┘
+
+These are the main arrows; TRANSITIONS has all of them. Other peers see a coarser state in this peer's record. Training
+runs inside `Lifecycle.work`, which cancels it when the state changes.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from enum import Enum, auto
+
+from node.swarm.announcement import AnnouncedState, Announcement
+
+
+class PeerState(Enum):
+    """What a peer is doing."""
+
+    JOINING = auto()
+    """Getting data and weights. Nothing needs to be saved, so the owner stops it by cancelling `Peer.run`."""
+    TRAINING = auto()
+    """Training in rounds."""
+    FINISHING = auto()
+    """Agreeing with the other peers on the final model, after the last round."""
+    MOVING = auto()
+    """Saving a checkpoint, to join another stage of the model afterwards."""
+    FOLLOWING = auto()
+    """Saving a checkpoint and ending, to join the organiser's new run afterwards."""
+    LEAVING = auto()
+    """Saving a checkpoint and ending."""
+    FAILED = auto()
+    """Saving a checkpoint after an error or a cancellation."""
+
+
+class Trigger(Enum):
+    """What changes the state of a peer."""
+
+    WEIGHTS_LOADED = auto()
+    LAST_ROUND_DONE = auto()
+    WORK_DONE = auto()
+    """The final model is handed over, or the owner's number of rounds is reached."""
+    OWNER_STOPPED = auto()
+    NEW_RUN_FOUND = auto()
+    OTHER_STAGE_CHOSEN = auto()
+    STAGE_LEFT = auto()
+    INTERRUPTED = auto()
+    """An error or a cancellation has ended the training."""
+    MOVE_FAILED = auto()
+    """The new stage cannot be trained here, so the peer returns to its previous one."""
+
+
+TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
+    (PeerState.JOINING, Trigger.WEIGHTS_LOADED): PeerState.TRAINING,
+    (PeerState.JOINING, Trigger.MOVE_FAILED): PeerState.JOINING,
+    (PeerState.TRAINING, Trigger.LAST_ROUND_DONE): PeerState.FINISHING,
+    (PeerState.TRAINING, Trigger.WORK_DONE): PeerState.LEAVING,
+    (PeerState.TRAINING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.TRAINING, Trigger.NEW_RUN_FOUND): PeerState.FOLLOWING,
+    (PeerState.TRAINING, Trigger.OTHER_STAGE_CHOSEN): PeerState.MOVING,
+    (PeerState.TRAINING, Trigger.INTERRUPTED): PeerState.FAILED,
+    (PeerState.FINISHING, Trigger.WORK_DONE): PeerState.LEAVING,
+    (PeerState.FINISHING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.FINISHING, Trigger.INTERRUPTED): PeerState.FAILED,
+    (PeerState.MOVING, Trigger.STAGE_LEFT): PeerState.JOINING,
+    (PeerState.MOVING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.FOLLOWING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.LEAVING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.FAILED, Trigger.MOVE_FAILED): PeerState.JOINING,
+    (PeerState.FAILED, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+}
+"""The next state for each state and trigger. A pair that is not listed changes nothing."""
+
+_ANNOUNCED: Mapping[PeerState, AnnouncedState] = {
+    PeerState.JOINING: "joining",
+    PeerState.TRAINING: "training",
+    PeerState.FINISHING: "training",
+    PeerState.MOVING: "joining",
+    PeerState.FOLLOWING: "leaving",
+    PeerState.LEAVING: "leaving",
+    PeerState.FAILED: "leaving",
+}
+_WORKING = (PeerState.TRAINING, PeerState.FINISHING)
+
+
+class Lifecycle:
+    """The current state of one peer.
+
+    Args:
+        announcement: its `state` follows this one.
+    """
+
+    def __init__(self, announcement: Announcement) -> None:
+        self.state = PeerState.JOINING
+        self._announcement = announcement
+        self._work: asyncio.Task[None] | None = None
+
+    def allows(self, trigger: Trigger) -> bool:
+        """Whether the table has a transition for `trigger` in the current state."""
+        return (self.state, trigger) in TRANSITIONS
+
+    def advance(self, trigger: Trigger) -> bool:
+        """Follow the table; returns False if it has no transition for `trigger` in the current state."""
+        if not self.allows(trigger):
+            return False
+        self.state = TRANSITIONS[self.state, trigger]
+        self._announcement.state = _ANNOUNCED[self.state]
+        if self._work is not None and self.state not in _WORKING:
+            self._work.cancel()
+            self._work = None
+        return True
+
+    async def work(self, train: Callable[[], Awaitable[None]]) -> None:
+        """Run `train` until it ends or the peer is no longer TRAINING or FINISHING. Then it is cancelled, and this
+        returns normally. Errors, and a cancellation of the caller, are passed on."""
+        if self.state not in _WORKING:
+            return
+        self._work = asyncio.create_task(self._until_done(train))
+        try:
+            await self._work
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if caller is None or caller.cancelling():
+                raise
+        finally:
+            self.advance(Trigger.INTERRUPTED)  # changes nothing if the state has changed already
+
+    async def _until_done(self, train: Callable[[], Awaitable[None]]) -> None:
+        await train()
+        self._work = None
+        self.advance(Trigger.WORK_DONE)  # here, so that no other trigger can come first

@@ -1,0 +1,58 @@
+"""The choices that the owner of a peer makes on the command line."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from node.machine.devices import num_cores
+from node.machine.memory import memory_for_training
+from node.training.dtypes import possible_dtypes
+from node.training.memory_estimate import MemoryEstimate
+from protocol.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerOptions:
+    """Choices of the peer's owner.
+
+    Args:
+        name: shown on the status page.
+        http: host and port at which this peer serves the status page; None for no page.
+        local_data: folder with the volunteer's local data, for runs whose data is of kind `local`.
+        threads: number of threads for training; 0 for one per CPU core.
+        max_rounds: leave after this many rounds; 0 stays until the run ends.
+        device: torch device.
+        memory_bytes: memory that training may use; 0 for all that is free.
+        precision: the dtype of matrix products: fp32, bf16, or auto for the faster one.
+        micro_batch_size: see `Recipe`; 0 to choose by free memory.
+        saves_memory: use activation checkpointing and an optimizer without state, even if there is enough memory.
+        compiles: compile parts of the model in the background (kernels/compiled.py).
+        noise: strength of the noise that protects `local_data`; 0 for none.
+        age_s: seconds since the command was started; they are part of the time to the first step.
+    """
+
+    name: str = ""
+    http: tuple[str, int] | None = None
+    local_data: Path | None = None
+    threads: int = 0
+    max_rounds: int = 0
+    device: str = "cpu"
+    memory_bytes: int = 0
+    precision: str = "auto"
+    micro_batch_size: int = 0
+    saves_memory: bool = False
+    compiles: bool = False
+    noise: float = 0.0
+    age_s: float = 0.0
+
+    def estimate_memory(self, manifest: Manifest) -> MemoryEstimate:
+        """The memory that a run needs with these choices, and that is free now."""
+        return MemoryEstimate(
+            manifest,
+            memory_for_training(self.memory_bytes),
+            self.device,
+            precision=possible_dtypes(self.device, self.precision)[0],
+            num_threads=self.threads or num_cores(),
+            has_noise=self.noise > 0,
+        )

@@ -1,0 +1,45 @@
+"""The interface of the part of the model that a peer trains: the whole model (whole_model.py) or one stage (stage.py)."""
+
+from abc import ABC, abstractmethod
+
+from node.state.joining import Joining, Start
+from node.state.snapshots import Snapshots
+from node.swarm.service import Watcher
+from node.training.inner_steps import InnerSteps
+from node.training.training_state import TrainingState
+
+
+class ModelPart(ABC):
+    """Everything in which training a whole model differs from training a stage.
+
+    The constructors build the model, so they run on the compute thread. Then `Training` calls `load_weights`, `begin`,
+    `end` and `close`, in this order.
+    """
+
+    trainer: TrainingState
+    needs_batches: bool
+    """Whether this peer reads training data. In a pipeline, only stage 0 does."""
+
+    @property
+    @abstractmethod
+    def devices(self) -> str:
+        """The names of the devices that train, for the owner."""
+
+    @property
+    @abstractmethod
+    def dtype(self) -> str:
+        """The dtype of matrix products that was measured to be the fastest."""
+
+    @abstractmethod
+    async def load_weights(self, joining: Joining) -> Start:
+        """Load the weights to start from, and measure the speed of each dtype. Raises the errors of `Joining.start`."""
+
+    @abstractmethod
+    def begin(self, snapshots: Snapshots) -> tuple[InnerSteps, list[Watcher]]:
+        """Get ready to train; returns what takes the inner steps, and the functions to run after every heartbeat."""
+
+    async def end(self) -> None:  # noqa: B027  # only stages serve other peers
+        """Stop computing for other peers, so that the weights no longer change."""
+
+    def close(self) -> None:  # noqa: B027  # only whole models have further processes
+        """Free what the constructor has started."""

@@ -1,0 +1,33 @@
+"""What a peer has contributed, as it is reported when the peer ends."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from node.events.event import NodeEvent
+
+
+@dataclass(frozen=True, kw_only=True)
+class Summary(NodeEvent):
+    """What a peer contributed in this session. With `--events`, it is the last event."""
+
+    NAME = "summary"
+
+    rounds: int
+    tokens: int
+    exchanges_ok: int
+    exchanges_failed: int
+    sent_bytes: int
+    received_bytes: int
+    val_loss_start: float | None
+    val_loss_end: float | None
+    time_to_first_step_s: float | None
+    finished: bool
+    stage: int | None = None
+    """The last pipeline stage that this peer trained; None if it trained the whole model."""
+    agreed: bool | None = None
+    """Whether this peer has the same final model as the others; None if it left before the run ended."""
+    privacy: str = ""
+    """A sentence about the protection of the local data; empty without `noise`."""
+    is_replaced: bool = False
+    """Whether this peer left because the organiser has started a new run."""

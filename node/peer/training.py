@@ -1,0 +1,151 @@
+"""Trains one part of the model: loads its weights, runs the rounds, and makes the final model.
+
+This file connects the pieces. A peer that moves to another stage creates a new `Training`.
+"""
+
+import asyncio
+import contextlib
+
+from model.data.shards import Tokens
+from node.events.training import CompilingDone, RunFinished, TrainingStarted
+from node.peer.choose_recipe import choose_recipe
+from node.peer.final_model import FinalModel
+from node.peer.lifecycle import Lifecycle, Trigger
+from node.peer.options import PeerOptions
+from node.peer.part import ModelPart
+from node.peer.stage import PipelineStage
+from node.peer.whole_model import WholeModel
+from node.pipeline.assignment import Assignment
+from node.state.catching_up import CatchUp
+from node.state.checkpoints import Checkpoints
+from node.state.joining import Joining
+from node.state.sharing import Sharing
+from node.state.snapshots import Snapshots
+from node.swarm.session import Session
+from node.training.batches import BatchSource
+from node.training.initial_model import fetch_initial_files
+from node.training.memory_estimate import MemoryEstimate
+from node.training.recipe import Recipe
+from node.training.rounds import RoundLoop
+from node.training.training_state import TrainingState
+
+SAVE_AGAIN_S = 10.0
+"""Pause between two attempts to save the final model."""
+
+
+class Training:
+    """The training of the whole model or of one stage.
+
+    Args:
+        assignment: what to train.
+        lifecycle: the peer's state, which tells this object when to stop.
+        options: choices of the owner.
+        estimate: the memory that is needed and free.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        *,
+        assignment: Assignment,
+        lifecycle: Lifecycle,
+        options: PeerOptions,
+        estimate: MemoryEstimate,
+    ) -> None:
+        self._session = session
+        self._assignment = assignment
+        self._lifecycle = lifecycle
+        self._options = options
+        self._estimate = estimate
+        self._checkpoints = Checkpoints(assignment.checkpoints, compute=session.compute, events=session.events)
+        self.trainer: TrainingState | None = None
+        self.agreed: bool | None = None
+        """Whether this peer has the same final model as the others; None if it has not trained until the run ended."""
+
+    async def run(self, source: BatchSource, heldout: Tokens) -> None:
+        """Train until the run ends or the lifecycle says so, then save a checkpoint. Call this only once.
+
+        Raises:
+            UserError: the owner must fix something, such as a damaged checkpoint or the manifest.
+            TransportError: no other peer provides the weights that are needed to start.
+        """
+        session, stage = self._session, self._assignment.stage
+        await fetch_initial_files(session.manifest, session.service, stage)
+        recipe = await session.compute.run(
+            choose_recipe, self._options, self._estimate, stage=stage, folder=session.folder
+        )
+        with contextlib.closing(await session.compute.run(self._new_part, recipe, heldout)) as part:
+            self.trainer = part.trainer
+            part.trainer.tokens = session.progress.tokens  # counted over all stages that this peer has trained
+            await self._run_part(part, recipe, source)
+
+    def _new_part(self, recipe: Recipe, heldout: Tokens) -> ModelPart:
+        if self._assignment.stage is None:
+            return WholeModel(self._session, recipe=recipe, heldout=heldout)
+        return PipelineStage(
+            self._session,
+            assignment=self._assignment,
+            lifecycle=self._lifecycle,
+            recipe=recipe,
+            heldout=heldout,
+            device=self._options.device,
+        )
+
+    async def _run_part(self, part: ModelPart, recipe: Recipe, source: BatchSource) -> None:
+        session, trainer, view = self._session, part.trainer, self._assignment.view
+        snapshots = Snapshots(session, trainer=trainer, view=view)
+        start = await part.load_weights(Joining(snapshots, self._checkpoints))
+        steps, watchers = part.begin(snapshots)
+        sharing = Sharing(snapshots)
+        catch_up = CatchUp(snapshots, resumed_round=start.resumed_round)
+
+        async def after_round(round: int) -> None:
+            await catch_up.after_round(round)
+            await sharing.after_round(round)
+            await self._checkpoints.save(trainer, rounds.batches)
+
+        def report_compiled(number: int) -> None:
+            session.events.emit(CompilingDone(functions=number))
+
+        batches = source if part.needs_batches else None
+        rounds = RoundLoop(session, trainer=trainer, steps=steps, source=batches, view=view, after_round=after_round)
+        compiling = recipe.compiler.running(report_compiled) if recipe.compiler else contextlib.nullcontext()
+        with session.service.watching([sharing.keep_copies, *watchers]), compiling:
+            self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
+            self._report_start(part, recipe)
+            try:
+                await self._lifecycle.work(lambda: self._train(rounds, snapshots, cursor=start.cursor))
+            finally:
+                await part.end()
+                await self._checkpoints.save(trainer, rounds.batches, final=True)
+                snapshots.delete_all()
+
+    def _report_start(self, part: ModelPart, recipe: Recipe) -> None:
+        self._session.events.emit(
+            TrainingStarted(
+                round=part.trainer.round,
+                device=part.devices,
+                precision=part.dtype,
+                optimizer=part.trainer.optimizer_kind,
+                micro_batch_size=recipe.micro_batch_size,
+                activation_checkpointing=recipe.saves_memory,
+                compiles=recipe.compiler is not None,
+            )
+        )
+
+    async def _train(self, rounds: RoundLoop, snapshots: Snapshots, *, cursor: int | None) -> None:
+        trainer = snapshots.trainer
+        await rounds.run(cursor=cursor, max_rounds=self._options.max_rounds)
+        if not 0 < self._session.manifest.sync.total_rounds <= trainer.round:
+            return
+        self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
+        self.agreed = False  # in case the owner stops this peer now
+        final = FinalModel(snapshots)
+        agreed = await final.agree()
+        loss = await final.measure_loss()
+        self.agreed = agreed
+        # Wait while the disk is full, because soon only this peer may have the model.
+        while not await self._checkpoints.save(trainer, rounds.batches, final=True):  # noqa: ASYNC110
+            await asyncio.sleep(SAVE_AGAIN_S)
+        self._session.events.emit(RunFinished(loss=loss, agreed=agreed))
+        await final.hand_over()

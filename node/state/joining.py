@@ -1,0 +1,172 @@
+"""Chooses the weights from which a peer starts. It takes the first of these that is available:
+
+1. its own checkpoint, if the other peers are at most `max_lag` rounds ahead;
+2. the newest snapshot with enough votes, if it passes this peer's loss check; if no peer trains now, the copy in the
+   archive of the organiser's node;
+3. its own checkpoint, however old it is;
+4. the initial weights, if the run has only just begun.
+
+A pipeline stage that has lost all its peers is rebuilt first (node/pipeline/rebuild.py).
+"""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from typing import Protocol
+
+from model.formats.checkpoint import LoadedCheckpoint
+from node.events.weights import CheckpointResumed, WaitingForSnapshot
+from node.state.checkpoints import Checkpoints
+from node.state.snapshots import Snapshots, max_lag
+from protocol.blob_transfer import BlobUnavailableError
+from protocol.blobs import BlobDamagedError
+from protocol.errors import LlmNodeError, TransportError, UserError
+
+WAIT_FOR_STATE_S = 1200.0
+"""A new peer tries for at least this long to get the current weights."""
+POLL_INTERVAL_S = 0.5
+NUM_POLLS = 3
+"""A new peer reads the directory this many times before it concludes that no other peer trains."""
+
+
+class Rebuilder(Protocol):
+    """Restores a pipeline stage that has lost all its peers (see node/pipeline/rebuild.py)."""
+
+    def swarm_round(self) -> int: ...
+
+    async def rebuild(self, *, newer_than: int | None, has_checkpoint: bool) -> bool: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Start:
+    """Where training begins.
+
+    Args:
+        resumed_round: the round of this peer's checkpoint; None if the weights come from elsewhere.
+        cursor: the position in the round's data, if the checkpoint was saved within the current round.
+    """
+
+    resumed_round: int | None = None
+    cursor: int | None = None
+
+
+class Joining:
+    """Loads the weights from which a peer starts into its trainer."""
+
+    def __init__(self, snapshots: Snapshots, checkpoints: Checkpoints) -> None:
+        self._snapshots = snapshots
+        self._checkpoints = checkpoints
+        self._session = snapshots.session
+        self._trainer = snapshots.trainer
+        self._offers = snapshots.offers
+        self._waiting_since_s = 0.0
+
+    async def start(self, *, rebuilder: Rebuilder | None = None) -> Start:
+        """Load the weights and set the trainer's round.
+
+        Args:
+            rebuilder: only for a pipeline stage, which may have lost all its peers.
+
+        Raises:
+            UserError: the checkpoints are damaged or belong to another run, or the run has ended without this peer.
+            TransportError: the other peers have trained, but no usable snapshot is available.
+        """
+        saved = await self._checkpoints.load()
+        if saved is not None:
+            self._trainer.count_earlier(saved.meta)  # even if it then starts from other peers' weights
+        swarm_round = await self._find_swarm()
+        if swarm_round is None:
+            self._check_not_over(None if saved is None else saved.meta["round"])
+        others_round = swarm_round or max((record.round for record in self._offers.organiser.values()), default=0)
+        if swarm_round is None and rebuilder is not None:
+            others_round = rebuilder.swarm_round()
+        is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._session.manifest)
+        if swarm_round is None and rebuilder is not None:
+            newer_than = saved.meta["round"] if saved is not None and is_recent else None
+            if await rebuilder.rebuild(newer_than=newer_than, has_checkpoint=saved is not None):
+                await self._snapshots.publish(self._trainer.round)  # new peers of this stage need the weights at once
+                return Start()
+        start = Start()
+        if saved is None:
+            if not await self._wait_for_snapshot() and swarm_round:
+                self._trainer.round = swarm_round
+        elif is_recent:
+            start = await self._resume(saved)
+        else:
+            start = await self._replace_old(saved, others_round=others_round)
+        self._snapshots.delete_unheld()  # last, so that downloads can be continued
+        return start
+
+    async def _replace_old(self, saved: LoadedCheckpoint, *, others_round: int) -> Start:
+        """Adopt a snapshot. If that fails, an old checkpoint is better than none."""
+        with contextlib.suppress(TransportError, UserError):
+            if await self._wait_for_snapshot():
+                return Start()
+        start = await self._resume(saved)
+        if self._trainer.round >= others_round:
+            return start
+        self._trainer.round = others_round
+        return Start(resumed_round=start.resumed_round)
+
+    async def _resume(self, saved: LoadedCheckpoint) -> Start:
+        trainer = self._trainer
+        await self._checkpoints.restore(trainer, saved)
+        self._session.events.emit(
+            CheckpointResumed(round=trainer.round, step=trainer.steps_in_round, tokens=trainer.tokens)
+        )
+        return Start(resumed_round=trainer.round, cursor=saved.meta["cursor"])
+
+    def _check_not_over(self, own_round: int | None) -> None:
+        """Refuse to start if the run has ended, because this peer would train it again, alone. A peer that has nearly
+        finished may finish it."""
+        total = self._session.manifest.sync.total_rounds
+        if not any(0 < total <= organiser.round for organiser in self._offers.organiser.values()):
+            return
+        if own_round is None or total - own_round > max_lag(self._session.manifest):
+            raise UserError(
+                f"this run ended after {total} rounds; join another run, or ask its organiser for the model"
+            )
+
+    async def _find_swarm(self) -> int | None:
+        """The median round of the live trainers; None if several polls of the directory find none."""
+        for poll in range(NUM_POLLS):
+            if poll:
+                await asyncio.sleep(POLL_INTERVAL_S)
+            await self._offers.view.refresh()
+            if (swarm_round := self._offers.swarm_round) is not None:
+                return swarm_round
+        return None
+
+    async def _wait_for_snapshot(self) -> bool:
+        """Adopt a snapshot; returns False if the run has only just begun. The weights of the other peers are then still
+        close to the initial ones, so no snapshot is needed."""
+        snapshots, offers, sync = self._snapshots, self._offers, self._session.manifest.sync
+        patience_s = max(WAIT_FOR_STATE_S, (sync.snapshot_rounds + 1) * sync.round_s)
+        self._waiting_since_s = asyncio.get_running_loop().time()
+        num_polls = swarm_round = 0
+        try:
+            while not (found := await snapshots.download_best(on_failure=self._note_failed_download)):
+                num_polls += 1
+                if offers.swarm_round is not None:  # a single poll may miss the peers
+                    swarm_round = offers.swarm_round
+                # If no peer trains now, the weights may still come from the organiser's node.
+                is_offered = not offers.view.trainers and any(r.root not in snapshots.refused for r in offers.snapshots)
+                if swarm_round <= 1 and not is_offered and num_polls >= NUM_POLLS:
+                    return False
+                if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
+                    raise TransportError("no usable weights of this run could be downloaded; try again in a minute")
+                if num_polls == NUM_POLLS:
+                    self._session.announcement.wants_state = True
+                    self._session.events.emit(WaitingForSnapshot())
+                await asyncio.sleep(POLL_INTERVAL_S)
+            await snapshots.adopt(found, round=offers.swarm_round or found.ref.round)
+            return True
+        finally:
+            self._session.announcement.wants_state = False
+
+    def _note_failed_download(self, error: LlmNodeError) -> None:
+        if isinstance(error, UserError) and not isinstance(error, BlobDamagedError):
+            raise error  # the disk is full, so it is useless to try again
+        if isinstance(error, BlobUnavailableError) and error.has_progress:
+            # The peers replaced the snapshot during a long download. The next one gets the full time again.
+            self._waiting_since_s = asyncio.get_running_loop().time()

@@ -1,0 +1,79 @@
+"""Keeps recent snapshots available for new peers.
+
+The weights of the replicas always differ a little, so new peers cannot download parts from different replicas. Instead,
+every few rounds one random peer publishes its weights. A few other peers download this snapshot, compare its loss with
+their own, and also offer it if it is as good.
+"""
+
+import functools
+import hashlib
+import math
+from collections.abc import Iterable
+
+from node.events.weights import SnapshotKept
+from node.state.snapshots import Snapshots
+from protocol.identity import PeerId, RunId
+
+NUM_KEEPERS = 4
+"""Number of peers that store each snapshot, including its publisher."""
+KEEPER_MARGIN = 0.3
+"""A peer stores a snapshot whose loss is at most this much higher than its own, in nats per token. Some peers publish an
+EMA of their weights and some do not, which makes a difference of up to 0.2."""
+
+
+def drawn_order(run: RunId, round: int, peers: Iterable[PeerId]) -> list[PeerId]:
+    """The peers in a random order for `round`, which is the same on every peer. The first one publishes a snapshot, and
+    the next ones store copies."""
+    return sorted(peers, key=lambda peer: hashlib.sha256(f"{run}/snapshot/{round}/{peer}".encode()).digest())
+
+
+class Sharing:
+    """Publishes and stores snapshots when it is this peer's turn."""
+
+    def __init__(self, snapshots: Snapshots) -> None:
+        self._snapshots = snapshots
+        self._session = snapshots.session
+        self._offers = snapshots.offers
+        self._peer = self._session.identity.peer_id
+
+    async def after_round(self, round: int) -> None:
+        """Publish a snapshot if one is due and it is this peer's turn."""
+        # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
+        self._snapshots.withdraw(lambda ref: ref.round > round + 1)
+        if self._is_due(round) and self._order(round)[0] == self._peer:
+            await self._snapshots.publish(round)
+
+    async def keep_copies(self) -> None:
+        """Download and check the newest snapshot of another peer, if it is this peer's turn to store a copy."""
+        snapshots = self._snapshots
+        newest_held = max((ref.round for ref in snapshots.held), default=-1)
+        snapshots.delete_replaced()
+        for ref in sorted(self._offers.snapshots, key=lambda ref: -ref.round):
+            keepers = self._order(ref.round)[:NUM_KEEPERS]
+            is_new = newest_held < ref.round <= (self._offers.swarm_round or 0) + 1
+            if not is_new or ref.root in snapshots.refused or self._peer not in keepers or not self._is_due(ref.round):
+                continue
+            donors = [peer for peer in self._offers.holders(ref) if peer in keepers]
+            if donors and await snapshots.download(ref, donors, max_loss=functools.partial(self._max_loss, ref.round)):
+                snapshots.hold(ref)
+                self._session.events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
+                return
+
+    def _max_loss(self, round: int) -> float:
+        own = self._session.progress.val_loss_after(round)
+        return math.inf if own is None else own + KEEPER_MARGIN
+
+    def _is_due(self, round: int) -> bool:
+        """Whether a snapshot may be published after `round`. New peers can request additional snapshots. Requests can
+        be faked, so they increase the rate at most fourfold."""
+        sync = self._session.manifest.sync
+        if 0 < sync.total_rounds <= round:  # now all peers adopt the final model instead
+            return False
+        interval = sync.snapshot_rounds
+        is_wanted = any(record.wants_state for record in self._offers.view.peers.values())
+        known = {*self._snapshots.held, *self._offers.snapshots}
+        newest = max((ref.round for ref in known if ref.round < round), default=-interval)
+        return (round + 1) % interval == 0 or (is_wanted and round - newest >= max(1, interval // 4))
+
+    def _order(self, round: int) -> list[PeerId]:
+        return drawn_order(self._session.manifest.run_id, round, [self._peer, *self._offers.view.trainers])

@@ -1,0 +1,59 @@
+"""Remembers which blobs on this disk are snapshots, so that old ones can be deleted."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable
+from pathlib import Path
+
+from protocol.blobs import BlobStore, parse_blob_id
+from protocol.errors import UserError
+from protocol.files import write_atomically
+from protocol.identity import BlobId
+
+_FILE = "snapshots.json"
+
+
+class SnapshotStore:
+    """The snapshots in a blob store, with a list of them in a file, so that the next session can remove old ones.
+
+    The store contains the blobs of all runs, and a snapshot looks like any other blob. So a snapshot is listed before
+    its download begins. A blob that already exists is never listed: a peer could name any blob as a snapshot, which
+    would then be deleted.
+
+    Args:
+        folder: the run's folder; None writes no list.
+    """
+
+    def __init__(self, store: BlobStore, folder: Path | None) -> None:
+        self.blobs = store
+        self._file = None if folder is None else folder / _FILE
+        self._roots: set[str] = set()
+        if self._file is not None:
+            with contextlib.suppress(OSError, ValueError, TypeError):
+                self._roots = {parse_blob_id(root) for root in json.loads(self._file.read_text())}
+
+    def add(self, root: str) -> None:
+        """Add a snapshot to the list."""
+        self._roots.add(root)
+        self._write()
+
+    def remove(self, root: str) -> None:
+        """Delete a listed snapshot, even if it is only partly downloaded."""
+        if root not in self._roots:
+            return
+        with contextlib.suppress(UserError):  # if the disk cannot be written, the next session deletes the snapshot
+            self.blobs.remove(BlobId(root))
+            self._roots.discard(root)
+            self._write()
+
+    def remove_others(self, held: Iterable[str]) -> None:
+        """Delete all listed snapshots except these."""
+        for root in self._roots - set(held):
+            self.remove(root)
+
+    def _write(self) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError):  # without the list, old snapshots stay on the disk
+                write_atomically(self._file, [json.dumps(sorted(self._roots)).encode()], is_cache=True)

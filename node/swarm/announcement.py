@@ -1,0 +1,104 @@
+"""What a node tells the swarm about itself. Its record in the directory is made from this and from its `Progress`."""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from importlib.metadata import PackageNotFoundError, version
+from typing import Literal
+
+from bootstrap.document import printable
+from node.swarm.progress import Progress
+from protocol.identity import PeerId, RunId
+from protocol.records import MAX_LINKS, PeerRecord, SnapshotRef
+
+AnnouncedState = Literal["joining", "training", "serving", "leaving"]
+
+MAX_LOSS = 1e6
+"""Largest loss that a record may contain."""
+LINK_BYTES = 56
+"""Size of a link in a record."""
+LINKS_AND_ADDRESSES_BYTES = 2400
+"""Size limit of the links and addresses in a record. The rest of a record takes at most 1.6 KiB."""
+
+
+@lru_cache(maxsize=1)
+def software_version() -> str:
+    """Version of the installed llm-node. It is cached, because every record contains it and finding it reads a file."""
+    try:
+        return version("llm-node")
+    except PackageNotFoundError:  # run from a source tree without being installed
+        return "source"
+
+
+@dataclass(kw_only=True)
+class Announcement:
+    """A node's role, state and offers. Other peers see a change after the next heartbeat.
+
+    `PeerRecord` explains the fields. On a training peer, `Lifecycle` sets the state, `Assignment` the stages, and
+    `Snapshots` the snapshots.
+    """
+
+    run: RunId
+    peer: PeerId
+    name: str
+    progress: Progress
+    unix_time: Callable[[], float] = time.time
+    role: Literal["trainer", "bootstrap"] = "trainer"
+    state: AnnouncedState = "joining"
+    stage: int | None = None
+    next_stage: int | None = None
+    plan: int = 0
+    run_started_at_s: float | None = None
+    snapshots: Sequence[SnapshotRef] = ()
+    wants_state: bool = False
+    _sequence: int = 0
+
+    def record(self, addresses: Sequence[str]) -> PeerRecord:
+        """Create this node's current record.
+
+        The sequence number always increases: it follows the clock, so that it increases over restarts, and grows by one
+        if the clock has been set back.
+        """
+        self._sequence = max(self._sequence + 1, int(1000 * self.unix_time()))
+        progress = self.progress
+        room_bytes = LINKS_AND_ADDRESSES_BYTES - sum(map(len, addresses[:8]))
+        return PeerRecord(
+            run=self.run,
+            peer=self.peer,
+            sequence=self._sequence,
+            role=self.role,
+            state=self.state,
+            name=printable(self.name)[:32],
+            version=software_version(),
+            addresses=list(addresses)[:8],
+            sent_at_s=self.unix_time(),
+            stage=self.stage,
+            next_stage=self.next_stage,
+            iteration=progress.iteration,
+            forward_s=progress.forward_s,
+            backward_s=progress.backward_s,
+            loss_s=progress.loss_s,
+            links=list(progress.links)[: max(0, min(MAX_LINKS, room_bytes // LINK_BYTES))],
+            plan=self.plan,
+            round=progress.round,
+            step=progress.step,
+            run_started_at_s=self.run_started_at_s,
+            tokens=progress.tokens,
+            tokens_per_s=round(progress.tokens_per_s, 1),
+            train_loss=_reportable(progress.train_loss),
+            val_loss=_reportable(progress.val_loss),
+            val_round=progress.val_round,
+            sent_bytes=progress.traffic.sent_bytes,
+            received_bytes=progress.traffic.received_bytes,
+            exchanges_ok=progress.exchanges_ok,
+            exchanges_failed=progress.exchanges_failed,
+            recent=list(progress.recent),
+            snapshots=list(self.snapshots[-2:]),
+            wants_state=self.wants_state,
+        )
+
+
+def _reportable(loss: float | None) -> float | None:
+    """The loss if a record may contain it, else None, as when training has diverged."""
+    return loss if loss is not None and 0.0 <= loss <= MAX_LOSS else None

@@ -1,0 +1,86 @@
+"""The inner steps that the round loop (node/training/rounds.py) asks for.
+
+`InnerSteps` is the interface. `BatchSteps` implements it for a whole model, and
+node/pipeline/steps.py for a stage.
+"""
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+
+from model.data.batches import RoundBatches
+from node.machine.compute import Compute
+from node.training.trainer import Trainer
+from node.training.training_state import StepStats
+from protocol.errors import OutOfMemoryError, UserError
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 300.0
+"""How long a peer waits if another program has taken so much memory that not even one sequence fits, such as a game."""
+
+
+class InnerSteps(ABC):
+    """Takes inner steps, either on this peer's own batches (`BatchSteps`) or in a pipeline (`PipelineSteps`).
+
+    A peer that leaves cancels the step in progress. The weights must then be those before or after the whole step.
+    """
+
+    heldout_tokens = 0
+    """Number of tokens on which `evaluate` measures the loss."""
+
+    @abstractmethod
+    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
+        """Take one inner step on the round's batches; returns its statistics and the seconds that it took."""
+
+    @abstractmethod
+    async def evaluate(self) -> float | None:
+        """Measure the held-out loss; None if this peer does not measure it or fails to."""
+
+
+class BatchSteps(InnerSteps):
+    """Trains the whole model on this peer's own batches."""
+
+    def __init__(self, trainer: Trainer, compute: Compute) -> None:
+        self._trainer = trainer
+        self._compute = compute
+        self.heldout_tokens = trainer.manifest.data.heldout_tokens
+        self._is_cancelled = self._has_trained = False
+
+    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
+        assert batches is not None
+        while True:
+            try:
+                result = await self._try_step(batches)
+            except OutOfMemoryError:
+                if not self._has_trained:
+                    raise
+                logger.warning("another program needs the memory; trying again in five minutes")
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._has_trained = True
+                return result
+
+    async def _try_step(self, batches: RoundBatches) -> tuple[StepStats, float]:
+        parts = self._trainer.step(batches, must_pause=self._must_pause)
+        total_s = 0.0
+        while True:
+            try:
+                stats, seconds = await self._compute.timed(next, parts)
+            except asyncio.CancelledError:
+                self._is_cancelled = True  # the thread must not begin another part of the step
+                raise
+            total_s += seconds
+            if stats is not None:
+                return stats, total_s
+            await self._compute.let_others_run()  # run all waiting calls now, because each pause of a step is costly
+
+    def _must_pause(self) -> bool:
+        return self._is_cancelled or self._compute.is_awaited
+
+    async def evaluate(self) -> float | None:
+        weights = self._trainer.flat.views(self._trainer.result)
+        try:
+            return await self._compute.run(self._trainer.evaluate, weights)
+        except UserError:  # another program has taken the memory
+            return None

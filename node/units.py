@@ -1,0 +1,41 @@
+"""Formats counts, sizes, durations and losses for people."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    pass
+
+
+def count(number: float) -> str:
+    """A number in full below ten thousand, then as 12.3k, 1.23M and so on."""
+    return f"{number:,.0f}" if number < 9_999.5 else _scaled(number, ("k", "M", "G", "T"))
+
+
+def size(num_bytes: float) -> str:
+    """A number of bytes in decimal units, which are usual for networks."""
+    return f"{num_bytes:.0f} B" if num_bytes < 999.5 else _scaled(num_bytes, (" kB", " MB", " GB", " TB", " PB"))
+
+
+def duration(seconds: float) -> str:
+    """Seconds in the largest unit of which there are at least two: 95 s, 12 min, 3 h, 4 days."""
+    for limit_s, unit_s, unit in ((120, 1, "s"), (7_200, 60, "min"), (172_800, 3_600, "h")):
+        if seconds < limit_s:
+            return f"{max(seconds, 0.0) / unit_s:.0f} {unit}"
+    return f"{seconds / 86_400:.0f} days"
+
+
+def _scaled(number: float, units: tuple[str, ...]) -> str:
+    """`number` in the smallest unit in which it stays below a thousand, with three digits."""
+    for power, unit in enumerate(units, start=1):
+        scaled = number / 1000**power
+        if scaled < 999.5:
+            digits = 2 if scaled < 9.995 else 1 if scaled < 99.95 else 0
+            return f"{scaled:.{digits}f}{unit}"
+    return f"{number / 1000 ** len(units):,.0f}{units[-1]}"
+
+
+def loss_text(loss: float | None) -> str:
+    """A loss with three decimals, or a dash if there is none."""
+    return "–" if loss is None else f"{loss:.3f}"

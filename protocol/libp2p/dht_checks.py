@@ -1,0 +1,108 @@
+"""Checks of the DHT calls that this node receives, and of the answers to its own calls.
+
+hivemind trusts other peers: DHT nodes choose their own ids, an answer with an infinite expiry ends a search, and a request
+may have any size. `CallGuard` and `check_response` prevent this. `Daemon` applies them to every call.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from protocol.errors import ProtocolError
+from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
+from protocol.transport import MAX_TTL_S
+
+MAX_CALLS = 64
+"""Incoming DHT calls served at the same time."""
+MAX_CALLS_PER_PEER = 8
+MAX_KEYS_PER_STORE = 64
+MAX_KEYS_PER_FIND = 4
+"""An answer can contain all records of each requested key, so this limits how much one request makes us send."""
+_MAX_VALUE_BYTES = 1 << 20
+_MAX_NEIGHBOURS = 32
+
+
+def node_id(peer: PeerID) -> DHTID:
+    """A peer's DHT node id: the hash of its peer id. If peers could choose it, attackers could choose ids next to a key,
+    and so control its records."""
+    return DHTID.generate(source=peer.to_bytes())
+
+
+class CallGuard:
+    """Checks every incoming DHT call, and limits how many are served at the same time."""
+
+    def __init__(self) -> None:
+        self._calls: Counter[str] = Counter()
+
+    def wrap(self, handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        """`handler`, preceded by these checks."""
+
+        async def guarded(request: Any, context: Any) -> Any:
+            peer = context.remote_id.to_base58()
+            if self._calls[peer] >= MAX_CALLS_PER_PEER or self._calls.total() >= MAX_CALLS:
+                raise ProtocolError("too many calls at once", peer=peer)
+            _check_request(request, context.remote_id)
+            self._calls[peer] += 1
+            try:
+                return await handler(request, context)
+            finally:
+                self._calls[peer] -= 1
+                if not self._calls[peer]:
+                    del self._calls[peer]
+
+        return guarded
+
+
+def _check_request(request: Any, peer: PeerID) -> None:
+    _check_sender(request.peer, peer)
+    if isinstance(request, dht_pb2.PingRequest):
+        if request.validate:  # our nodes never ask to be called back
+            raise _violation("a ping asks for a call back", peer)
+        return
+    is_store = isinstance(request, dht_pb2.StoreRequest)
+    keys = request.keys
+    if len(keys) > (MAX_KEYS_PER_STORE if is_store else MAX_KEYS_PER_FIND):
+        raise _violation("a request has too many keys", peer)
+    if any(len(key) != DHTID.HASH_NBYTES for key in keys):
+        raise _violation("a request has malformed keys", peer)
+    if is_store:
+        columns = (request.subkeys, request.values, request.expiration_time, request.in_cache)
+        if any(len(column) != len(keys) for column in columns):
+            raise _violation("the lists in a store request differ in length", peer)
+        if any(request.in_cache) or not all(map(_is_possible_expiry, request.expiration_time)):
+            raise _violation("a store request uses the cache or has an invalid expiry", peer)
+        if any(len(value) > _MAX_VALUE_BYTES for value in request.values):
+            raise _violation("a record is too large", peer)
+
+
+def check_response(response: Any, peer: PeerID) -> None:
+    """Check another peer's answer to our DHT call.
+
+    Raises:
+        ProtocolError: the answer breaks a rule. hivemind then treats the peer as if it had not answered.
+    """
+    if not isinstance(response, dht_pb2.PingResponse | dht_pb2.StoreResponse | dht_pb2.FindResponse):
+        return
+    _check_sender(response.peer, peer)
+    for result in response.results if isinstance(response, dht_pb2.FindResponse) else []:
+        nodes, peers = result.nearest_node_ids, result.nearest_peer_ids
+        if len(nodes) != len(peers) or len(nodes) > _MAX_NEIGHBOURS:
+            raise _violation("an answer has too many neighbours, or incomplete ones", peer)
+        if any(node != node_id(PeerID(other)).to_bytes() for node, other in zip(nodes, peers, strict=True)):
+            raise _violation("an answer contains a node id that does not belong to its peer", peer)
+        if not _is_possible_expiry(result.expiration_time) or len(result.value) > _MAX_VALUE_BYTES:
+            raise _violation("an answer has an invalid expiry or is too large", peer)
+
+
+def _check_sender(info: Any, peer: PeerID) -> None:
+    if info.node_id and info.node_id != node_id(peer).to_bytes():
+        raise _violation("the sender's node id does not belong to its peer id", peer)
+
+
+def _is_possible_expiry(expires_at_s: float) -> bool:
+    return 0.0 <= expires_at_s <= time.time() + MAX_TTL_S  # false for NaN
+
+
+def _violation(reason: str, peer: PeerID) -> ProtocolError:
+    return ProtocolError(f"DHT: {reason}", peer=peer.to_base58())

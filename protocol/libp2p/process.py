@@ -1,0 +1,221 @@
+"""The process of p2pd, the go-libp2p daemon that does our networking.
+
+p2pd has a private directory for its sockets, and ends when this process ends (protocol/libp2p/launch.py).
+"""
+
+import asyncio
+import contextlib
+import fcntl
+import logging
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from protocol.errors import UserError
+from protocol.libp2p.addresses import check_port_is_free, is_loopback
+from protocol.libp2p.hivemind import (
+    P2PD_PATH,
+)
+
+logger = logging.getLogger(__name__)
+
+
+MAX_MESSAGE_BYTES = 4 << 20
+_START_TIMEOUT_S = 15.0
+_STOP_TIMEOUT_S = 1.0
+_MAX_SOCKET_PATH_BYTES = 100  # the kernel's limit is 108
+_GO_SETTINGS = {"GOMEMLIMIT": "512MiB", "GOGC": "400"}
+"""With these settings Go collects garbage less often, which saves a third of the CPU time for bulk data. The heap
+stays below 512 MiB."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DaemonConfig:
+    """How p2pd is started.
+
+    Args:
+        runtime_dir: private directory for p2pd's sockets; each node needs its own.
+        listen: TCP multiaddresses to listen on; with port 0 the machine chooses the port.
+        announce: addresses to tell other peers instead of the machine's own, for port forwarding.
+        initial_peers: full addresses of peers through which this node joins the network. Some may be offline.
+        relays: full addresses of nodes with `relay_service`, which relay for this node if it is behind a router.
+        relay_service: whether to relay for such nodes. Only for machines that can be reached from everywhere.
+    """
+
+    runtime_dir: Path
+    listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",)
+    announce: Sequence[str] = ()
+    initial_peers: Sequence[str] = ()
+    relays: Sequence[str] = ()
+    relay_service: bool = False
+
+
+class DaemonProcess:
+    """At most one running p2pd, in its own directory."""
+
+    def __init__(self, key_file: Path, config: DaemonConfig) -> None:
+        self.listen = list(config.listen)
+        """Listen addresses for the next start. After the first start they contain the real ports instead of zeros."""
+        self.relays = list(config.relays)
+        """See `DaemonConfig`; for the next start."""
+        self.control_socket = config.runtime_dir.absolute() / "control.sock"
+        self.stream_socket = config.runtime_dir.absolute() / "streams.sock"
+        self._key_file = key_file
+        self._config = config
+        self._pid_file = config.runtime_dir / "p2pd.pid"
+        self._lock_file: int | None = None
+        self._child: asyncio.subprocess.Process | None = None
+        self._drain: asyncio.Task[None] | None = None
+
+    def claim_directory(self) -> None:
+        """Create and lock the directory. If a crash has left a p2pd and its files there, end and remove them.
+
+        Raises:
+            UserError: another process uses the directory, its path is too long, or it cannot be written.
+        """
+        directory = self._config.runtime_dir
+        if len(os.fsencode(self.control_socket)) > _MAX_SOCKET_PATH_BYTES:
+            raise UserError(f"{directory} is too long a path for a socket; set TMPDIR to a folder with a shorter path")
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            directory.chmod(0o700)
+            lock_file = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise UserError(
+                f"cannot keep sockets in {directory}: {error.strerror}; free some space there, "
+                "or set TMPDIR to another folder"
+            ) from None
+        try:
+            fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(lock_file)
+            raise UserError(f"another node runs in {directory}; stop it or choose another directory") from None
+        self._lock_file = lock_file
+        self._clean_directory()
+
+    def release_directory(self) -> None:
+        """Undo `claim_directory`. A second call does nothing."""
+        if self._lock_file is not None:
+            self._clean_directory()
+            os.close(self._lock_file)
+            self._lock_file = None
+
+    def _clean_directory(self) -> None:
+        with contextlib.suppress(OSError, ValueError, psutil.Error):
+            pid, started_at_s = self._pid_file.read_text().split()
+            stale = psutil.Process(int(pid))
+            if stale.create_time() == float(started_at_s):  # otherwise another process has this pid now
+                stale.kill()
+        for path in (self._pid_file, *self._config.runtime_dir.glob("*.sock")):
+            path.unlink(missing_ok=True)
+
+    async def start(self) -> None:
+        """Start p2pd and wait until it serves its control socket.
+
+        Raises:
+            UserError: a port is taken, an address is wrong, or p2pd does not start.
+        """
+        for address in self.listen:
+            check_port_is_free(address)
+        self.control_socket.unlink(missing_ok=True)
+        launcher = str(Path(__file__).with_name("launch.py"))
+        child = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-I", "-S", launcher, str(os.getpid()), str(P2PD_PATH), *self._arguments()),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            start_new_session=True,  # so Ctrl-C does not end p2pd before this node has announced that it leaves
+            env=os.environ | {"GOLOG_LOG_LEVEL": "error", "GOLOG_LOG_FMT": "json", **_GO_SETTINGS},
+        )
+        self._child = child
+        with contextlib.suppress(OSError, psutil.Error):  # the file is only needed after a crash
+            self._pid_file.write_text(f"{child.pid} {psutil.Process(child.pid).create_time()!r}")
+        assert child.stdout is not None
+        try:
+            async with asyncio.timeout(_START_TIMEOUT_S):
+                await _wait_until_up(child.stdout)
+        except TimeoutError:
+            raise UserError(
+                f"p2pd did not start within {_START_TIMEOUT_S:g} s; close other programs and try again"
+            ) from None
+        self._drain = asyncio.get_running_loop().create_task(_drain(child.stdout))
+
+    def _arguments(self) -> list[str]:
+        config = self._config
+        options = {
+            "listen": f"/unix{self.control_socket}",
+            "id": self._key_file,
+            "hostAddrs": ",".join(self.listen),
+            "announceAddrs": ",".join(config.announce),
+            "trustedRelays": ",".join(self.relays),
+            "autoRelay": int(bool(self.relays)),
+            "relayDiscovery": 0,
+            "relay": 1,
+            "relayService": 0,  # see protocol/libp2p/relay.py
+            "forceReachabilityPublic": int(config.relay_service),
+            "autonat": 1,
+            "natPortMap": int(not all(map(is_loopback, self.listen))),
+            "connManager": 1,
+            "connGrace": "10s",
+            "dhtServer": 1,
+            "tls": 1,
+            "noise": 0,
+            "idleTimeout": "30s",
+            "persistentConnMaxMsgSize": MAX_MESSAGE_BYTES,
+        }
+        return [f"-{name}={value}" for name, value in options.items() if value != ""]
+
+    async def wait(self) -> None:
+        """Return when p2pd has ended."""
+        assert self._child is not None
+        await self._child.wait()
+
+    def terminate(self) -> None:
+        """Ask p2pd to end, and do not wait for it."""
+        if self._child is not None:
+            _signal(self._child, signal.SIGTERM)
+
+    async def stop(self) -> None:
+        """End p2pd if it is running."""
+        child, self._child = self._child, None
+        if child is None:
+            return
+        _signal(child, signal.SIGTERM)
+        try:
+            async with asyncio.timeout(_STOP_TIMEOUT_S):
+                await child.wait()
+        except TimeoutError:
+            _signal(child, signal.SIGKILL)
+            await child.wait()
+        if self._drain is not None:
+            await self._drain  # ends with p2pd's output
+            self._drain = None
+
+
+def _signal(child: asyncio.subprocess.Process, number: signal.Signals) -> None:
+    # Not `child.terminate()`: it polls the process first, and may take the exit status that asyncio is waiting for.
+    if child.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(child.pid, number)
+
+
+async def _wait_until_up(output: asyncio.StreamReader) -> None:
+    last_line = ""
+    async for raw in output:
+        line = raw.decode(errors="replace").strip()
+        if line.startswith("Peer ID:"):
+            return
+        last_line = line or last_line
+    problem = f"p2pd, the program for connections, did not start: {last_line[:200]}"
+    raise UserError(f"{problem}; check --listen, --announce and the identity file")
+
+
+async def _drain(output: asyncio.StreamReader) -> None:
+    """Read and log p2pd's output. Otherwise the pipe would fill up and block p2pd."""
+    while text := await output.read(1 << 16):
+        logger.debug("p2pd: %s", text.decode(errors="replace").rstrip())

@@ -1,0 +1,113 @@
+"""Relays connections between peers that cannot reach each other directly.
+
+Peers reserve a place at the relay, and others can then connect to them through it. This is the "hop" side of libp2p's
+circuit relay v2. Its messages are in protocol/libp2p/relay_messages.py.
+
+Why not p2pd's own relay: p2pd starts a second relay with default limits, which usually replaces the configured one. It
+ends each connection after 128 KiB or two minutes, so no exchange of weights can pass.
+"""
+
+import asyncio
+import time
+
+from protocol.errors import PeerUnreachableError, ProtocolError, StreamClosedError
+from protocol.identity import PeerId
+from protocol.libp2p.daemon import Daemon
+from protocol.libp2p.hivemind import PeerID
+from protocol.libp2p.relay_messages import (
+    HopMessage,
+    HopType,
+    RelayStatus,
+    StopMessage,
+    StopType,
+    read_relay_message,
+    write_relay_message,
+)
+from protocol.libp2p.streams import Libp2pStream
+from protocol.transport import Stream
+
+HOP = "/libp2p/circuit/relay/0.2.0/hop"
+_STOP = "/libp2p/circuit/relay/0.2.0/stop"
+_TIMEOUT_S = 15.0
+_RESERVATION_S = 3600
+_MAX_RESERVATIONS = 100_000
+
+
+class Relay:
+    """Serves the streams of the protocol `HOP`."""
+
+    def __init__(self, daemon: Daemon) -> None:
+        self._daemon = daemon
+        self._reservations: dict[bytes, float] = {}
+        """When each reservation expires, in Unix time, by binary peer id."""
+
+    async def serve(self, stream: Stream) -> None:
+        """Answer one request. If it asks for a connection, pass on all data until one of the two peers closes it."""
+        assert isinstance(stream, Libp2pStream)
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                request = await read_relay_message(stream, HopMessage)
+        except ProtocolError:
+            await _answer(stream, RelayStatus.MALFORMED_MESSAGE)
+            return
+        if request.type == HopType.RESERVE:
+            await self._reserve(stream)
+        elif request.type != HopType.CONNECT:
+            await _answer(stream, RelayStatus.UNEXPECTED_MESSAGE)
+        elif self._reservations.get(request.peer.id, 0.0) < time.time():
+            await _answer(stream, RelayStatus.NO_RESERVATION)
+        else:
+            await self._connect(stream, PeerId(PeerID(request.peer.id).to_base58()))
+
+    async def _reserve(self, stream: Stream) -> None:
+        now_s = time.time()
+        peer = _binary_id(stream.peer)
+        self._reservations = {each: end_s for each, end_s in self._reservations.items() if end_s > now_s}
+        if len(self._reservations) >= _MAX_RESERVATIONS and peer not in self._reservations:
+            await _answer(stream, RelayStatus.RESERVATION_REFUSED)
+            return
+        expires_at_s = int(now_s) + _RESERVATION_S
+        self._reservations[peer] = expires_at_s
+        await _answer(stream, RelayStatus.OK, reservation={"expire": expires_at_s})
+
+    async def _connect(self, stream: Libp2pStream, target: PeerId) -> None:
+        try:
+            other = await self._daemon.open_stream(target, _STOP, timeout_s=_TIMEOUT_S)
+        except PeerUnreachableError:
+            await _answer(stream, RelayStatus.CONNECTION_FAILED)
+            return
+        async with other:
+            is_accepted = await _accepts(other, source=stream.peer)
+            await _answer(stream, RelayStatus.OK if is_accepted else RelayStatus.CONNECTION_FAILED)
+            if is_accepted:
+                try:
+                    async with asyncio.TaskGroup() as directions:
+                        directions.create_task(_forward(stream, other))
+                        directions.create_task(_forward(other, stream))
+                except* StreamClosedError:
+                    pass
+
+
+async def _accepts(target: Stream, *, source: PeerId) -> bool:
+    """Ask the peer at the other end of `target` whether it accepts a connection from `source`."""
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            await write_relay_message(target, StopMessage(type=StopType.CONNECT, peer={"id": _binary_id(source)}))
+            answer = await read_relay_message(target, StopMessage)
+    except ProtocolError:
+        return False
+    return bool(answer.type == StopType.STATUS and answer.status == RelayStatus.OK)
+
+
+async def _forward(source: Libp2pStream, target: Stream) -> None:
+    """Pass on all data. Ends with a StreamClosedError."""
+    while True:
+        await target.write(await source.read_some())
+
+
+async def _answer(stream: Stream, status: RelayStatus, *, reservation: dict[str, int] | None = None) -> None:
+    await write_relay_message(stream, HopMessage(type=HopType.STATUS, status=status, reservation=reservation))
+
+
+def _binary_id(peer: PeerId) -> bytes:
+    return bytes(PeerID.from_base58(peer).to_bytes())

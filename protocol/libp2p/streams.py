@@ -1,0 +1,153 @@
+"""Streams of the real network. p2pd passes the bytes of each libp2p stream through a Unix socket of its own."""
+
+import asyncio
+from collections.abc import Coroutine, Iterable
+from typing import Any, SupportsIndex, TypeVar
+
+from protocol.errors import StreamClosedError
+from protocol.identity import PeerId
+from protocol.transport import Stream, Traffic
+
+T = TypeVar("T")
+
+READ_BUFFER_BYTES = 1 << 18
+_LINGER_S = 2.0
+"""Time that a closed stream has to pass its last bytes to p2pd."""
+
+
+class DirectReader(asyncio.StreamReader):
+    """An asyncio stream reader that can also read directly into the caller's buffer.
+
+    asyncio alone copies each byte three times. Reading directly takes 0.7 s of CPU time per GiB instead of 3 s.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(limit=READ_BUFFER_BYTES)
+        self._num_held = 0
+        """Number of bytes in asyncio's own buffer. They arrived while no `read_into` was waiting."""
+        self._target = memoryview(b"")
+        """The part of the caller's buffer that is still to be filled."""
+        self._filled: asyncio.Future[None] | None = None
+
+    async def readexactly(self, n: int) -> bytes:
+        data = await super().readexactly(n)
+        self._num_held -= n
+        return data
+
+    async def read_into(self, out: memoryview) -> None:
+        """Fill `out`. After a cancelled call the stream is unusable.
+
+        Raises:
+            IncompleteReadError: the stream ended before `out` was full. Its `partial` is empty.
+            OSError: the stream broke.
+        """
+        num_held = min(self._num_held, out.nbytes)
+        out[:num_held] = await self.readexactly(num_held)
+        self._target = out[num_held:]
+        if not self._target:
+            return
+        self._raise_if_over()
+        self._filled = asyncio.get_running_loop().create_future()
+        try:
+            await self._filled
+            if self._target:
+                self._raise_if_over()
+        finally:
+            self._target = memoryview(b"")
+            self._filled = None
+
+    def feed_data(self, data: Iterable[SupportsIndex]) -> None:
+        """Called by asyncio when data arrives."""
+        assert isinstance(data, bytes)
+        target = self._target
+        num_direct = min(len(data), len(target))
+        if num_direct:
+            target[:num_direct] = memoryview(data)[:num_direct]
+            self._target = target[num_direct:]
+            if not self._target:
+                self._wake()
+            if num_direct == len(data):
+                return
+            data = data[num_direct:]
+        self._num_held += len(data)
+        super().feed_data(data)
+
+    def feed_eof(self) -> None:
+        """Called by asyncio when the other side has closed its direction."""
+        super().feed_eof()
+        self._wake()
+
+    def set_exception(self, exc: Exception) -> None:
+        """Called by asyncio when the connection breaks."""
+        super().set_exception(exc)
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._filled is not None and not self._filled.done():
+            self._filled.set_result(None)
+
+    def _raise_if_over(self) -> None:
+        if (error := self.exception()) is not None:
+            raise error
+        if self.at_eof():
+            raise asyncio.IncompleteReadError(b"", len(self._target))
+
+
+class Libp2pStream(Stream):
+    """A `Stream` over a socket of p2pd."""
+
+    def __init__(self, peer: PeerId, reader: DirectReader, writer: asyncio.StreamWriter, traffic: Traffic) -> None:
+        self.peer = peer
+        self._reader, self._writer = reader, writer
+        self._traffic = traffic
+        self._is_closed = False
+
+    async def read_exactly(self, num_bytes: int) -> bytes:
+        return await self._read(self._reader.readexactly(num_bytes), num_bytes)
+
+    async def read_into(self, out: memoryview) -> None:
+        await self._read(self._reader.read_into(out), out.nbytes)
+
+    async def _read(self, reading: Coroutine[Any, Any, T], num_bytes: int) -> T:
+        if self._is_closed:
+            reading.close()
+            raise StreamClosedError("the stream is closed")
+        try:
+            data = await reading
+        except asyncio.IncompleteReadError as error:
+            missing = (error.expected or num_bytes) - len(error.partial)
+            raise StreamClosedError(f"the stream ended {missing} of {num_bytes} bytes early") from None
+        except OSError as error:
+            raise StreamClosedError(f"the stream broke: {error}") from None
+        self._traffic.received_bytes += num_bytes
+        return data
+
+    async def write(self, data: bytes | memoryview) -> None:
+        if self._is_closed or self._reader.at_eof() or self._writer.is_closing():
+            raise StreamClosedError("the stream is closed")
+        try:
+            self._writer.write(data)
+            await self._writer.drain()
+        except (OSError, RuntimeError) as error:  # uvloop raises RuntimeError if the socket was closed meanwhile
+            raise StreamClosedError(f"the stream broke: {error}") from None
+        self._traffic.sent_bytes += memoryview(data).nbytes
+
+    async def read_some(self) -> bytes:
+        """Read what has arrived, at least one byte."""
+        if not (data := await self._read(self._reader.read(READ_BUFFER_BYTES), 0)):
+            raise StreamClosedError("the stream has ended")
+        self._traffic.received_bytes += len(data)
+        return data
+
+    async def close(self) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._writer.close()
+        try:
+            async with asyncio.timeout(_LINGER_S):
+                await self._writer.wait_closed()
+        except (OSError, TimeoutError):
+            pass
+        finally:
+            self._writer.transport.abort()

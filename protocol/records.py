@@ -1,0 +1,151 @@
+"""Peer records: what each peer says about itself, signed with its key.
+
+Peers publish their records in the directory (protocol/directory.py). The signature proves who made a record, but its
+numbers may still be false.
+"""
+
+import functools
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from protocol.errors import ProtocolError
+from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
+from protocol.transport import MAX_VALUE_BYTES
+from protocol.wire import Count, Hash, Message, PeerIdText, decode_message, encode_message
+
+MAX_ROUND = 10**9
+"""More rounds than any run has: 30 years at one per second."""
+MAX_LINKS = 24
+"""Maximum number of links in a record. A record with long addresses has room for fewer."""
+_DOMAIN = "record"
+
+Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
+Loss = Annotated[float, Field(ge=0.0, le=1e6)]
+Seconds = Annotated[float, Field(ge=0.0, le=1e6)]
+UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
+Stage = Annotated[int, Field(ge=0, lt=64)]
+
+
+class SnapshotRef(Message):
+    """A complete training state that this peer has checked and serves to joiners."""
+
+    round: Round
+    root: Hash
+    """Blob id of the snapshot."""
+
+
+ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
+"""averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
+from ours; alone: no partner was free; timeout: the deadline passed; lost: the stream broke, or the partner broke the
+protocol."""
+
+
+class ExchangeNote(Message):
+    """How one recent exchange ended."""
+
+    round: Round
+    partner: PeerIdText | None
+    """None if no partner was found."""
+    outcome: ExchangeOutcome
+    seconds: Seconds
+
+
+class LinkNote(Message):
+    """What a peer has measured of the link from another peer to itself."""
+
+    peer: Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
+    """The last 8 characters of the other peer's id."""
+    latency_s: Annotated[float, Field(ge=0.0, le=60.0)]
+    """Half of the shortest round trip."""
+    bytes_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    """0 if not measured yet."""
+
+
+class PeerRecord(Message, extra="ignore"):
+    """What one peer says about itself at one moment; at most 4 KiB when signed.
+
+    Unknown fields are ignored, so that peers see those with a newer version of llm-node.
+    """
+
+    run: Hash
+    peer: PeerIdText
+    sequence: Count
+    """Grows with every record of this identity, also after restarts. The record with the higher number is the newer
+    one, whatever their times say."""
+    role: Literal["trainer", "bootstrap"]
+    state: Literal["joining", "training", "leaving", "serving"]
+    """joining: fetches the model; training; leaving: about to stop; serving: a bootstrap node."""
+    name: Annotated[str, Field(max_length=32)] = ""
+    """Chosen by the owner. Show it as plain text only."""
+    version: Annotated[str, Field(max_length=32)] = ""
+    addresses: list[Annotated[str, Field(max_length=256)]] = Field(default=[], max_length=8)
+    """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
+    sent_at_s: UnixTime
+    """When this record was made, by the peer's clock. It also limits the expiry of the DHT entry
+    (`validate_entry` in protocol/directory.py)."""
+
+    stage: Stage | None = None
+    """The pipeline stage that this peer holds; None for a whole replica."""
+    next_stage: Stage | None = None
+    """The stage that this peer will hold after the current iteration; None if it keeps its stage."""
+    iteration: Round = 0
+    """Current iteration of the pipeline."""
+    forward_s: Seconds = 0.0
+    """Time of this stage's forward pass for one micro-batch; 0 if not measured yet."""
+    backward_s: Seconds = 0.0
+    """The same for the backward pass."""
+    loss_s: Seconds = 0.0
+    """The same for the output head and the loss, at stage 0."""
+    links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
+    plan: Round = 0
+    """Number of the newest pipeline plan that this peer has; 0 for none."""
+    round: Round = 0
+    step: Count = 0
+    """Steps trained in this round."""
+    run_started_at_s: UnixTime | None = None
+    """When round 0 began, as far as this peer knows; None before it trains."""
+    tokens: Count = 0
+    """Tokens that this peer has trained in this run."""
+    tokens_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    train_loss: Loss | None = None
+    val_loss: Loss | None = None
+    """Loss on the held-out data after `val_round` rounds, in nats per token."""
+    val_round: Round | None = None
+    sent_bytes: Count = 0
+    received_bytes: Count = 0
+    exchanges_ok: Count = 0
+    exchanges_failed: Count = 0
+    recent: list[ExchangeNote] = Field(default=[], max_length=4)
+    """The last exchanges, newest last."""
+    snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
+    """Newest last."""
+    wants_state: bool = False
+    """This peer has no model to start from, and asks other peers to publish a snapshot now."""
+
+
+def pack_record(record: PeerRecord, identity: Identity) -> bytes:
+    """Our own record, signed: 64 bytes of signature, then the record as a msgpack map."""
+    assert record.peer == identity.peer_id
+    body = encode_message(record)
+    data = identity.sign(_DOMAIN, body) + body
+    assert len(data) <= MAX_VALUE_BYTES
+    return data
+
+
+@functools.lru_cache(maxsize=4096)  # several peers of the DHT return the same record
+def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
+    """Decode a peer's record and check its signature.
+
+    Raises:
+        ProtocolError: the record is too long, malformed, of another run, or not signed by the peer that it describes.
+    """
+    if len(data) > MAX_VALUE_BYTES:
+        raise ProtocolError(f"record longer than {MAX_VALUE_BYTES} bytes")
+    signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+    record = decode_message(body, PeerRecord)
+    if record.run != run:
+        raise ProtocolError("record of another run")
+    if not verify(PeerId(record.peer), _DOMAIN, body, signature):
+        raise ProtocolError("record not signed by the peer it describes")
+    return record

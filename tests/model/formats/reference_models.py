@@ -1,0 +1,98 @@
+"""Small models in Hugging Face's format, as transformers and this project write and read them.
+
+transformers is imported inside the functions. At the top it would slow down every process that only collects tests.
+"""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from model.formats.huggingface import read_weights
+from model.formats.huggingface_export import export_huggingface
+from model.formats.weights import decode_tensors
+from model.tokenizer import END_OF_TEXT, train_tokenizer
+from model.transformer import Transformer
+from protocol.manifest import ModelSpec
+from tests.model.shapes import TEXTS, small_model
+
+VOCABULARY = 400
+SHAPE = {
+    "vocab_size": VOCABULARY,
+    "hidden_size": 32,
+    "intermediate_size": 48,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 64,
+    "bos_token_id": None,
+    "eos_token_id": 0,
+}
+LONG_ROPE = {
+    "rope_type": "llama3",
+    "rope_theta": 500_000.0,
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 8192,
+}
+CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
+    "llama": ("LlamaConfig", {"tie_word_embeddings": True}),
+    "llama 3.1": ("LlamaConfig", {"rope_parameters": LONG_ROPE}),
+    "mistral": ("MistralConfig", {"head_dim": 12, "sliding_window": 64}),
+    "qwen2": ("Qwen2Config", {"tie_word_embeddings": True}),
+    "qwen3": ("Qwen3Config", {"head_dim": 16}),
+}
+TOKENS = torch.randint(0, VOCABULARY, (3, 64), generator=torch.Generator().manual_seed(0))
+
+
+def published(folder: Path, name: str) -> Any:
+    """A small random model of transformers, saved in `folder`. All its parameters, also biases and norms, are random."""
+    import transformers
+
+    torch.manual_seed(1)
+    kind, options = CONFIGS[name]
+    model: Any = transformers.AutoModelForCausalLM.from_config(getattr(transformers, kind)(**SHAPE, **options))
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.add_(0.1 * torch.randn_like(parameter))
+    model.save_pretrained(folder)
+    return model.eval()
+
+
+def loaded(folder: Path, config: ModelSpec) -> Transformer:
+    """The model in a folder, as this project reads it."""
+    weights = {name: w.float() for part in read_weights(folder, config) for name, w in decode_tensors(part).items()}
+    model = Transformer(config)
+    missing, unknown = model.load_state_dict(weights, strict=False)
+    assert not missing
+    assert not unknown
+    return model
+
+
+def difference(ours: Transformer, theirs: Any) -> float:
+    """Largest difference between the logits of two models."""
+    with torch.no_grad():
+        logits = theirs(TOKENS).logits
+        assert float(logits.abs().max()) > 0.1
+        return float((ours.logits(TOKENS) - logits).abs().max())
+
+
+def in_transformers(folder: Path, **options: Any) -> Any:
+    """The model in a folder, as transformers reads it."""
+    from transformers import AutoModelForCausalLM
+
+    return AutoModelForCausalLM.from_pretrained(folder, **options)
+
+
+DATA = train_tokenizer(TEXTS, 400)
+
+
+def exported(folder: Path, config: ModelSpec, *, scale: float = 1.0) -> Transformer:
+    """Export a small model, whose initial weights are multiplied by `scale` to make attention less uniform."""
+    model = small_model(config)
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.mul_(scale)
+    export_huggingface(folder, config=config, weights=model.state_dict(), tokenizer=DATA, end_of_text=END_OF_TEXT)
+    return model

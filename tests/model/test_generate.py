@@ -1,0 +1,56 @@
+"""Sampling tokens from a model."""
+
+from typing import Any
+
+import pytest
+import torch
+
+from model.generate import generate
+from protocol.errors import DataError
+from tests.model.shapes import small_config, small_model
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_greedy_generation_takes_the_most_likely_token_each_time(dtype: torch.dtype) -> None:
+    model, text = small_model(), [5, 9, 77]
+    model.model.embed_tokens.to(dtype)  # also the output head; frozen weights have 16 bits
+    got = list(generate(model, text, max_tokens=12, temperature=0))
+    for _ in range(12):
+        with torch.no_grad():
+            text = [*text, int(model.logits(torch.tensor([text]))[0, -1].argmax())]
+    assert got == text[3:]
+
+
+def test_the_same_seed_gives_the_same_text() -> None:
+    model = small_model()
+    first = list(generate(model, [1], max_tokens=20, seed=3))
+    assert first == list(generate(model, [1], max_tokens=20, seed=3))
+    assert first != list(generate(model, [1], max_tokens=20, seed=4))
+
+
+@pytest.mark.parametrize("settings", [{"temperature": 1.0, "top_p": 1e-6}, {"temperature": 1e-300}])
+def test_with_a_very_small_top_p_or_temperature_generation_is_greedy(settings: dict[str, Any]) -> None:
+    model = small_model()
+    greedy = list(generate(model, [1, 2], max_tokens=8, temperature=0))
+    assert list(generate(model, [1, 2], max_tokens=8, **settings)) == greedy
+
+
+def test_beyond_the_context_length_generation_continues_from_the_last_half() -> None:
+    config = small_config(context=16)
+    model = small_model(config)
+    prompt = [i % 300 for i in range(40)]
+    got = list(generate(model, prompt, max_tokens=50, temperature=0))
+    assert len(got) == 50
+    with torch.no_grad():
+        assert got[0] == int(model.logits(torch.tensor([prompt[-16:]]))[0, -1].argmax())
+        text = [*prompt, got[0]]
+        assert got[1] == int(model.logits(torch.tensor([text[-8:]]))[0, -1].argmax())
+
+
+@pytest.mark.parametrize(
+    ("prompt", "settings"),
+    [([], {}), ([300], {}), ([-1], {}), ([1], {"temperature": -0.1}), ([1], {"top_p": 0.0}), ([1], {"top_p": 1.1})],
+)
+def test_invalid_settings_are_refused_before_generation_starts(prompt: list[int], settings: dict[str, Any]) -> None:
+    with pytest.raises(DataError):
+        generate(small_model(), prompt, max_tokens=1, **settings)

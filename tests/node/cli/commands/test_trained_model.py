@@ -1,0 +1,30 @@
+"""`llm-node generate` and `llm-node export`."""
+
+from pathlib import Path
+
+import pytest
+
+from node.machine.home import Home
+from node.training.trainer import Trainer
+from tests.node.cli.runner import done
+from tests.node.homes import left_home
+from tests.node.runs import Run
+
+
+@pytest.fixture
+def trained(home: Path, run: Run, trainer: Trainer) -> Home:
+    return left_home(home, run, trainer)
+
+
+def test_generate_continues_the_prompt_and_repeats_it_with_the_same_seed(trained: Home) -> None:
+    first = done("generate", "def main(", f"--home={trained.root}", "--max-tokens=10", "--seed=3")
+    assert first.startswith("def main(")
+    assert first.endswith("\n")
+    assert done("generate", "def main(", f"--home={trained.root}", "--max-tokens=10", "--seed=3") == first
+    assert done("generate", "J\udcfcrgen", f"--home={trained.root}", "--max-tokens=1").startswith("J?rgen")
+
+
+def test_export_writes_the_model_of_the_named_run(trained: Home, tmp_path: Path) -> None:
+    shown = done("export", tmp_path / "model", f"--home={trained.root}", "--run=tiny")
+    assert "tiny after round 2" in shown
+    assert (tmp_path / "model" / "model.safetensors").exists()

@@ -1,0 +1,118 @@
+"""Complete peers agree on one final model, and the organiser gets it."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from model.formats.checkpoint import load_newest, save_checkpoint
+from node.results.trained_model import load_trained
+from protocol.blobs import BlobStore
+from protocol.errors import CheckpointError, first_leaf
+from tests.node.peer.outcomes import NAMES, assert_one_model
+from tests.node.runs import Run, changed
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import virtual
+
+
+@pytest.mark.parametrize(("num_peers", "partners"), [(2, 2), (3, "all"), (4, 2), (5, 1)])
+def test_peers_learn_together_and_save_the_same_final_model(
+    run: Run, tmp_path: Path, num_peers: int, partners: int | str
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__partners=partners, sync__total_rounds=4), tmp_path)
+    names = "abcde"[:num_peers]
+    swarm.train(*names)
+    assert_one_model(swarm, *names)
+    for name, summary in swarm.summaries.items():
+        assert summary.exchanges_ok > 0
+        assert summary.val_loss_start is not None
+        assert summary.val_loss_end is not None
+        assert summary.val_loss_end < summary.val_loss_start - 0.3
+        saved = load_newest(swarm.folder(name) / "checkpoints")
+        assert saved is not None
+        assert torch.equal(saved.tensors["replica.base"], swarm.weights(name))
+
+
+def test_peers_agree_on_a_model_even_if_measuring_its_loss_takes_longer_than_a_round(run: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(changed(run, sync__round_s=1.0, sync__total_rounds=12), tmp_path)
+    swarm.train("a", "b", call_s=1.2)
+    assert_one_model(swarm, "a", "b")
+
+
+def test_a_peer_without_others_finishes_the_run_alone(run: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=3), tmp_path)
+    swarm.train("a")
+    assert swarm.summaries["a"].finished
+    assert swarm.summaries["a"].agreed
+    assert swarm.summaries["a"].exchanges_ok == 0
+
+
+def test_without_averaging_each_peer_keeps_its_own_model(run: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(changed(run, sync__partners=0, sync__total_rounds=2), tmp_path)
+    swarm.train("a", "b")
+    assert not torch.equal(swarm.weights("a"), swarm.weights("b"))
+    assert all(summary.exchanges_ok == 0 for summary in swarm.summaries.values())
+
+
+def test_the_final_model_is_saved_as_soon_as_there_is_space(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    full = iter(range(8))
+
+    def save(*arguments: Any, **options: Any) -> None:
+        if next(full, None) is not None:
+            raise CheckpointError("No space left on device")
+        save_checkpoint(*arguments, **options)
+
+    monkeypatch.setattr("node.state.checkpoints.save_checkpoint", save)
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=2), tmp_path)
+    swarm.train("a")
+    events = [event for event, _ in swarm.recorded["a"]]
+    assert events.index("checkpoint_saved") < events.index("finished")
+
+
+@virtual
+async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_replace(run: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=6), tmp_path)
+    async with swarm.organiser() as home:
+        await swarm.live("left early", max_rounds=3)
+        assert load_trained(home, None).round < 6
+        async with asyncio.TaskGroup() as tasks:
+            swarm.start(tasks, *NAMES[:2])
+        for name in ("left early", "a"):
+            await swarm.live(name)
+        assert_one_model(swarm, *NAMES[:2], "left early")
+        with pytest.raises(ExceptionGroup) as caught:
+            await swarm.live("late")
+        assert "ask its organiser for the model" in str(first_leaf(caught.value))
+    trained = load_trained(home, None)
+    assert trained.round == 6
+    assert torch.equal(torch.cat([p.detach().flatten() for p in trained.model.parameters()]), swarm.weights("a"))
+    assert len(BlobStore(home.blobs).blobs()) == len(run[1].blobs()) + 1, "older copies must be deleted"
+
+
+@pytest.mark.parametrize("event", ["exchange", "final_averaging"])
+@virtual
+async def test_the_others_end_with_one_model_if_a_peer_crashes(run: Run, tmp_path: Path, event: str) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=3), tmp_path)
+    async with asyncio.TaskGroup() as tasks:
+        survivors = [tasks.create_task(swarm.live(name)) for name in NAMES]
+        victim = tasks.create_task(swarm.live("victim"))
+        await swarm.until("a", event)
+        swarm.network.crash(swarm.peers["victim"].session.announcement.peer)
+        victim.cancel()
+        await asyncio.wait(survivors)
+    assert_one_model(swarm, *NAMES)
+
+
+@virtual
+async def test_a_peer_whose_partner_left_does_not_claim_to_hold_the_common_model(run: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=8), tmp_path)
+    async with asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "last", "other")
+        await swarm.until("last", "exchange", outcome="averaged")
+        swarm.peers["other"].stop()
+    assert swarm.summaries["last"].finished
+    assert not swarm.summaries["last"].agreed

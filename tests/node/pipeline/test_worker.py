@@ -1,0 +1,64 @@
+"""The passes through a stage, and the gradients that they give."""
+
+import pytest
+import torch
+
+from model.transformer import enable_activation_checkpointing
+from node.pipeline.worker import StageWorker
+from tests.node.pipeline.stages import PER_MICROBATCH, microbatches
+from tests.node.pipeline.workers import run_forward, two_workers
+
+
+@pytest.mark.parametrize("saves_memory", [False, True])
+def test_a_microbatch_that_was_removed_does_not_count(saves_memory: bool) -> None:
+    first, second = two_workers()
+    if saves_memory:
+        enable_activation_checkpointing(second.stage)
+    _, visit, gradient = run_forward(first, second, microbatches(1)[0])
+    second.backward(visit, gradient)
+    visit.is_removed = True
+    assert not second.commit(visit)
+    assert second.end_iteration() == 0
+    assert all(bool((p.grad == 0).all()) for p in second.stage.parameters() if p.grad is not None)
+
+
+@pytest.mark.usefixtures("no_compiler")
+def test_another_replica_computes_the_same_gradient_from_the_same_activations() -> None:
+    (first, second), (_, replica) = two_workers(), two_workers()
+    _, visit, gradient = run_forward(first, second, microbatches(1)[0])
+    mine, theirs = second.backward(visit, gradient), replica.backward(replica.admit(visit.inputs), gradient)
+    assert mine is not None
+    assert theirs is not None
+    assert torch.equal(mine, theirs)
+
+
+@pytest.mark.usefixtures("six_threads")
+def test_several_threads_compute_the_same_gradients_as_one() -> None:
+    results = []
+    for num_threads in (6, 1):
+        torch.set_num_threads(num_threads)
+        first, second = two_workers()
+        *visits, gradient = run_forward(first, second, microbatches(1)[0])
+        onward = second.backward(visits[1], gradient)
+        assert onward is not None
+        first.backward(visits[0], onward)
+        for worker, visit in zip((first, second), visits, strict=True):
+            worker.commit(visit)
+        results.append([onward, *(p.grad for p in [*first.stage.parameters(), *second.stage.parameters()])])
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_gradients_are_the_mean_over_all_tokens_of_the_iteration(momentum: float) -> None:
+    """With momentum, earlier iterations count too, and the mean is divided by 1 − momentum."""
+    first, second = two_workers()
+    second, means = StageWorker(second.stage, momentum=momentum), []
+    for count in (1, 3):
+        for tokens in microbatches(1) * count:
+            _, visit, gradient = run_forward(first, second, tokens)
+            second.backward(visit, gradient)
+            second.commit(visit)
+        assert second.end_iteration() == count * PER_MICROBATCH
+        means.append([p.grad.clone() for p in second.stage.parameters() if p.grad is not None])
+        second.clear()
+    torch.testing.assert_close(*means)

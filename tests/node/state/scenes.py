@@ -1,0 +1,72 @@
+"""A tested peer among nodes that offer snapshots."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+from model.formats.weights import encode_weights
+from node.state.catching_up import CatchUp
+from node.state.checkpoints import Checkpoints
+from node.state.joining import Joining
+from node.state.sharing import Sharing
+from node.state.snapshots import Snapshots
+from node.training.trainer import Trainer
+from protocol.directory import Directory
+from protocol.records import SnapshotRef
+from tests.node.runs import Run, changed
+from tests.node.virtual_swarm import Node, neighbourhood, recording, session_of
+from tests.protocol.samples import record
+
+
+class SyncScene:
+    """Node 0 is the tested peer. The others have the snapshots and publish the records that a test gives them."""
+
+    def __init__(self, run: Run, trainer: Trainer, nodes: list[Node], folder: Path) -> None:
+        self.trainer, self.nodes, self.folder = trainer, nodes, folder
+        self.events, self.recorded = recording()
+        self.manifest = run[0].manifest
+        self.session = session_of(run[0], nodes[0], self.events, folder=folder)
+        self.progress = self.session.progress
+        self.snapshots = Snapshots(self.session, trainer=trainer, view=self.session.service.directory)
+        self.sharing = Sharing(self.snapshots)
+        self.catch_up = CatchUp(self.snapshots)
+        self._sequence = 0
+
+    async def publish(
+        self, offers: dict[int, list[SnapshotRef]], *, round: int = 8, level: int = 0, **changes: str
+    ) -> None:
+        """Publish new records of other trainers. `offers` holds the snapshots that each lists, by its node number."""
+        self._sequence += 1
+        for number, refs in offers.items():
+            node = self.nodes[number]
+            directory = Directory(dht=node.transport.dht, identity=node.identity, run=self.manifest.run_id)
+            directory.level = level
+            fields = {"sequence": self._sequence, "sent_at_s": node.transport.network.now_s()} | changes
+            own = record(node.identity, run=self.manifest.run_id, round=round, snapshots=refs, **fields)
+            assert await directory.publish(own)
+
+    async def offer(self, offers: dict[int, list[SnapshotRef]], **options: Any) -> None:
+        """`publish`, and let the tested peer store copies."""
+        await self.publish(offers, **options)
+        await self.session.service.directory.refresh()
+        await self.sharing.keep_copies()
+
+    async def start(self) -> int | None:
+        """Start the tested peer."""
+        checkpoints = Checkpoints(self.folder / "checkpoints", compute=self.session.compute, events=self.events)
+        return (await Joining(self.snapshots, checkpoints).start()).cursor
+
+    def weights(self, factor: float) -> bytes:
+        """A snapshot of the tested peer's weights times `factor`. With a large factor, the loss is bad."""
+        own = self.trainer.flat.views(self.trainer.replica.base)
+        return encode_weights({name: view * factor for name, view in own.items()})
+
+    def named(self, event: str) -> list[dict[str, object]]:
+        return [fields for name, fields in self.recorded if name == event]
+
+
+@contextlib.asynccontextmanager
+async def among(run: Run, trainer: Trainer, folder: Path, num_nodes: int) -> AsyncIterator[SyncScene]:
+    async with neighbourhood(folder, num_nodes) as nodes:
+        yield SyncScene(changed(run, sync__total_rounds=0), trainer, nodes, folder)

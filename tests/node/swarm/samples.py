@@ -1,0 +1,23 @@
+"""Counters, announcements and exchange notes of one sample peer."""
+
+from node.swarm.announcement import Announcement
+from node.swarm.progress import Progress
+from protocol.identity import Identity, RunId
+from protocol.records import ExchangeNote
+from protocol.transport import Traffic
+from tests.protocol.samples import RUN, identity
+
+OWN: Identity = identity(1)
+
+
+def progress() -> Progress:
+    return Progress(traffic=Traffic())
+
+
+def announcement(name: str = "me") -> Announcement:
+    return Announcement(run=RunId(RUN), peer=OWN.peer_id, name=name, progress=progress())
+
+
+def note(outcome: str, round: int = 1) -> ExchangeNote:
+    partner = None if outcome == "alone" else OWN.peer_id
+    return ExchangeNote.model_validate({"round": round, "partner": partner, "outcome": outcome, "seconds": 1.0})

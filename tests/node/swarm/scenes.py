@@ -1,0 +1,48 @@
+"""Nodes whose services run on a simulated network."""
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+from node.swarm.service import Resources
+from node.swarm.status_service import StatusService
+from protocol.records import PeerRecord
+from protocol.signed_manifest import SignedManifest
+from tests.node.runs import Run
+from tests.node.virtual_swarm import Node, neighbourhood, recording
+from tests.protocol.samples import record
+
+
+class ServiceScene:
+    """A service on each node. Events are recorded, and files written, only by the first."""
+
+    def __init__(self, run: Run, nodes: list[Node], folder: Path | None) -> None:
+        self.run, self.nodes = run[0].manifest.run_id, nodes
+        self.events, self.recorded = recording()
+        self._sequence = 0
+        self.services = [self._service(run[0], node, folder if node is nodes[0] else None) for node in nodes]
+
+    def _service(self, signed: SignedManifest, node: Node, folder: Path | None) -> StatusService:
+        def own_record(addresses: Sequence[str]) -> PeerRecord:
+            self._sequence += 1
+            fields = {"run": self.run, "sequence": self._sequence, "sent_at_s": node.transport.network.now_s()}
+            return record(node.identity, addresses=list(addresses), **fields)
+
+        events = self.events if node is self.nodes[0] else recording()[0]
+        resources = Resources(
+            identity=node.identity, transport=node.transport, store=node.store, events=events, folder=folder
+        )
+        return StatusService(signed, resources, record=own_record)
+
+    def named(self, *events: str) -> list[str]:
+        """The recorded events with one of these names, in order."""
+        return [name for name, _ in self.recorded if name in events]
+
+
+@contextlib.asynccontextmanager
+async def scene(run: Run, tmp_path: Path, num_nodes: int, *, folder: Path | None = None) -> AsyncIterator[ServiceScene]:
+    async with neighbourhood(tmp_path, num_nodes) as nodes, contextlib.AsyncExitStack() as stack:
+        made = ServiceScene(run, nodes, folder)
+        for service in made.services:
+            await stack.enter_async_context(service.running())
+        yield made

@@ -1,0 +1,62 @@
+"""The record that a node publishes."""
+
+from collections.abc import Callable
+from itertools import pairwise
+
+import pytest
+
+from protocol.identity import RunId
+from protocol.records import PeerRecord, SnapshotRef, pack_record, unpack_record
+from tests.node.swarm.samples import OWN, announcement, note
+from tests.protocol.samples import RUN
+
+
+@pytest.mark.parametrize(
+    "clock",
+    [lambda tick: 1_700_000_000.0, lambda tick: 1_700_000_000.0 - tick, lambda tick: 1_700_000_000.0 + 1e-6 * tick],
+    ids=["stopped", "backwards", "slow"],
+)
+def test_the_sequence_number_always_grows_even_if_the_clock_does_not(clock: Callable[[int], float]) -> None:
+    ticks, own = iter(range(1000)), announcement()
+    own.unix_time = lambda: clock(next(ticks))
+    sequences = [own.record([]).sequence for _ in range(50)]
+    assert all(later > earlier for earlier, later in pairwise(sequences))
+
+
+def test_the_sequence_number_is_higher_after_a_restart() -> None:
+    before, after = announcement(), announcement()
+    before.unix_time, after.unix_time = lambda: 1.7e9, lambda: 1.7e9 + 1.0
+    assert after.record([]).sequence > before.record([]).sequence
+
+
+def test_bytes_of_a_name_that_are_not_utf_8_are_replaced() -> None:
+    assert announcement(name="J\udcfcrgen").record([]).name == "J·rgen"
+
+
+def test_a_record_with_every_field_at_its_largest_is_not_too_long() -> None:
+    own = announcement(name="\N{GRINNING FACE}" * 100)
+    own.progress.tokens = 2**62
+    own.progress.round = 10**9
+    own.progress.count_step(loss=3.3, tokens=2**30, seconds=1e-2, now_s=0.0)
+    own.progress.count_validation(3.3, 10**9)
+    for _ in range(9):
+        own.progress.count_exchange(note("averaged", 10**9))
+    own.snapshots = [SnapshotRef(round=10**9, root="f" * 64)] * 5
+    record = own.record(["/ip4/" + "x" * 251] * 20)
+    data = pack_record(record, OWN)
+    assert unpack_record(data, run=RunId(RUN)) == record
+
+
+@pytest.mark.parametrize("loss", [float("nan"), float("inf"), 1e7])
+def test_a_loss_that_does_not_fit_into_a_record_is_left_out(loss: float) -> None:
+    own = announcement()
+    own.progress.count_step(loss=loss, tokens=1, seconds=1.0, now_s=0.0)
+    own.progress.count_validation(loss, 1)
+    record = own.record([])
+    assert record.train_loss is None
+    assert record.val_loss is None
+
+
+def test_the_record_contains_all_counters_and_announced_values() -> None:
+    """A field that is added to the record needs a line in `Announcement.record`."""
+    assert announcement().record([]).model_fields_set == set(PeerRecord.model_fields)

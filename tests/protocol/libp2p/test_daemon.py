@@ -1,0 +1,102 @@
+"""p2pd is started again when it dies, and its streams are closed when the transport ends."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from protocol.errors import PeerUnreachableError, StreamClosedError, UserError
+from protocol.libp2p.daemon import Daemon
+from protocol.libp2p.dht import Libp2pDht
+from protocol.libp2p.hivemind import P2PDaemonError, PeerID, dht_pb2
+from protocol.transport import Traffic
+from tests.protocol.nodes import ECHO, answers, daemon_of, free_port, transport_in
+from tests.protocol.samples import eventually, identity, virtual
+
+PEER = identity(1).peer_id
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("num_ticks", [0, 1, 3])
+async def test_a_stream_that_arrives_while_the_transport_closes_is_closed(tmp_path: Path, num_ticks: int) -> None:
+    async with transport_in(tmp_path):
+        late = socket.socket(socket.AF_UNIX)
+        late.connect(str(tmp_path / "run" / "streams.sock"))
+        for _ in range(num_ticks):
+            await asyncio.sleep(0)
+    with late:
+        assert late.recv(1) == b""
+
+
+@pytest.mark.net
+async def test_a_killed_p2pd_is_restarted_with_the_same_address(tmp_path: Path) -> None:
+    async with transport_in(tmp_path / "a") as a:
+        known = await a.addresses()
+        async with transport_in(tmp_path / "b", initial_peers=known) as b:
+            stream = await b.open(a.peer_id, ECHO)
+            call = asyncio.ensure_future(
+                a.daemon.call_protobuf_handler(
+                    PeerID.from_base58(PEER), "DHTProtocol.rpc_ping", dht_pb2.PingRequest(), dht_pb2.PingResponse
+                )
+            )
+            os.kill(daemon_of(tmp_path / "a").pid, signal.SIGKILL)
+            with pytest.raises(P2PDaemonError):
+                await call
+            with pytest.raises(StreamClosedError):
+                await stream.read_exactly(1)
+            await stream.close()
+
+            async def is_back() -> bool:
+                return a.daemon.num_respawns == 1
+
+            async def shares_records_again() -> bool:
+                return await b.dht.store("run/x", "me", b"me", ttl_s=60) and bool(await a.dht.get("run/x"))
+
+            async def answers_again() -> bool:
+                with contextlib.suppress(PeerUnreachableError):  # libp2p waits a while before it dials again
+                    return await answers(b, a.peer_id)
+                return False
+
+            await eventually(is_back)
+            assert await a.addresses() == known
+            await eventually(answers_again)
+            await eventually(shares_records_again)
+
+
+@virtual
+async def test_the_pauses_between_attempts_to_start_p2pd_again_grow() -> None:
+    """Each failure is shown, and another program may keep the port for hours."""
+    process = mock.AsyncMock(control_socket="/a", stream_socket="/b")
+    process.start.side_effect = UserError("the port is taken")
+    daemon = Daemon(process, traffic=Traffic(), on_stream=mock.Mock(), on_respawn=mock.AsyncMock())
+    daemon._client = mock.Mock(_pending_calls={}, _handler_tasks={}, _read_task=asyncio.Future())
+    daemon._client._write_task = daemon._client._read_task
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(daemon._supervise(), timeout=3600)
+    assert 60 < process.start.call_count < 80
+
+
+@pytest.mark.net
+async def test_p2pd_may_die_while_the_transport_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+    start = Libp2pDht.start
+
+    async def has_respawned() -> bool:
+        return transport.daemon.num_respawns == 1
+
+    async def start_after_a_crash(dht: Libp2pDht) -> None:
+        daemon_of(tmp_path).kill()
+        await eventually(has_respawned)
+        await start(dht)
+
+    monkeypatch.setattr(Libp2pDht, "start", start_after_a_crash)
+    transport = transport_in(tmp_path, initial_peers=[f"/ip4/127.0.0.1/tcp/{free_port()}/p2p/{PEER}"])
+    async with transport:
+        assert await transport.addresses()
+    assert errors == []

@@ -1,0 +1,45 @@
+"""The limits of the records that a DHT node holds."""
+
+import math
+import time
+
+import pytest
+
+from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
+from protocol.libp2p.hivemind import (
+    DHTID,
+)
+
+
+def test_storage_keeps_the_newest_record_and_refuses_impossible_ones() -> None:
+    storage, now_s = BoundedStorage(), time.time()
+    for expiry_s in (math.inf, -math.inf, math.nan, 0.0, 1e300):
+        assert not storage.store_subkey(DHTID(1), "s", b"v", expiry_s)
+    assert not storage.store(DHTID(1), b"a value without a subkey", now_s + 60)
+    assert storage.get(DHTID(1)) is None
+    assert storage.store_subkey(DHTID(1), "s", b"new", now_s + 60)
+    assert not storage.store_subkey(DHTID(1), "s", b"old", now_s + 30)
+    found = storage.get(DHTID(1))
+    assert found is not None
+    assert found.value.get("s") == (b"new", now_s + 60)
+
+
+def test_after_a_wrong_clock_was_set_back_new_records_replace_the_old_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage, now_s = BoundedStorage(), time.time()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: now_s + 3600)
+        assert storage.store_subkey(DHTID(1), "s", b"old", now_s + 3660)
+    assert storage.get(DHTID(1)) is None
+    assert storage.store_subkey(DHTID(1), "s", b"new", now_s + 60)
+
+
+def test_when_the_storage_is_full_existing_records_can_still_be_updated() -> None:
+    storage, now_s = BoundedStorage(), time.time()
+    honest = DHTID(7)
+    assert storage.store_subkey(honest, "me", b"1", now_s + 60)
+    kept = sum(storage.store_subkey(honest, f"sybil {n}", bytes(8), now_s + 60) for n in range(2000))
+    assert kept == MAX_ENTRIES_PER_KEY - 1
+    kept = sum(storage.store_subkey(DHTID(n), "x", bytes(4000), now_s + 60) for n in range(100, 5000))
+    assert kept == MAX_KEYS - 1
+    assert storage.store_subkey(honest, "me", b"2", now_s + 61)
+    assert storage.total_bytes <= MAX_KEYS * 4000 + MAX_ENTRIES_PER_KEY * 8

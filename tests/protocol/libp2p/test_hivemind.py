@@ -1,0 +1,31 @@
+"""Our patches of hivemind."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import msgpack
+import pytest
+
+from protocol.errors import ProtocolError
+from protocol.libp2p.hivemind import (
+    DictionaryDHTValue,
+    bounded_loads,
+)
+from tests.protocol.samples import bomb
+
+
+def test_importing_the_transport_prints_no_warning_and_changes_no_log_level() -> None:
+    code = "import logging, protocol.libp2p.transport; assert logging.getLevelName(30) == 'WARNING', logging.getLevelName(30)"
+    command = [sys.executable, "-W", "error", "-c", code]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_deeply_nested_messages_are_refused() -> None:
+    table = msgpack.ExtType(0x50, msgpack.packb([8, 1.0, [["subkey", b"value", 1.0]]]))  # as the DHT sends its tables
+    assert isinstance(bounded_loads(msgpack.packb(table)), DictionaryDHTValue)
+    nested = msgpack.ExtType(0x50, msgpack.packb([8, 1.0, [["subkey", table, 1.0]]]))
+    for data in (msgpack.packb(nested), bomb(1), bomb(300), bomb(5000), b"\x91" * 100_000, b"\xdd\x7f\xff\xff\xff"):
+        with pytest.raises(ProtocolError, match=r"bad msgpack: ."):
+            bounded_loads(data)

@@ -1,0 +1,87 @@
+"""The reader under a stream of the real network."""
+
+import asyncio
+import random
+import socket
+
+import pytest
+
+from protocol.libp2p.streams import READ_BUFFER_BYTES, DirectReader
+
+
+def buffer(num_bytes: int) -> memoryview:
+    return memoryview(bytearray(num_bytes))
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_data_that_arrives_in_pieces_of_any_size_is_read_completely(seed: int) -> None:
+    chance = random.Random(seed)
+    data = chance.randbytes(5000)
+    reader, out = DirectReader(), buffer(len(data))
+
+    async def feed() -> None:
+        start = 0
+        while start < len(data):
+            end = start + chance.randint(1, 400)
+            reader.feed_data(data[start:end])
+            start = end
+            for _ in range(chance.randint(0, 2)):
+                await asyncio.sleep(0)
+        reader.feed_eof()
+
+    feeding = asyncio.ensure_future(feed())
+    start = 0
+    while start < len(data):
+        size = min(chance.randint(1, 700), len(data) - start)
+        if chance.random() < 0.3:
+            out[start : start + size] = await reader.readexactly(size)
+        else:
+            await reader.read_into(out[start : start + size])
+        start += size
+    await feeding
+    assert out == data
+    with pytest.raises(asyncio.IncompleteReadError):
+        await reader.read_into(buffer(1))
+
+
+async def test_a_waiting_read_ends_with_the_stream_an_error_or_a_cancellation() -> None:
+    async def reading(out: memoryview) -> tuple[DirectReader, asyncio.Future[None]]:
+        reader = DirectReader()
+        task = asyncio.ensure_future(reader.read_into(out))
+        await asyncio.sleep(0)
+        reader.feed_data(b"ab")
+        return reader, task
+
+    reader, task = await reading(buffer(10))
+    reader.feed_eof()
+    with pytest.raises(asyncio.IncompleteReadError) as caught:
+        await task
+    assert caught.value.expected == 8
+    reader, task = await reading(buffer(10))
+    reader.set_exception(ConnectionResetError("gone"))
+    with pytest.raises(ConnectionResetError):
+        await task
+    reader, task = await reading(out := buffer(4))
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    reader.feed_data(b"cd")
+    assert bytes(out) == b"ab\0\0", "a cancelled read must not write into the buffer any more"
+
+
+async def test_no_data_is_lost_when_reading_is_paused() -> None:
+    loop, reader = asyncio.get_running_loop(), DirectReader()
+    ours, theirs = socket.socketpair()
+    transport, _ = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(reader), sock=ours)
+    data = random.Random(0).randbytes(8 * READ_BUFFER_BYTES)
+    sending = asyncio.ensure_future(asyncio.to_thread(theirs.sendall, data))
+    paused = asyncio.Event()
+    transport.pause_reading, pause = paused.set, transport.pause_reading  # type: ignore[method-assign]
+    await paused.wait()
+    pause()
+    out = buffer(len(data))
+    await reader.read_into(out)
+    await sending
+    assert out == data
+    transport.close()
+    theirs.close()
