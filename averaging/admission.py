@@ -11,8 +11,11 @@ weights in a round. s includes the outer momentum step, so the limits grow with 
 So one exchange moves our weights by at most CLIP_FACTOR · s, and partners that are limited cannot change s. If most
 partners are far away, none is refused for its distance: after a partition, the two halves are far from each other.
 
-A slow peer trains little, so the updates of faster peers exceed its limit. They are accepted fully if they do not raise
+A slow peer trains little, so the updates of faster trusted peers exceed its limit. They are accepted fully if they do not raise
 our loss on a short text (`Replica.apply`). Stages of a pipeline cannot measure a loss, so the limits always apply.
+
+All this also holds for partners with a public invitation, but a loss check never lifts their limits. They must pass it
+in addition (averaging/public_partners.py).
 
 A peer that is very far from several partners in a row has diverged, and should fetch the state of another peer.
 """
@@ -63,11 +66,11 @@ class Verdict:
     """What to do with a partner's update.
 
     Args:
-        kind: averaged (unchanged), clipped (scaled down) or refused.
+        kind: averaged (unchanged), clipped (scaled down), refused, or probation (ignored, because the partner is new).
         weight: factor for the partner's share of the mean; 0 if refused.
     """
 
-    kind: Literal["averaged", "clipped", "refused"]
+    kind: Literal["averaged", "clipped", "refused", "probation"]
     weight: float
 
 

@@ -13,8 +13,11 @@ partner fewer in this round.
 from __future__ import annotations
 
 import asyncio
+import random
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Self
 
 from averaging.exchange import (
@@ -30,11 +33,13 @@ from averaging.replica import Update
 from averaging.search import Pairing, PartnerSearch
 from averaging.transfer import Ending, ExchangeResult, PayloadTransfer
 from protocol.identity import Identity, PeerId, RunId
+from protocol.slots import Member
 from protocol.transport import Transport
 from protocol.wire import bulk_buffer
 
 SEARCH_SHARE = 0.5
 """A peer that has a partner stops looking for further ones after this share of the time to the deadline."""
+CANDIDATES_PER_PUBLIC_INVITATION = 4
 _HASH_INLINE_BYTES = 1 << 20
 """Up to this size, hashing takes less time than starting a thread for it."""
 
@@ -69,6 +74,8 @@ class Averager:
         self._capacity = LinkCapacity(most=partners, num_optional=num_optional)
         self.terms = Terms(run=run, payload_bytes=payload_bytes, max_lag=self._turns)  # at most one round
         self._proposals = Proposals(terms=self.terms, identity=identity)
+        self._members: Mapping[PeerId, Member] = {}
+        self._max_per_public_invitation = max(1, partners // 2)
         self._buffers: list[memoryview] = []
         """Receive buffers, one per partner of a round. They are reused, because allocating new memory takes long."""
 
@@ -86,6 +93,7 @@ class Averager:
         candidates: Iterable[PeerId],
         deadline_s: float,
         speeds: Mapping[PeerId, float] | None = None,
+        members: Mapping[PeerId, Member] | None = None,
     ) -> list[ExchangeResult]:
         """Exchange weights with some of the candidates.
 
@@ -95,6 +103,7 @@ class Averager:
             update: our update. Its payload must not change until this returns.
             deadline_s: loop time at which this returns the results so far.
             speeds: tokens per second of this peer and of the candidates, as far as they are known.
+            members: the membership of this peer and of all candidates; None if all are trusted alike.
 
         Returns:
             One result per partner, including partners that were lost. If there was none, the result of the search.
@@ -104,6 +113,8 @@ class Averager:
         me = self.transport.peer_id
         speeds = speeds or {}
         gaps = {peer: speed_gap(speeds.get(me, 0.0), speeds.get(peer, 0.0)) for peer in candidates if peer != me}
+        self._members = members or {}
+        gaps = self._with_few_public(gaps, round=update.round)
         started_s = loop.time()
         transfers: list[PayloadTransfer] = []
         ending: Ending = "timeout"
@@ -127,7 +138,7 @@ class Averager:
             has_timeouts=any(each.ending == "timeout" for each in transfers),
             available_s=deadline_s - started_s,
         )
-        return [each.result(turns_per_round=self._turns) for each in transfers]
+        return [self._marked(each.result(turns_per_round=self._turns)) for each in transfers]
 
     def pause(self, *, next_round: int) -> None:
         """Reject all proposals for rounds before `next_round`."""
@@ -151,6 +162,8 @@ class Averager:
         search_ends_s = loop.time() + SEARCH_SHARE * (deadline_s - loop.time())
         num_missing = self._capacity.num_partners(update.round)
         first = update.round * self._turns
+        invitations = {peer: member.invitation for peer, member in self._members.items()}
+        num_partners: Counter[str | None] = Counter()
         try:
             digest = await _digest(update.payload)
             with suppress(TimeoutError):
@@ -163,6 +176,7 @@ class Averager:
                             identity=self.identity,
                             terms=self.terms,
                             candidates=gaps,
+                            invitations=invitations,
                             deadline_s=time_limit.when() or deadline_s,
                         )
                         self._proposals.attach(search, candidates=gaps)
@@ -172,11 +186,41 @@ class Averager:
                         gaps = {peer: gap for peer, gap in gaps.items() if peer not in done}
                         if search.partner is not None:
                             num_missing -= 1
+                            num_partners[self._other_public_invitation(search.partner)] += 1
+                            full = {
+                                key for key, n in num_partners.items() if key and n >= self._max_per_public_invitation
+                            }
+                            gaps = {p: gap for p, gap in gaps.items() if self._other_public_invitation(p) not in full}
                             time_limit.reschedule(search_ends_s)
                         if not num_missing or not gaps or loop.time() >= (time_limit.when() or deadline_s):
                             break
         finally:
             self.pause(next_round=update.round + 1)
+
+    def _other_public_invitation(self, peer: PeerId) -> str | None:
+        """The invitation of `peer` if it is public and not our own. Our own is not limited, because it may be the only one."""
+        member, own = self._members.get(peer), self._members.get(self.transport.peer_id)
+        return None if member is None or member.is_trusted or member == own else member.invitation
+
+    def _with_few_public(self, gaps: Mapping[PeerId, int], *, round: int) -> dict[PeerId, int]:
+        """The candidates, with only a secret random choice from each public invitation. So no peer can make itself the
+        partner from its invitation, by its key or by the speed that it claims."""
+        order = sorted(gaps)
+        random.Random(self.identity.sign("candidates", b"%d" % round)).shuffle(order)
+        num_chosen: Counter[str | None] = Counter()
+        chosen = {}
+        for peer in order:
+            invitation = self._other_public_invitation(peer)
+            num_chosen[invitation] += 1
+            if invitation is None or num_chosen[invitation] <= CANDIDATES_PER_PUBLIC_INVITATION:
+                chosen[peer] = gaps[peer]
+        return chosen
+
+    def _marked(self, result: ExchangeResult) -> ExchangeResult:
+        """The result with the partner's trust."""
+        if result.remote is None or not self._members:
+            return result
+        return replace(result, remote=replace(result.remote, is_trusted=self._members[result.remote.peer].is_trusted))
 
     def _buffer(self, number: int) -> memoryview:
         if number == len(self._buffers):

@@ -17,6 +17,9 @@ In odd turns, candidates of similar speed come first, and the random priority on
 peers among many slow ones would seldom meet. Two peers may have different records of each other's speed. Then peers
 could wait for each other in a cycle. So a proposal contains the proposer's speed gap, and the smaller gap counts.
 
+An attacker could create keys until one has a high priority with a victim. So the priority of the two peers' invitations
+counts first, and that of their keys only among peers of the same invitations.
+
 Some candidates are tried only if no others are left: those that must finish a turn first, those that have not answered
 for a long time, and those with which a pairing has failed. After a proposal from such a candidate, it is a normal one.
 
@@ -43,7 +46,7 @@ def speed_gap(a: float, b: float) -> int:
     return round(abs(math.log2(a) - math.log2(b))) if min(a, b) > 0.0 else _UNKNOWN_GAP
 
 
-def priority(seed: bytes, turn: int, a: PeerId, b: PeerId) -> int:
+def priority(seed: bytes, turn: int, a: str, b: str) -> int:
     """Priority of the pair of `a` and `b` in `turn`: a number of 256 bits. The order of `a` and `b` does not matter."""
     first, second = sorted((a, b))
     text = b"llm-node:pairing\0%d\0%s\0%s\0" % (turn, first.encode(), second.encode())
@@ -128,17 +131,28 @@ class Matcher:
 
     Args:
         candidates: the peers that we may pair with, each with its `speed_gap` to us. Proposals from others are rejected.
+        invitations: the invitation of this peer and of each candidate; by default all have the same.
         seed: determines the priorities; the same for all peers of a run.
         max_lag: the number of turns in a round. The turns of two partners may differ by at most this.
     """
 
-    def __init__(self, *, me: PeerId, turn: int, candidates: Mapping[PeerId, int], seed: bytes, max_lag: int) -> None:
+    def __init__(
+        self,
+        *,
+        me: PeerId,
+        turn: int,
+        candidates: Mapping[PeerId, int],
+        seed: bytes,
+        max_lag: int,
+        invitations: Mapping[PeerId, str] | None = None,
+    ) -> None:
         self.me = me
         self.turn = turn
         self.phase = Phase.COLLECTING
         self.partner: PeerId | None = None
         """None until a proposal is accepted, and again if the pairing fails."""
         self._seed = seed
+        self._invitations = invitations or {}
         self._max_lag = max_lag
         self._candidates = {peer: _Candidate(turn, gap) for peer, gap in candidates.items() if peer != me}
         self._proposers: set[PeerId] = set()
@@ -282,11 +296,12 @@ class Matcher:
         ]
         return max(possible, key=self._rank, default=None)
 
-    def _rank(self, peer: PeerId) -> tuple[bool, bool, int, int]:
+    def _rank(self, peer: PeerId) -> tuple[bool, bool, int, tuple[int, int]]:
         candidate = self._candidates[peer]
         later = max(self.turn, candidate.turn)
         similarity = -candidate.speed_gap if later % 2 else 0
-        drawn = priority(self._seed, later, self.me, peer)
+        ours, theirs = (self._invitations.get(each, "") for each in (self.me, peer))
+        drawn = priority(self._seed, later, ours, theirs), priority(self._seed, later, self.me, peer)
         is_same_round = candidate.turn // self._max_lag == self.turn // self._max_lag
         return not candidate.is_last_resort, is_same_round, similarity, drawn
 

@@ -16,7 +16,10 @@ make them overshoot. `base` (fp32) and v (bf16) are in main memory.
 
 from __future__ import annotations
 
+import functools
+import hashlib
 import math
+import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -25,6 +28,7 @@ import torch
 from torch import Tensor
 
 from averaging.admission import Admission, Verdict
+from averaging.public_partners import PublicPartners
 from averaging.swarm_size import SwarmSize
 from kernels import lattice, outer_step
 from kernels.huge_pages import in_huge_pages
@@ -42,6 +46,12 @@ _MANY_TOKENS = 2.0
 _NOISE = 0.03
 """In the loss check, the loss may rise by this share, because the loss on a short text is noisy. It is multiplied by
 the swarm's factor for the learning rate, because larger steps make the weights of honest partners noisier, too."""
+
+MAX_PUBLIC_SHARE = 0.5
+"""All public partners of a round together have at most this share of the mean."""
+
+_PUBLIC_NOISE = 0.005
+"""The loss of the mean with a public partner may be higher than our own by this share."""
 
 _MAX_DISTANCE = 8.0
 """Partners that are farther away than this many times the norm of our weights get no loss check. In the first rounds, the
@@ -76,12 +86,13 @@ class Update:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteUpdate:
     """The update of a partner. Its payload has the right length and is writable, but may contain any bytes. `tokens`
-    cannot be checked."""
+    cannot be checked. `is_trusted` is false if the partner has a public invitation."""
 
     peer: PeerId
     round: int
     tokens: int
     payload: memoryview
+    is_trusted: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,8 +100,8 @@ class Outcome:
     """What one `apply` did.
 
     Args:
-        kind: alone: there was no partner; averaged; clipped: every accepted update was scaled down; refused: every
-            update was refused.
+        kind: alone: there was no partner; averaged; clipped: every accepted update was scaled down; refused: no
+            update was used.
         verdicts: one per partner.
         unreadable_share: share of the blocks in the partners' payloads that were unreadable.
     """
@@ -138,6 +149,7 @@ class Replica:
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """θ at the end of the last round, until `apply` replaces it by the mean; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize()
+        self.public_partners = PublicPartners()
         self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
         """The outer momentum v, bf16 [N], in main memory."""
         self._distance = torch.zeros(lattice.num_blocks(theta.numel()))
@@ -199,19 +211,25 @@ class Replica:
         """
         assert self._packed is not None, "apply needs a pack before it"
         own, self._packed = self._packed, None
-        measured = [self._measure(partner) for partner in sorted(partners, key=lambda each: each.peer)]
-        proven = self._proven(own, [each for each in measured if each.distance < math.inf])
-        verdicts = {
-            each.peer: self.admission.judge(
-                each.peer, each.distance, own=self._motion, proven=proven.get(each.peer, 0.0)
-            )
-            for each in measured
-        }
+        waiting = {p.peer for p in partners if not p.is_trusted and self.public_partners.is_on_probation(p.peer)}
+        measured = [self._measure(p) for p in sorted(partners, key=lambda each: each.peer) if p.peer not in waiting]
+        own_loss = functools.cache(lambda: self._loss(self.base))
+        trusted = [each for each in measured if each.update.is_trusted and each.distance < math.inf]
+        proven = self._proven(own, trusted, own_loss)
+        verdicts = dict.fromkeys(waiting, Verdict(kind="probation", weight=0.0))
+        for each in measured:
+            verdicts[each.peer] = Verdict(kind="refused", weight=0.0)
+            if each.update.is_trusted or self._passes_as_public(each, own_loss):
+                lifted = proven.get(each.peer, 0.0)
+                verdicts[each.peer] = self.admission.judge(each.peer, each.distance, own=self._motion, proven=lifted)
         accepted = [each for each in measured if verdicts[each.peer].kind != "refused"]
+        self._coarsen_for([each for each in measured if each.distance == math.inf], has_partner=bool(accepted))
         shares = self._shares(own, accepted, proven=proven)
+        public_scale = _public_scale(accepted, shares)
         shares = {peer: share * verdicts[peer].weight for peer, share in shares.items()}
         if accepted:
-            self._average([(each.payload, shares[each.peer]) for each in accepted])
+            scales = {each.peer: 1.0 if each.update.is_trusted else public_scale for each in accepted}
+            self._average([(each.payload, scales[each.peer] * shares[each.peer]) for each in accepted])
         if own.tokens:  # if no step has ended in this round, the shares say nothing about the speeds
             own_share = 1.0 - sum(shares.values())
             self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
@@ -226,7 +244,7 @@ class Replica:
         )
 
     def state_dict(self) -> dict[str, Tensor]:
-        """The tensors of the averaging state themselves, not copies, without θ, `admission` and `swarm_size`."""
+        """The tensors of the averaging state themselves, not copies, without θ and the histories of partners."""
         return {"base": self.base, "momentum": self._momentum, "distance": self._distance, "drift": self._drift}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -258,14 +276,43 @@ class Replica:
         payload = torch.frombuffer(partner.payload, dtype=torch.uint8)
         squares = outer_step.measure(self.base, self._payload, payload)
         if 2 * int((squares < 0.0).sum()) > len(squares):
-            # The partner's rounding steps are too small for our distance. Where ours are no larger, it cannot read our weights
-            # either, so enlarge them.
-            self._distance.mul_(torch.where(self._expected_by(payload) >= self._distance, _MAX_RISE, 1.0))
             return _Measured(partner, payload, squares, math.inf)
         return _Measured(partner, payload, squares, math.sqrt(float(squares.clamp(min=0.0).double().sum())))
 
-    def _proven(self, own: Update, partners: Sequence[_Measured]) -> dict[PeerId, float]:
-        """Run the loss check for the partners that are beyond the limit or report many more tokens than we do.
+    def _coarsen_for(self, unreadable: Sequence[_Measured], *, has_partner: bool) -> None:
+        """The rounding steps of these partners are too small for our distance. Where ours are no larger, they cannot read
+        our weights either, so enlarge them.
+
+        Public partners could make our payloads useless in this way. So only one counts, and only if we had no other partner.
+        """
+        public = [] if has_partner else [each for each in unreadable if not each.update.is_trusted]
+        for each in [*(each for each in unreadable if each.update.is_trusted), *public[:1]]:
+            self._distance.mul_(torch.where(self._expected_by(each.payload) >= self._distance, _MAX_RISE, 1.0))
+
+    def _passes_as_public(self, partner: _Measured, own_loss: Callable[[], float | None]) -> bool:
+        """Run the loss check for a public partner, if it is due or the partner is far away; returns False if it fails.
+
+        The check uses the largest share that a public partner can have, because damage is then easiest to see.
+        """
+        limit = self.admission.limit(self._motion)
+        if partner.distance == math.inf or not partner.distance * limit:
+            return True  # `Admission` gives it no influence
+        # The partner knows our weights only rounded, so it cannot predict this number.
+        secret = hashlib.sha256(self.base[:1024].numpy().tobytes() + partner.peer.encode()).digest()
+        is_due = random.Random(secret).random() < self.public_partners.check_share(partner.peer)
+        if not is_due and partner.distance <= limit:
+            return True
+        share = MAX_PUBLIC_SHARE * min(1.0, limit / partner.distance)
+        if (before := own_loss()) is None or (after := self._loss(self._mean_with([(partner.payload, share)]))) is None:
+            return False
+        has_passed = after < (1.0 + _PUBLIC_NOISE) * before
+        self.public_partners.count_check(partner.peer, has_passed=has_passed)
+        return has_passed
+
+    def _proven(
+        self, own: Update, partners: Sequence[_Measured], own_loss: Callable[[], float | None]
+    ) -> dict[PeerId, float]:
+        """Run the loss check for the trusted partners that are beyond the limit or report many more tokens than we do.
 
         Partners pass if the mean of their weights and ours does not have a higher loss on a short text than ours. They
         are checked together first, because that is quicker and less noisy. If that fails, each is checked alone.
@@ -281,7 +328,7 @@ class Replica:
         if not checked:
             return {}
         # A pipeline stage has no loss. If it has never trained, it accepts any distance.
-        if (before := self._loss(self.base)) is None:
+        if (before := own_loss()) is None:
             return {} if limit else {each.peer: each.distance for each in checked}
         most = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
         highest_loss = (1.0 + _NOISE * self.swarm_size.gains.learning_rate) * before
@@ -340,6 +387,12 @@ class Replica:
     def _expected_by(self, payload: Tensor) -> Tensor:
         """The distance that the sender of a payload expected in each block, fp32 [B]."""
         return lattice.steps_of(payload, self.theta.numel()).nan_to_num(0.0) / lattice.STEP_PER_DISTANCE
+
+
+def _public_scale(accepted: Sequence[_Measured], shares: Mapping[PeerId, float]) -> float:
+    """The factor for the shares of public partners, so that they add up to at most MAX_PUBLIC_SHARE before clipping."""
+    total = sum(shares[each.peer] for each in accepted if not each.update.is_trusted)
+    return MAX_PUBLIC_SHARE / max(total, MAX_PUBLIC_SHARE)
 
 
 def _kind(verdicts: set[str]) -> Literal["alone", "averaged", "clipped", "refused"]:

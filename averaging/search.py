@@ -59,7 +59,7 @@ class PartnerSearch:
     """One turn: finds a partner and exchanges Offers with it. `Matcher` decides, and this class sends and receives.
 
     Args:
-        candidates: see `Matcher`.
+        candidates, invitations: see `Matcher`.
         deadline_s: loop time at which the caller cancels `run`.
     """
 
@@ -71,6 +71,7 @@ class PartnerSearch:
         identity: Identity,
         terms: Terms,
         candidates: Mapping[PeerId, int],
+        invitations: Mapping[PeerId, str],
         deadline_s: float,
     ) -> None:
         self.contribution = contribution
@@ -85,6 +86,7 @@ class PartnerSearch:
             candidates=candidates,
             seed=terms.run.encode(),
             max_lag=terms.max_lag,
+            invitations=invitations,
         )
         self._pairings: asyncio.Queue[Pairing | None] = asyncio.Queue()
         """Accepted proposals; None if no candidate is left."""

@@ -193,4 +193,4 @@ def serve_status(transport: Transport, get_document: Callable[[], dict[str, Any]
         except TimeoutError:
             raise DeadlineError(f"the peer did not read the status document within {_WRITE_TIMEOUT_S:.0f} s") from None
 
-    transport.handle(STATUS_PROTOCOL, handle)
+    transport.handle(STATUS_PROTOCOL, handle, is_open=True)

@@ -139,6 +139,12 @@ class StatusStore:
         if self._num_calls % PRUNE_EVERY == 0:
             self._prune()
 
+    def forget_rounds_after(self, round: int) -> None:
+        """Delete the losses and exchanges of later rounds, because the run has been rolled back."""
+        with self._noting_errors():
+            for table in ("val_losses", "val_rounds", "exchanges"):
+                self._db.execute(f"DELETE FROM {table} WHERE round > ?", (round,))
+
     def val_rounds(self, *, max_round: int, max_loss: float) -> list[ValRound]:
         """Validation losses by round, oldest first, without rounds after `max_round` and losses above `max_loss`.
 

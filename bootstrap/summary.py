@@ -42,8 +42,11 @@ MIN_PASS_S = 1e-6
 _LIVE_STATES = ("joining", "training")
 
 
-def swarm_status(store: StatusStore, manifest: Manifest, *, now_s: float) -> dict[str, Any]:
+def swarm_status(store: StatusStore, manifest: Manifest, *, now_s: float, total_rounds: int = 0) -> dict[str, Any]:
     """Build the status document from the records that the collector has stored. `now_s` is in Unix time.
+
+    Args:
+        total_rounds: replaces the number in the manifest, after the organiser has set another end.
 
     Returns:
         A dictionary with the schema `StatusDocument`, in types that JSON can represent.
@@ -55,7 +58,7 @@ def swarm_status(store: StatusStore, manifest: Manifest, *, now_s: float) -> dic
     credible = store.val_rounds(max_round=swarm_round + 2, max_loss=_credible_loss(manifest))
     document = StatusDocument(
         generated_at_s=now_s,
-        run=_run(manifest),
+        run=_run(manifest, total_rounds or manifest.sync.total_rounds),
         swarm=_swarm(
             store.latest.values(),
             live,
@@ -73,7 +76,7 @@ def swarm_status(store: StatusStore, manifest: Manifest, *, now_s: float) -> dic
     return document.model_dump(mode="json")
 
 
-def _run(manifest: Manifest) -> RunStatus:
+def _run(manifest: Manifest, total_rounds: int) -> RunStatus:
     return RunStatus(
         id=manifest.run_id,
         name=manifest.name,
@@ -81,7 +84,7 @@ def _run(manifest: Manifest) -> RunStatus:
         partners="all" if manifest.sync.partners == "all" else str(manifest.num_partners),
         data=manifest.data.kind,
         parameters=manifest.model.num_parameters,
-        total_rounds=manifest.sync.total_rounds,
+        total_rounds=total_rounds,
         round_s=manifest.sync.round_s,
     )
 

@@ -21,7 +21,8 @@ from pydantic import Field
 from protocol.blobs import HASH_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, TransportError, UserError
 from protocol.identity import BlobId, PeerId
-from protocol.transport import Stream, Transport
+from protocol.slots import Slots
+from protocol.transport import Incoming, Stream, Transport
 from protocol.wire import CHUNK_TIMEOUT_S, Hash, Message, read_bulk, read_message, write_bulk, write_message
 
 logger = logging.getLogger(__name__)
@@ -56,26 +57,25 @@ IDLE_TIMEOUT_S = 60.0
 
 
 def serve_blobs(transport: Transport, store: BlobStore) -> None:
-    """Let every peer read every complete blob of `store`."""
-    transport.handle(BLOB_PROTOCOL, _BlobServer(store).serve)
+    """Let every member of the run read every complete blob of `store`."""
+    transport.handle(BLOB_PROTOCOL, _BlobServer(store, transport.incoming).serve)
 
 
 class _BlobServer:
-    def __init__(self, store: BlobStore) -> None:
+    def __init__(self, store: BlobStore, incoming: Incoming) -> None:
         self._store = store
-        self._streams: Counter[PeerId] = Counter()
+        self._incoming = incoming
+        self._slots = Slots(per_peer=MAX_STREAMS_PER_PEER, in_total=MAX_STREAMS)
 
     async def serve(self, stream: Stream) -> None:
-        if self._streams.total() >= MAX_STREAMS or self._streams[stream.peer] >= MAX_STREAMS_PER_PEER:
+        member = self._incoming.member(stream.peer)
+        if not self._slots.take(stream.peer, member):
             await _send(stream, BlobReply(status="busy"))
             return
-        self._streams[stream.peer] += 1
         try:
             await self._answer_all(stream)
         finally:
-            self._streams[stream.peer] -= 1
-            if not self._streams[stream.peer]:
-                del self._streams[stream.peer]
+            self._slots.release(stream.peer, member)
 
     async def _answer_all(self, stream: Stream) -> None:
         leaves: LeafList | None = None

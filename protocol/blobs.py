@@ -23,7 +23,7 @@ import re
 import secrets
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -179,6 +179,21 @@ class BlobStore:
         """Ids of all complete blobs, sorted."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)  # somebody may have deleted it
         return sorted(BlobId(entry.name) for entry in self.root.iterdir() if _BLOB_ID.fullmatch(entry.name))
+
+    def files(self, among: Container[str]) -> dict[BlobId, os.stat_result]:
+        """Size and times of those of these blobs that are here, complete or partial. A partial one has its final size.
+
+        Raises:
+            UserError: the folder cannot be read.
+        """
+        found = {}
+        with _disk_errors("list the blobs", self.root):
+            for name in os.listdir(self.root):
+                blob = name.removesuffix(".partial")
+                if blob in among and _BLOB_ID.fullmatch(blob):
+                    with suppress(FileNotFoundError):  # another thread has renamed or removed it
+                        found[BlobId(blob)] = (self.root / name).stat()
+        return found
 
     def put(self, data: bytes | memoryview) -> BlobId:
         """Store `data` if it is not here yet; returns its id.

@@ -9,6 +9,10 @@ trainer, and every 20th time. So newcomers and separated groups find the other p
 bootstrap nodes, because these publish at level 0, too. `survey` reads the buckets of the whole swarm, for the status
 page. Speed groups (protocol/speed_groups.py) work in the same way, with their name instead of `peers` in the key.
 
+Peers with a public invitation can create any number of identities. They could fill the buckets, or spread the swarm over
+so many buckets that honest peers no longer meet. So in a run with public peers, some trusted nodes also publish under the
+key `<run>/trusted/0/0`, which only trusted nodes hold.
+
 A peer counts as gone when its `sequence` has not grown for GONE_AFTER_S on our own clock. Records stay in the DHT a
 minute longer, because the clocks of the machines that set and check the expiry may differ. Peers that are gone are
 remembered, so that an attacker cannot make them appear alive by storing their last record again.
@@ -28,6 +32,7 @@ from dataclasses import dataclass
 
 from protocol.errors import ProtocolError, TransportError
 from protocol.identity import Identity, PeerId, RunId
+from protocol.membership import Membership
 from protocol.records import PeerRecord, pack_record, unpack_record
 from protocol.transport import Dht, DhtEntry
 
@@ -53,6 +58,12 @@ _MAX_SURVEYED = 64
 _MAX_SIGHTINGS = 2048
 """Maximum number of peers in memory. To make room, the peer that has been gone the longest is forgotten, but never a
 live one."""
+_MAX_SIGHTINGS_PER_INVITATION = 512
+"""The part of _MAX_SIGHTINGS that one public invitation may take."""
+_TRUSTED = "trusted"
+_ENOUGH_TRUSTED = 8
+"""A peer that has this many trusted peers in its bucket does not use the key of the trusted ones."""
+_TRUSTED_READ_EVERY_S = 10.0
 _ALL_PEERS = "peers"
 """Name of the group that contains all peers of a run. For the other groups, see protocol/speed_groups.py."""
 _KEY = re.compile(r"([0-9a-f]{64})/([a-z0-9]{1,8})/(0|[1-9][0-9]?)/(0|[1-9][0-9]{0,5})")
@@ -99,7 +110,7 @@ def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> 
         record = unpack_record(value, run=run)
     except ProtocolError:
         return False
-    is_member = group == _ALL_PEERS or group in speed_groups_of(record)
+    is_member = group == _ALL_PEERS or (group == _TRUSTED and record.is_trusted) or group in speed_groups_of(record)
     return is_member and record.peer == subkey and expires_at_s <= record.sent_at_s + MAX_LIFE_S
 
 
@@ -119,6 +130,11 @@ class SwarmView(ABC):
     def trainers(self) -> dict[PeerId, PeerRecord]:
         """Those of `peers` that are training now."""
         return {peer: r for peer, r in self.peers.items() if r.role == "trainer" and r.state == "training"}
+
+    @property
+    def trusted_trainers(self) -> dict[PeerId, PeerRecord]:
+        """Those of `trainers` that may vouch for snapshots, the time and the final model."""
+        return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
 
     @abstractmethod
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
@@ -141,9 +157,19 @@ class _Sighting:
 
 
 class Directory(SwarmView):
-    """One peer's view of the swarm, or of one `group` of its peers."""
+    """One peer's view of the swarm, or of one `group` of its peers.
 
-    def __init__(self, *, dht: Dht, identity: Identity, run: RunId, group: str = _ALL_PEERS) -> None:
+    Args:
+        membership: decides whose records count; None accepts all, for tests of the directory itself.
+    """
+
+    def __init__(
+        self, *, dht: Dht, identity: Identity, run: RunId, group: str = _ALL_PEERS, membership: Membership | None = None
+    ) -> None:
+        self.membership = membership
+        self._trusted_key = bucket_key(run, 0, bytes(8), group=_TRUSTED) if group == _ALL_PEERS else None
+        self._read_trusted_at_s = -math.inf
+        self._has_room_among_trusted = True
         self.level = 0
         self.num_failed_reads = 0
         """Reads that failed because of the network. The records found before are kept."""
@@ -171,7 +197,7 @@ class Directory(SwarmView):
 
     @property
     def peers(self) -> Mapping[PeerId, PeerRecord]:
-        return {peer: record for peer, record in self._alive.items() if record.state != "leaving"}
+        return {peer: r for peer, r in self._alive.items() if r.state != "leaving" and self._is_current(r)}
 
     @property
     def neighbours(self) -> Mapping[PeerId, PeerRecord]:
@@ -190,13 +216,16 @@ class Directory(SwarmView):
 
     @property
     def departed(self) -> Mapping[PeerId, PeerRecord]:
-        """The last record of every peer that left or vanished within the last DEPARTED_S."""
+        """The last record of every member that left or vanished within the last DEPARTED_S."""
         now_s = asyncio.get_running_loop().time()
         present = self.peers
         return {
             peer: sighting.record
             for peer, sighting in self._sightings.items()
-            if now_s - sighting.grown_at_s <= DEPARTED_S and peer not in present
+            if now_s - sighting.grown_at_s <= DEPARTED_S
+            and peer not in present
+            and self._is_current(sighting.record)
+            and self._is_still_valid(sighting.record)
         }
 
     async def publish(self, record: PeerRecord) -> bool:
@@ -206,7 +235,9 @@ class Directory(SwarmView):
         self._own = {self._identity.peer_id: record}
         levels = {self.level, self.level + 1} | ({0} if record.role == "bootstrap" else set())
         async with asyncio.TaskGroup() as group:
-            stores = [group.create_task(self._store(level, value)) for level in levels]
+            stores = [group.create_task(self._store(self._key(level, self._own_digest), value)) for level in levels]
+            if record.is_trusted and (self._has_room_among_trusted or record.role == "bootstrap"):
+                stores += [group.create_task(self._store(key, value)) for key in self._needed_trusted_keys()]
         return any(store.result() for store in stores)
 
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
@@ -218,14 +249,20 @@ class Directory(SwarmView):
         keys = set(own.values())
         visited = [] if extra is None else [self._key(level, extra) for level in (self.level, self.level + 1)]
         keys.update(visited)
+        if asyncio.get_running_loop().time() >= self._read_trusted_at_s + _TRUSTED_READ_EVERY_S:
+            keys.update(self._needed_trusted_keys())
         async with asyncio.TaskGroup() as group:
             reads = {key: group.create_task(self._read(key)) for key in keys}
         now_s = asyncio.get_running_loop().time()
         found = {key: self._update_sightings(read.result(), now_s) for key, read in reads.items()}
+        if self._trusted_key in found:
+            listed = [entry.subkey for entry in reads[self._trusted_key].result()]
+            self._has_room_among_trusted = len(listed) < BUCKET_RECORDS or self._identity.peer_id in listed
+            self._read_trusted_at_s = now_s
         self._alive = {
             peer: sighting.record
             for peer, sighting in self._sightings.items()
-            if now_s - sighting.grown_at_s <= GONE_AFTER_S
+            if now_s - sighting.grown_at_s <= GONE_AFTER_S and self._is_still_valid(sighting.record)
         }
         self._num_refreshes += 1
         # Bootstrap nodes do not count, because they publish at level 0 in swarms of any size.
@@ -259,20 +296,48 @@ class Directory(SwarmView):
         for read in reads:
             for entry in read.result():
                 with contextlib.suppress(ProtocolError):
-                    records.append(unpack_record(entry.value, run=self._run))
+                    records.append(self._checked(entry.value))
         return records
 
-    async def _store(self, level: int, value: bytes) -> bool:
-        key = self._key(level, self._own_digest)
+    def _is_still_valid(self, record: PeerRecord) -> bool:
+        """Whether the certificate in a record still counts. It is not enough that its peer has another valid one."""
+        return self.membership is None or not self.membership.problem(PeerId(record.peer), record.certificate)
+
+    def _is_current(self, record: PeerRecord) -> bool:
+        """Whether a record's weights are of the same history as ours. A rollback begins a new history."""
+        if self.membership is None or record.role == "bootstrap":
+            return True
+        return record.num_rollbacks == self.membership.control.num_rollbacks
+
+    def _checked(self, value: bytes) -> PeerRecord:
+        """Decode a record. Raises ProtocolError unless it is valid and its peer belongs to the run."""
+        record = unpack_record(value, run=self._run)
+        if self.membership is not None:
+            self.membership.admit(PeerId(record.peer), record.certificate)
+            if record.role == "bootstrap" and record.peer != self.membership.leader:
+                raise ProtocolError("only the leader of a run has a bootstrap node")
+        return record
+
+    def _needed_trusted_keys(self) -> list[str]:
+        """The key of the trusted nodes if this node needs it, else nothing."""
+        if self._trusted_key is None or self.membership is None or not self.membership.has_public_peers:
+            return []
+        num_trusted = sum(record.is_trusted for record in self.neighbours.values())
+        return [self._trusted_key] if num_trusted < _ENOUGH_TRUSTED else []
+
+    async def _store(self, key: str, value: bytes) -> bool:
+        ttl_s = GONE_AFTER_S + _CLOCK_SKEW_S
         try:
-            return await self._dht.store(key, self._identity.peer_id, value, ttl_s=GONE_AFTER_S + _CLOCK_SKEW_S)
+            return await self._dht.store(
+                key, self._identity.peer_id, value, ttl_s=ttl_s, trusted_only=key == self._trusted_key
+            )
         except TransportError as error:
             logger.debug("could not publish the record: %s", error)
             return False
 
     async def _read(self, key: str) -> list[DhtEntry]:
         try:
-            return await self._dht.get(key)
+            return await self._dht.get(key, trusted_only=key == self._trusted_key)
         except TransportError as error:
             self.num_failed_reads += 1
             logger.debug("could not read the directory: %s", error)
@@ -285,7 +350,7 @@ class Directory(SwarmView):
             peer = PeerId(entry.subkey)
             known = self._sightings.get(PeerId(entry.subkey))
             try:
-                record = unpack_record(entry.value, run=self._run)
+                record = self._checked(entry.value)
             except ProtocolError as error:
                 logger.warning("bad record in the directory: %s", error.reason)
                 continue
@@ -293,7 +358,7 @@ class Directory(SwarmView):
                 continue
             if peer == self._identity.peer_id:
                 self.is_shared_identity |= any(record.sequence > own.sequence for own in self._own.values())
-            elif known or self._make_room(now_s):
+            elif known or self._make_room(record, now_s):
                 if known is None:
                     self._sightings[peer] = _Sighting(record, now_s)
                 elif record.sequence > known.record.sequence:
@@ -302,10 +367,16 @@ class Directory(SwarmView):
                 found[peer] = record.sequence
         return found
 
-    def _make_room(self, now_s: float) -> bool:
-        if len(self._sightings) < _MAX_SIGHTINGS:
+    def _make_room(self, record: PeerRecord, now_s: float) -> bool:
+        """Whether a new peer can be remembered. If there is no room, a peer that is gone is forgotten."""
+        rivals, limit = list(self._sightings), _MAX_SIGHTINGS
+        if not record.is_trusted and len(rivals) >= _MAX_SIGHTINGS_PER_INVITATION:
+            alike = [peer for peer in rivals if self._sightings[peer].record.invitation == record.invitation]
+            if len(alike) >= _MAX_SIGHTINGS_PER_INVITATION:
+                rivals, limit = alike, _MAX_SIGHTINGS_PER_INVITATION
+        if len(rivals) < limit:
             return True
-        oldest = min(self._sightings, key=lambda peer: self._sightings[peer].grown_at_s)
+        oldest = min(rivals, key=lambda peer: self._sightings[peer].grown_at_s)
         if now_s - self._sightings[oldest].grown_at_s <= GONE_AFTER_S:
             return False
         del self._sightings[oldest]

@@ -22,7 +22,7 @@ from protocol.errors import UserError, escaped, first_problem
 from protocol.identity import BlobId, RunId
 from protocol.wire import Hash, PeerIdText
 
-FORMAT: Final = 6
+FORMAT: Final = 7
 MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
 UPLINK_BYTES_PER_S = 2.5e6
@@ -226,12 +226,14 @@ class InitialStateSpec(Section):
 class Manifest(Section):
     """A validated run manifest."""
 
-    format: Literal[6] = FORMAT
+    format: Literal[7] = FORMAT
     """Version of this file format."""
     name: Name
     """Name of the run: lower-case letters, digits, - and _, at most 64."""
     organiser: PeerIdText
     """Peer id of the organiser, whose key signs the manifest."""
+    is_open: bool = False
+    """Whether anyone who knows an address of the run can join it, with the rights of a public invitation."""
     model: ModelSpec
     tokenizer: TokenizerSpec
     data: DataSpec
@@ -264,6 +266,15 @@ class Manifest(Section):
             return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
         return MAX_PARTNERS if self.sync.partners == "all" else self.sync.partners
 
+    @property
+    def why_only_trusted(self) -> str:
+        """Why this run cannot have peers with public invitations; empty if it can."""
+        if self.data.kind == "local":
+            return "strangers could learn about the volunteers' local data from the weights"
+        if self.pipeline.stages > 1:
+            return "the work of a stranger on one stage cannot be checked"
+        return ""
+
     @model_validator(mode="before")
     @classmethod
     def _format_is_known(cls, data: Any) -> Any:
@@ -294,6 +305,13 @@ class Manifest(Section):
                 f"pipeline.stages {self.pipeline.stages} is more than the model's {self.model.num_layers} layers; "
                 "lower it"
             )
+        if self.data.kind == "local" and self.pipeline.stages > 1:
+            raise ValueError(
+                "--data local cannot be used with stages, because other peers could read the text from the activations; "
+                "use one stage, or --lora"
+            )
+        if self.is_open and self.why_only_trusted:
+            raise ValueError(f"this run cannot be open, because {self.why_only_trusted}; leave out --open")
         return self
 
     @classmethod

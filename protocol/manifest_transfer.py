@@ -22,7 +22,7 @@ def publish_manifest(transport: Transport, signed: SignedManifest) -> None:
     async def serve(stream: Stream) -> None:
         await write_frame(stream, data)
 
-    transport.handle(MANIFEST_PROTOCOL, serve)
+    transport.handle(MANIFEST_PROTOCOL, serve, is_open=True)
 
 
 async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:

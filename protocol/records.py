@@ -11,6 +11,7 @@ from pydantic import Field
 
 from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
+from protocol.invitations import Certificate
 from protocol.transport import MAX_VALUE_BYTES
 from protocol.wire import Count, Hash, Message, PeerIdText, decode_message, encode_message
 
@@ -35,9 +36,10 @@ class SnapshotRef(Message):
     """Blob id of the snapshot."""
 
 
-ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
+ExchangeOutcome = Literal["averaged", "clipped", "refused", "probation", "alone", "timeout", "lost"]
 """averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
-from ours; alone: no partner was free; timeout: the deadline passed; lost: the stream broke, or the partner broke the
+from ours, or failed the loss check; probation: the partner is a new public peer, so it only received our weights;
+alone: no partner was free; timeout: the deadline passed; lost: the stream broke, or the partner broke the
 protocol."""
 
 
@@ -63,7 +65,7 @@ class LinkNote(Message):
 
 
 class PeerRecord(Message, extra="ignore"):
-    """What one peer says about itself at one moment; at most 4 KiB when signed.
+    """What one peer says about itself at one moment; at most 4.5 KiB when signed.
 
     Unknown fields are ignored, so that peers see those with a newer version of llm-node.
     """
@@ -76,6 +78,12 @@ class PeerRecord(Message, extra="ignore"):
     role: Literal["trainer", "bootstrap"]
     state: Literal["joining", "training", "leaving", "serving"]
     """joining: fetches the model; training; leaving: about to stop; serving: a bootstrap node."""
+    certificate: Certificate | None = None
+    """None for the organiser. The directory accepts only records with a valid one (protocol/membership.py)."""
+    control_version: Count = 0
+    """`Control.version` of the newest control record that this node has."""
+    num_rollbacks: Round = 0
+    """`Control.num_rollbacks` when this peer loaded its weights. Peers with different numbers ignore each other."""
     name: Annotated[str, Field(max_length=32)] = ""
     """Chosen by the owner. Show it as plain text only."""
     version: Annotated[str, Field(max_length=32)] = ""
@@ -122,6 +130,16 @@ class PeerRecord(Message, extra="ignore"):
     """Newest last."""
     wants_state: bool = False
     """This peer has no model to start from, and asks other peers to publish a snapshot now."""
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether this peer may vouch for snapshots, the time and the final model."""
+        return self.certificate is None or self.certificate.invitation.kind == "trusted"
+
+    @property
+    def invitation(self) -> str:
+        """The key of this peer's invitation. The organiser counts as an invitation of its own."""
+        return self.peer if self.certificate is None else self.certificate.invitation.key
 
 
 def pack_record(record: PeerRecord, identity: Identity) -> bytes:

@@ -54,7 +54,10 @@ class SpeedGroups:
         run = RunId(own.run)
         names = speed_groups_of(own) if self._needs_groups(own) else []
         self._groups = {
-            name: self._groups.get(name) or Directory(dht=self._dht, identity=self._identity, run=run, group=name)
+            name: self._groups.get(name)
+            or Directory(
+                dht=self._dht, identity=self._identity, run=run, group=name, membership=self._directory.membership
+            )
             for name in names
         }
         await asyncio.gather(*(group.publish(own) for group in self._groups.values()))  # before the record gets old

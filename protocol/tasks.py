@@ -10,11 +10,12 @@ from typing import Any
 class Tasks(set[asyncio.Task[None]]):
     """Tasks in the background. Each is kept here until it ends, because asyncio keeps only a weak reference."""
 
-    def spawn(self, coro: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task."""
         task = asyncio.get_running_loop().create_task(coro)
         self.add(task)
         task.add_done_callback(self.discard)
+        return task
 
     def cancel(self) -> None:
         """Cancel all tasks without waiting for them."""

@@ -13,24 +13,29 @@ their own deadlines with `asyncio.timeout`; only `open` has a timeout of its own
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Self
 
 from protocol.errors import ProtocolError, TransportError
 from protocol.identity import PeerId
+from protocol.slots import Member, Slots
 from protocol.tasks import Tasks
 
 logger = logging.getLogger(__name__)
 
 MAX_STREAMS_PER_PEER = 32
 MAX_STREAMS = 256
+MAX_GUESTS = 256
+MAX_GUESTS_PER_PEER = 16
+GUEST_TIMEOUT_S = 30.0
 MAX_KEY_CHARS = 256
-MAX_VALUE_BYTES = 4096
+MAX_VALUE_BYTES = 4608
 MAX_TTL_S = 600.0
 
 
@@ -67,6 +72,36 @@ Handler = Callable[[Stream], Awaitable[None]]
 """Serves one incoming stream. See `Incoming` for what happens when it returns or raises."""
 
 
+class Gatekeeper(ABC):
+    """Tells a transport which peers belong to the run. protocol/gate.py implements it."""
+
+    @property
+    @abstractmethod
+    def knows_run(self) -> bool:
+        """Whether certificates can be checked yet."""
+
+    @property
+    @abstractmethod
+    def is_trusted(self) -> bool:
+        """Whether this node itself has a trusted invitation, or is the organiser's."""
+
+    @abstractmethod
+    def member(self, peer: PeerId) -> Member | None:
+        """The peer's membership, if a valid certificate of it is known."""
+
+    @abstractmethod
+    async def identify(self, peer: PeerId) -> Member | None:
+        """Like `member`, but an unknown peer is asked for its certificate. Never raises."""
+
+    @abstractmethod
+    def author_of(self, record: bytes) -> Member | None:
+        """The member that has signed a value in the DHT; None if it is not a valid record of this run."""
+
+    @abstractmethod
+    def trusted_peers(self) -> list[PeerId]:
+        """The known members that are trusted. Some may be offline."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DhtEntry:
     """One record under a key of the DHT."""
@@ -81,11 +116,16 @@ class Dht(ABC):
     """A distributed table of small signed records: key → {subkey: value}.
 
     The transport's `Validator` checks each record twice: when another peer stores it here, and when we read it from
-    another peer.
+    another peer. With a gate, only members hold records, and only those of members.
+
+    A key that is stored and read with `trusted_only` is held by trusted nodes. Other keys can be hidden by peers that
+    create identities until these are the nearest ones to the key.
     """
 
+    gate: Gatekeeper | None = None
+
     @abstractmethod
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
+    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
         """Publish a record for `ttl_s` seconds. It replaces our earlier one under the same subkey, if it expires later.
 
         Returns:
@@ -93,7 +133,7 @@ class Dht(ABC):
         """
 
     @abstractmethod
-    async def get(self, key: str) -> list[DhtEntry]:
+    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
         """All valid, unexpired records under `key` on the nearest reachable peers. Nothing is cached."""
 
 
@@ -121,9 +161,22 @@ class Transport(ABC):
         Loopback addresses are included only if there are no others; unspecified ones (0.0.0.0) never.
         """
 
-    def handle(self, protocol: str, handler: Handler) -> None:
-        """Serve incoming streams of this protocol, before or after the transport has started."""
+    def guard(self, gate: Gatekeeper) -> None:
+        """From now on, serve only the members of a run. Without a gate, a transport serves every peer."""
+        self.incoming.gate = self.dht.gate = gate
+
+    async def join_dht(self) -> None:  # noqa: B027  # a simulated node is always part of the DHT
+        """Enter the DHT through the known nodes. Call this when the gate knows the run."""
+
+    def handle(self, protocol: str, handler: Handler, *, is_open: bool = False) -> None:
+        """Serve incoming streams of this protocol, before or after the transport has started.
+
+        Args:
+            is_open: also serve peers without a certificate. The handler must send only public information.
+        """
         self.incoming.handlers[protocol] = handler
+        if is_open:
+            self.incoming.open_protocols.add(protocol)
 
     def unhandle(self, protocol: str) -> None:
         """Stop serving this protocol. Handlers that are running continue."""
@@ -152,7 +205,8 @@ class Transport(ABC):
         """Remember where `peer` can be dialled. The addresses come from that peer's record, so they are checked first.
 
         Returns:
-            The addresses that are well formed and belong to `peer`. Only these may be stored or passed on.
+            The addresses that are well formed, belong to `peer` and may be dialled (protocol/libp2p/dial_policy.py). Only
+            these may be stored or passed on.
         """
 
     @abstractmethod
@@ -184,36 +238,47 @@ def log_violation(error: Exception, peer: PeerId, protocol: str) -> None:
 
 
 class Incoming:
-    """Passes incoming streams to their handlers, within limits per peer and in total.
+    """Passes incoming streams to their handlers, within the limits of `Slots`.
 
     Each handler runs as a task. When it ends, the stream is closed. If it raises a ProtocolError, the peer is named in
     the log. A TransportError or TimeoutError is normal, and any other exception is logged as a bug. None of them stops
     the transport.
+
+    Streams of unknown peers take no slot. They are *guests* while they use an open protocol, or while the gate asks for
+    their certificate. If there are too many guests, the oldest stream is closed, so silent ones block no newcomer.
     """
 
     def __init__(self, *, per_peer: int = MAX_STREAMS_PER_PEER, in_total: int = MAX_STREAMS) -> None:
-        self._per_peer = per_peer
-        self._in_total = in_total
         self.handlers: dict[str, Handler] = {}
+        self.open_protocols: set[str] = set()
+        self.gate: Gatekeeper | None = None
         self.num_bugs = 0
         """Handlers that ended with an unexpected exception."""
-        self._open_streams: Counter[PeerId] = Counter()
         self.tasks = Tasks()
+        self._slots = Slots(per_peer=per_peer, in_total=in_total)
+        self._guests: dict[asyncio.Timeout, PeerId] = {}
+        self._served: dict[asyncio.Timeout, PeerId] = {}
+        """Like `_guests`, the time limit of each stream, through which it can be ended."""
 
     def accept(self, protocol: str, stream: Stream) -> None:
         """Start serving `stream` and return at once."""
         self.tasks.spawn(self._serve(protocol, stream))
 
+    def member(self, peer: PeerId) -> Member | None:
+        """The membership of a peer that is being served; None without a gate."""
+        return None if self.gate is None else self.gate.member(peer)
+
+    def close_former_members(self) -> None:
+        """End the streams of peers that have been revoked since they opened them."""
+        for limit, peer in list(self._served.items()):
+            if self.gate is not None and self.gate.member(peer) is None:
+                _expire(limit)
+
     async def _serve(self, protocol: str, stream: Stream) -> None:
-        handler = self.handlers.get(protocol)
-        is_crowded = self._open_streams[stream.peer] >= self._per_peer or len(self.tasks) > self._in_total
-        if handler is None or is_crowded:
-            await stream.close()
-            return
-        self._open_streams[stream.peer] += 1
         try:
             async with stream:
-                await handler(stream)
+                if (handler := self.handlers.get(protocol)) is not None:
+                    await self._admit(stream, handler, is_open=protocol in self.open_protocols)
         except ProtocolError as error:
             log_violation(error, stream.peer, protocol)
         except (TransportError, TimeoutError) as error:
@@ -221,7 +286,40 @@ class Incoming:
         except Exception:
             self.num_bugs += 1
             logger.exception("bug in the handler of %s", protocol)
-        finally:
-            self._open_streams[stream.peer] -= 1
-            if not self._open_streams[stream.peer]:
-                del self._open_streams[stream.peer]
+
+    async def _admit(self, stream: Stream, handler: Handler, *, is_open: bool) -> None:
+        member = self.member(stream.peer)
+        if self.gate is not None and (member is None or is_open):
+            async with self._as_guest(stream.peer):
+                if is_open:  # also for members, whose slots may all be taken by other users of their invitation
+                    return await handler(stream)
+                if (member := await self.gate.identify(stream.peer)) is None:
+                    return None
+        if self._slots.take(stream.peer, member):
+            try:
+                async with asyncio.timeout(None) as limit:
+                    self._served[limit] = stream.peer
+                    await handler(stream)
+            finally:
+                del self._served[limit]
+                self._slots.release(stream.peer, member)
+        return None
+
+    @contextlib.asynccontextmanager
+    async def _as_guest(self, peer: PeerId) -> AsyncIterator[None]:
+        own = [limit for limit, other in self._guests.items() if other == peer]
+        if len(own) >= MAX_GUESTS_PER_PEER or len(self._guests) >= MAX_GUESTS:
+            oldest = own[0] if len(own) >= MAX_GUESTS_PER_PEER else next(iter(self._guests))
+            del self._guests[oldest]
+            _expire(oldest)
+        async with asyncio.timeout(GUEST_TIMEOUT_S) as limit:
+            self._guests[limit] = peer
+            try:
+                yield
+            finally:
+                self._guests.pop(limit, None)
+
+
+def _expire(limit: asyncio.Timeout) -> None:
+    if not limit.expired():
+        limit.reschedule(asyncio.get_running_loop().time())

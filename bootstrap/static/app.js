@@ -138,7 +138,7 @@ const PARTNERS = { 0: "no averaging; a round ends", 1: "averages in pairs", all:
 const DATA = { stdlib: "Python's standard library", files: "the organiser's text", local: "the volunteers' local data" };
 const OUTCOMES = {
   averaged: "averaged", clipped: "averaged, clipped", refused: "refused",
-  alone: "no partner", timeout: "deadline passed", lost: "partner lost",
+  probation: "new public peer", alone: "no partner", timeout: "deadline passed", lost: "partner lost",
 };
 
 const byId = (id) => document.getElementById(id);

@@ -6,7 +6,6 @@ exactly from a checkpoint.
 """
 
 import hashlib
-import secrets
 from collections.abc import Iterator
 
 import numpy as np
@@ -15,6 +14,7 @@ import torch
 from torch import Tensor
 
 from model.data.shards import Tokens
+from model.secret_random import draw_each
 from protocol.errors import DataError
 
 
@@ -71,9 +71,8 @@ class RoundBatches:
         Returns:
             int64 [any number, T + 1].
         """
-        random = np.random.default_rng(secrets.randbits(128))
-        is_drawn = random.random(self.num_separate) < expected / self.num_separate
-        return _windows(self._tokens, np.flatnonzero(is_drawn) * (self._sequence_tokens + 1), self._sequence_tokens)
+        drawn = draw_each(self.num_separate, probability=expected / self.num_separate).numpy()
+        return _windows(self._tokens, drawn * (self._sequence_tokens + 1), self._sequence_tokens)
 
     def _start(self, sequence: int) -> int:
         epoch, position = divmod(sequence, self.num_sequences)

@@ -3,7 +3,7 @@
 A file of more than `DOCUMENT_CHARS` characters is cut at line ends into several documents. So memory use stays small,
 and a part of a single large file can be held out. Files are read in the order of their paths, so the same files give
 the same documents on every machine. In a `.jsonl` file, the field `text` of each line is a text of its own. If a line
-has a conversation in the field `messages` instead, the model's chat template makes a text of it.
+has a conversation in the field `messages` instead, the model's chat template makes a text of it (chat_template.py).
 
 Files must be in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Invalid bytes are replaced, and the rest of the
 file is used. A `TextReport` lists the files that were repaired or skipped.
@@ -17,14 +17,14 @@ import stat
 import sysconfig
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
-from functools import cache, partial
 from io import StringIO, TextIOWrapper
 from itertools import islice
 from pathlib import Path
-from time import strftime
-from typing import Any, TextIO
+from typing import TextIO
 
+from model.data.chat_template import ChatTemplate
 from protocol.errors import DataError
 
 DOCUMENT_CHARS = 256 * 1024
@@ -98,7 +98,8 @@ def iter_files(folder: Path, report: TextReport | None = None, *, chat_template:
         Texts of at most `DOCUMENT_CHARS` characters and one more line.
 
     Raises:
-        DataError: the folder does not exist (raised at once), or holds no text (raised at the end of the iteration).
+        DataError: the folder does not exist (raised at once), or holds no text (raised at the end of the iteration),
+            or the chat template exceeds a limit.
     """
     if not folder.is_dir():
         raise DataError(f"data folder {folder} does not exist or is not a folder; give a folder with text files")
@@ -106,8 +107,9 @@ def iter_files(folder: Path, report: TextReport | None = None, *, chat_template:
 
 
 def _documents(folder: Path, report: TextReport, chat_template: str) -> Iterator[str]:
-    for path in _files(folder, report):
-        yield from _read(path, str(path.relative_to(folder)), report, chat_template)
+    with closing(ChatTemplate(chat_template)) as template:
+        for path in _files(folder, report):
+            yield from _read(path, str(path.relative_to(folder)), report, template if chat_template else None)
     if not report.num_bytes:
         skipped = f" ({report.skipped_names()})" if report.skipped else ""
         raise DataError(f"data folder {folder} holds no text{skipped}; put text files there or name another folder")
@@ -200,12 +202,12 @@ def _file_id(status: os.stat_result) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def _read(path: Path, name: str, report: TextReport, chat_template: str = "") -> Iterator[str]:
+def _read(path: Path, name: str, report: TextReport, template: ChatTemplate | None = None) -> Iterator[str]:
     """The documents of a file. If the first one is not text, the file is skipped."""
     try:
         with path.open("rb") as binary, TextIOWrapper(binary, _encoding(binary.peek(4)), "llm-node-mark") as file:
             is_json = path.suffix in (".jsonl", ".ndjson") or bool(_JSON_LINE.match(binary.peek(32)))
-            pieces = _json_pieces(file, name, report, chat_template) if is_json else _pieces(file)
+            pieces = _json_pieces(file, name, report, template) if is_json else _pieces(file)
             for number, piece in enumerate(pieces):
                 num_invalid = piece.count(_INVALID) + piece.count("\0")
                 if number == 0:
@@ -229,7 +231,7 @@ def _pieces(file: TextIO) -> Iterator[str]:
     return iter(lambda: file.read(DOCUMENT_CHARS) + file.readline(_SAMPLE_PIECE_CHARS), "")
 
 
-def _json_pieces(lines: TextIO, name: str, report: TextReport, chat_template: str) -> Iterator[str]:
+def _json_pieces(lines: TextIO, name: str, report: TextReport, template: ChatTemplate | None) -> Iterator[str]:
     """Documents made from the text or conversation in each line. Other lines are skipped, and the report names the file."""
     for line in filter(str.strip, lines):
         reason = 'lines that are not like {"text": "…"} or {"messages": […]}'
@@ -238,32 +240,17 @@ def _json_pieces(lines: TextIO, name: str, report: TextReport, chat_template: st
             text = fields.get("text")
             if text is None and "messages" in fields:
                 reason = "conversations, but the model has no chat template"
-                if chat_template:
+                if template is not None:
                     reason = "conversations that the model's chat template refuses"
-                    text = _compiled(chat_template).render(messages=fields["messages"], tools=None, documents=None)
-            text = _INVALID_IN_JSON.sub(_INVALID, text)
-        except Exception:  # templates can raise any error
-            if name not in report.skipped[reason][-1:]:
-                report.skipped[reason].append(name)
-        else:
-            yield from _pieces(StringIO(text))
-
-
-@cache
-def _compiled(chat_template: str) -> Any:
-    """A chat template that gives the same text as in `transformers`."""
-    from jinja2 import TemplateError  # imported here because most data has no conversations
-    from jinja2.sandbox import ImmutableSandboxedEnvironment as Sandbox
-
-    def raise_exception(message: str) -> None:
-        raise TemplateError(message)
-
-    sandbox = Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
-    sandbox.filters["tojson"] = partial(json.dumps, ensure_ascii=False)
-    sandbox.globals.update(raise_exception=raise_exception, strftime_now=strftime)
-    del sandbox.globals["dict"]  # a stranger's template could leave the sandbox with `dict[0].mro()`
-    # `{% generation %}` and `{% endgeneration %}` mark answers for some trainers, and write nothing.
-    return sandbox.from_string(re.sub(r"({%-?\s*)(end)?generation\b", r"\1set _ = 0", chat_template))
+                    text = template.render(fields["messages"])
+        except DataError:
+            raise
+        except (ValueError, AttributeError, RecursionError):  # not JSON, not an object, or nested too deeply
+            text = None
+        if isinstance(text, str):
+            yield from _pieces(StringIO(_INVALID_IN_JSON.sub(_INVALID, text)))
+        elif name not in report.skipped[reason][-1:]:
+            report.skipped[reason].append(name)
 
 
 def _encoding(head: bytes) -> str:

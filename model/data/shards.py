@@ -75,6 +75,7 @@ def build_dataset(
     vocab_size: int,
     shard_tokens: int,
     heldout_tokens: int,
+    extra_tokens: int = 0,
     piece_tokens: int = sys.maxsize,
 ) -> Dataset:
     """Tokenise texts into training shards and a held-out set.
@@ -87,6 +88,7 @@ def build_dataset(
         shard_tokens: most tokens per shard. All shards are about equally long. Peers use each of them equally often, so the
             text of a short one would be repeated more. 0 if only the held-out set is needed.
         heldout_tokens: exact size of the held-out set. For shards, the text must be at least twice as long.
+        extra_tokens: the held-out set gets up to this many further tokens, if the text is long enough.
         piece_tokens: longer documents are cut into pieces of this length.
 
     Returns:
@@ -105,7 +107,7 @@ def build_dataset(
                 f"{heldout_tokens} needs {needed}; add text, or lower --heldout-tokens"
             )
         tokens = np.memmap(file, dtype=dtype, mode="r")  # stays readable after the file is closed
-    heldout, training = _split(sorted(documents), heldout_tokens)
+    heldout, training = _split(sorted(documents), heldout_tokens + min(extra_tokens, (total - needed) // 2))
     num_tokens = sum(document.num_tokens for document in training)
     num_shards = max(1, math.ceil(num_tokens / shard_tokens) if shard_tokens else 1)
     shard_tokens = max(1, math.ceil(num_tokens / num_shards))

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from node.cli.commands.controls import checkpoints, finish, invite, revoke, rollback, successor
 from node.cli.commands.demo import demo
 from node.cli.commands.identity import identity_backup, identity_restore, identity_show
 from node.cli.commands.join import join
@@ -30,6 +31,8 @@ app = typer.Typer(
 app.command(epilog=describe_fields())(init)
 for command in (bootstrap, join, status, generate, export, plan, demo, simulate):
     app.command()(command)
+for control in (invite, revoke, finish, checkpoints, rollback, successor):
+    app.command(rich_help_panel="For the organiser of a published run")(control)
 
 identity_app = typer.Typer(no_args_is_help=True, help="Show this peer's id, and back up or restore its key.")
 identity_app.command("show")(identity_show)

@@ -39,9 +39,15 @@ class BootstrapView:
         message = event.describe()
         match event:
             case RunPublished():
-                self._say(f"Run {event.name} ({event.run[:12]}) is published. Volunteers join it with:")
+                self._say(f"Run {event.name} ({event.run[:12]}) is published. People whom you trust join it with:")
+                self._say(f"  llm-node join --peer {event.link}")
+                if event.is_open:
+                    self._say("Anyone can join with fewer rights, and watch with `llm-node status`, at:")
+                else:
+                    self._say("Keep this link private. `llm-node invite --public` makes one that you can post.")
+                    self._say("Anyone can watch with `llm-node status --peer ADDRESS`, at:")
                 for address in event.addresses:
-                    self._say(f"  llm-node join --peer {address}")
+                    self._say(f"  {address}")
                 self._say("Ctrl-C stops this node. The peers continue to train without it.")
             case SwarmChanged() if message is not None and self._live is not None:
                 self._live.update(Text(message.text, no_wrap=True, overflow="ellipsis"), refresh=True)

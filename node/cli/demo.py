@@ -93,10 +93,10 @@ class _Demo:
             files = [str(self._folder / "run.toml"), f"--home={self._folder / 'bootstrap'}"]
             sizes = ["--model=1m", "--data=stdlib", f"--max-chars={MAX_CHARS}", f"--seed={seed}"]
             self._command("init", *files, "--name=demo", *sizes, *settings, f"--set=sync.total_rounds={rounds}")
-            address = self._start_bootstrap()
+            link = self._start_bootstrap()
             joined_s = time.monotonic()
             options = "--device=cpu", "--threads=1", "--no-compile", "--listen=/ip4/127.0.0.1/tcp/0"
-            join = "join", "--peer", address, *options
+            join = "join", "--peer", link, *options
             children = [self._start(f"peer-{number}", *join) for number in range(1, peers + 1)]
             self._watch(children, planned_s=rounds * float(SETTINGS["sync.round_s"]))
             result = _result(children) | {"seconds": round(time.monotonic() - joined_s, 1)}
@@ -155,7 +155,7 @@ class _Demo:
             self._take_event(deadline_s)
         page = child.latest.get("web_page", {}).get("url")
         self._console.print(f"Open [bold]{page}[/bold] in a browser to watch the swarm while the demo runs.")
-        return str(child.latest["serving"]["addresses"][0])
+        return str(child.latest["serving"]["link"])
 
     @contextlib.contextmanager
     def _ending_all_children(self) -> Iterator[None]:

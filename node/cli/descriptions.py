@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from node.training.disk_estimate import first_download_bytes, max_disk_bytes
 from node.units import count, duration, size
 from protocol.manifest import Manifest
 
@@ -20,12 +21,14 @@ def run_lines(manifest: Manifest) -> list[str]:
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
     partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
     stages = f"Split into {pipeline.stages} stages; a peer trains one, a micro-batch visits {pipeline.path_length}"
+    download = size(first_download_bytes(manifest))
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
         f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}",
         *([stages] if pipeline.stages > 1 else []),
         f"{rounds} {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
         *_traffic_lines(manifest),
+        f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
     ]
 
 

@@ -123,7 +123,8 @@ def _rows(rows: list[tuple[str, RenderableType]]) -> Table:
 
 def _round(peer: Peer, width: int) -> RenderableType:
     sync, progress, clock = peer.manifest.sync, peer.progress, peer.session.clock
-    number = f"{progress.round} of {sync.total_rounds}" if sync.total_rounds else str(progress.round)
+    total = peer.session.total_rounds
+    number = f"{progress.round} of {total}" if total else str(progress.round)
     left_s = sync.round_s if clock.started_at_s is None else max(0.0, clock.left_s(progress.round))
     bar = ProgressBar(total=sync.round_s, completed=sync.round_s - left_s, width=max(8, min(40, width - 52)))
     line = Table.grid(padding=(0, 2))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from protocol.errors import UserError
+from protocol.errors import ProtocolError, UserError
 from protocol.libp2p.addresses import check_announced, check_port_is_free, split_address
+from protocol.link import PREFIX, Link
 
 
 def folder_option(text: str) -> Path | None:
@@ -63,6 +65,32 @@ def setting(text: str) -> tuple[str, Any]:
         return key, json.loads(value)
     except ValueError:
         return key, value
+
+
+def link_and_addresses(peers: list[str] | None) -> tuple[Link | None, list[str]]:
+    """The link among the values of `--peer`, if there is one, and all addresses, including those in the link."""
+    texts = [text.strip() for text in peers or []]
+    addresses = [text for text in texts if not _looks_like_link(text)]
+    try:
+        links = [Link.decode(text) for text in texts if _looks_like_link(text)]
+    except ProtocolError as error:
+        raise UserError(error.reason) from None
+    if len(links) > 1:
+        raise UserError("--peer has several links; use only one")
+    return (links[0], [*addresses, *links[0].addresses]) if links else (None, addresses)
+
+
+def _looks_like_link(text: str) -> bool:
+    """Also true for a link whose beginning is wrong or missing."""
+    return text.startswith(PREFIX[:4]) or (len(text) > 100 and "/" not in text)
+
+
+def seconds_in(text: str) -> float:
+    """`2h` → 7200.0."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(s|m|min|h|d)", text.strip())
+    if match is None:
+        raise UserError(f"{text[:40]!a} is not a duration; use one like 90s, 30m, 2h or 3d")
+    return float(match[1]) * {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}[match[2]]
 
 
 def network_options(

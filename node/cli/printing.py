@@ -20,6 +20,7 @@ OUTCOME_STYLE = {
     "averaged": "green",
     "clipped": "yellow",
     "alone": "dim",
+    "probation": "dim",
     "refused": "red",
     "timeout": "red",
     "lost": "red",

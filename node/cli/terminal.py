@@ -27,7 +27,7 @@ from node.events.log import EventLog
 from node.events.logged import LogToEvents
 from node.events.training import StopRequested
 from node.machine.home import Home
-from node.organiser.serve import serve_run
+from node.organiser.serve import ServeOptions, serve_run
 from node.peer.join import join
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
@@ -35,12 +35,14 @@ from node.peer.peer import Peer
 from node.peer.summary import Summary
 from protocol.errors import LlmNodeError, first_leaf
 from protocol.libp2p.process import DaemonConfig
+from protocol.link import Link
+from protocol.signed_manifest import SignedManifest
 
 T = TypeVar("T")
 
 
 def run_bootstrap(
-    home: Home, manifest: Path, config: DaemonConfig, *, http: tuple[str, int] | None, name: str, as_json: bool
+    home: Home, source: Path | SignedManifest, config: DaemonConfig, options: ServeOptions, *, as_json: bool
 ) -> None:
     """Run a bootstrap node until a signal arrives."""
     console = Console(file=safe_stream(sys.stdout))
@@ -51,14 +53,14 @@ def run_bootstrap(
         assert this is not None
         _on_signals(this.cancel)
         with contextlib.suppress(asyncio.CancelledError), contextlib.nullcontext() if as_json else view:
-            await serve_run(home, manifest, config, http=http, name=name, events=log)
+            await serve_run(home, source, config, options, events=log)
 
     with _event_log() as log:
         log.listen(partial(print_json, console) if as_json else view)
         _run(main(log))
 
 
-def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, as_json: bool) -> None:
+def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Link | None, as_json: bool) -> None:
     """Take part in a run until it ends or a signal arrives, and print a summary."""
     console = Console(file=safe_stream(sys.stdout))
     live = LiveView(console) if console.is_terminal and not as_json else None
@@ -76,7 +78,7 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, as_json:
                 if live is not None:
                     await stack.enter_async_context(live.showing(peer))
 
-            return await join(home, config, options, events=log, on_start=on_start)
+            return await join(home, config, options, link=link, events=log, on_start=on_start)
 
     with _event_log() as log:
         log.listen(partial(print_json, console) if as_json else live or partial(print_event, console))

@@ -1,8 +1,9 @@
-"""Events about files that are written or cannot be written."""
+"""Events about files that are written or removed, or cannot be written."""
 
 from dataclasses import dataclass
 
 from node.events.event import NodeEvent
+from node.units import size
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,3 +77,17 @@ class HistoryUnusable(NodeEvent):
 
     def sentence(self) -> str:
         return f"{self.reason}. Until then the history for the status page is kept in memory only"
+
+
+@dataclass(frozen=True, kw_only=True)
+class OldRunRemoved(NodeEvent):
+    """The files of a run that this peer took part in earlier were deleted."""
+
+    NAME = "old_run_removed"
+
+    run: str
+    name: str
+    freed_bytes: int
+
+    def sentence(self) -> str:
+        return f"Removed the files of the old run {self.name} ({self.run[:8]}…), which frees {size(self.freed_bytes)}"

@@ -38,6 +38,9 @@ class RunPublished(NodeEvent):
     run: str
     name: str
     addresses: list[str]
+    link: str
+    """A trusted invitation. It is a secret."""
+    is_open: bool
 
 
 @dataclass(frozen=True, kw_only=True)

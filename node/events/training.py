@@ -87,7 +87,8 @@ class ExchangeEnded(NodeEvent):
         outcomes: dict[ExchangeOutcome, str] = {
             "averaged": f"averaged with {partner} in {self.seconds:.1f} s",
             "clipped": f"averaged with {partner} in {self.seconds:.1f} s; its weights differ a lot and count less",
-            "refused": f"refused the weights of {partner}, because they differ too much from ours",
+            "refused": f"refused the weights of {partner}, because they differ too much from ours or raise the loss",
+            "probation": f"sent our weights to {partner}; its own do not count yet, because it is new",
             "alone": "no partner was free",
             "timeout": f"{partner} did not finish in time; training goes on without this exchange",
             "lost": f"the connection to {partner} was lost; training goes on without this exchange",
@@ -133,12 +134,25 @@ class RunFinished(NodeEvent):
 
     loss: float | None
     agreed: bool
-    """Whether this peer has the same model as the others."""
+    """Whether another peer has the same model, or this peer has trained alone."""
+    holders: int
+    peers: int
+    """Of the `peers` that have reached the end of the run, `holders` have this peer's model. Both include this peer."""
+    sees_all: bool
+    """False in a large swarm, where the counts cover only a part of it."""
 
     def sentence(self) -> str:
-        outcome = "The run has ended and all peers hold the same model"
         if not self.agreed:
             outcome = "The run has ended. This peer has no model in common with the others and keeps its own"
+        elif self.peers == 1:
+            outcome = "The run has ended"
+        elif self.holders == self.peers and self.sees_all:
+            outcome = "The run has ended and all peers hold the same model"
+        else:
+            known = "" if self.sees_all else " that this peer sees"
+            outcome = (
+                f"The run has ended. {self.holders} of the {self.peers} peers{known} hold the same model as this one"
+            )
         return outcome + loss_clause(self.loss)
 
 

@@ -136,18 +136,17 @@ class SnapshotRefused(NodeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotArchived(NodeEvent):
-    """The archive has a new copy of a stage, or of the whole model if `stage` is None."""
+    """The peer has a new copy of the next stage."""
 
     NAME = "stage_archived"
     LEVEL = "detail"
 
-    stage: int | None
+    stage: int
     round: int
     root: str
 
     def sentence(self) -> str:
-        part = "the model" if self.stage is None else f"stage {self.stage}"
-        return f"Stored {part} after round {self.round}"
+        return f"Stored stage {self.stage} after round {self.round}"
 
 
 @dataclass(frozen=True, kw_only=True)

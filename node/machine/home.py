@@ -17,10 +17,13 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from protocol.errors import UserError
+from protocol.errors import ProtocolError, UserError
 from protocol.files import write_atomically
 from protocol.identity import RunId
+from protocol.invitations import Certificate
+from protocol.manifest import Manifest
 from protocol.signed_manifest import SignedManifest
+from protocol.wire import decode_message, encode_message
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,19 @@ class Home:
         digest = hashlib.sha256(os.fsencode(self.root)).hexdigest()[:16]
         return Path(tempfile.gettempdir()) / f"llm-node-{os.getuid()}-{digest}"
 
+    def organiser_folder(self) -> Path:
+        """The folder for an organiser's secrets, created if missing.
+
+        Raises:
+            UserError: the folder cannot be created.
+        """
+        path = self.root / "organiser"
+        try:
+            path.mkdir(mode=0o700, exist_ok=True)
+        except OSError as error:
+            raise _unwritable(path, error) from None
+        return path
+
     def run(self, run: RunId) -> Path:
         """The folder of one run, created if missing.
 
@@ -114,13 +130,34 @@ def kept_manifest(folder: Path) -> SignedManifest:
         UserError: the file is damaged or cannot be read.
     """
     path = folder / "manifest.bin"
-    remedy = "join the run again with --peer ADDRESS to repair it"
+    remedy = "join the run again with --peer LINK to repair it"
     try:
         return SignedManifest.unpack(path.read_bytes())
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; {remedy}") from None
     except UserError as error:
         raise UserError(f"{path} is damaged ({error}); {remedy}") from None
+
+
+def keep_certificate(folder: Path, certificate: Certificate) -> None:
+    """Store this node's certificate in the folder of a run. It needs no secret of the link.
+
+    Raises:
+        UserError: the file cannot be written.
+    """
+    try:
+        if read_certificate(folder) != certificate:
+            write_atomically(folder / "certificate.bin", [encode_message(certificate)])
+    except OSError as error:
+        raise _unwritable(folder, error) from None
+
+
+def read_certificate(folder: Path) -> Certificate | None:
+    """This node's certificate for a run; None if the file is missing or damaged."""
+    try:
+        return decode_message((folder / "certificate.bin").read_bytes(), Certificate)
+    except (OSError, ProtocolError):
+        return None
 
 
 def read_list(path: Path) -> list[str]:
@@ -134,3 +171,33 @@ def read_list(path: Path) -> list[str]:
 
 def _unwritable(path: Path, error: OSError) -> UserError:
     return UserError(f"cannot write {path}: {error.strerror}; free some space or choose another --home")
+
+
+def load_run(home: Home, run: str | None) -> tuple[Manifest, Path]:
+    """The manifest and folder of a run in this home.
+
+    Args:
+        run: name of the run or beginning of its id; None for the latest run.
+
+    Raises:
+        UserError: no run fits, or several do.
+    """
+    fitting: list[tuple[Manifest, Path]] = []
+    damaged: list[UserError] = []
+    for folder in home.runs():
+        try:
+            manifest = kept_manifest(folder).manifest
+        except UserError as error:
+            damaged.append(error)
+            continue
+        if run is None or manifest.name == run or manifest.run_id.startswith(run):
+            fitting.append((manifest, folder))
+    if len({manifest.run_id for manifest, _ in fitting}) > 1 and run is not None:
+        ids = ", ".join(manifest.run_id[:12] for manifest, _ in fitting)
+        raise UserError(f"several runs fit {run!r}; choose one of {ids} with --run")
+    if fitting:
+        return fitting[-1]
+    if damaged:
+        raise damaged[-1]
+    named = "" if run is None else f" {run!r}"
+    raise UserError(f"no run{named} in {home.root}; join one first, or choose another home with --home")

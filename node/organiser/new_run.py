@@ -25,6 +25,7 @@ from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from node.organiser.defaults import inner_spec, sync_defaults
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
+from protocol.files import write_atomically
 from protocol.identity import PeerId
 from protocol.manifest import DataSpec, InitialStateSpec, Manifest, ModelSpec, PipelineSpec, SyncSpec, TokenizerSpec
 
@@ -48,6 +49,7 @@ class RunRequest:
         heldout: folder of held-out text for a `local` run.
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
         max_chars: use at most this many characters of text; 0 means all.
+        is_open: whether a bare address is enough to join.
     """
 
     name: str
@@ -59,14 +61,18 @@ class RunRequest:
     heldout_tokens: int = 1 << 13
     seed: int = 0
     max_chars: int = 0
+    is_open: bool = False
     overrides: dict[str, Any] | None = None
 
 
-def make_run(request: RunRequest, store: BlobStore, *, report: TextReport | None = None) -> Manifest:
+def make_run(
+    request: RunRequest, store: BlobStore, *, report: TextReport | None = None, private: Path | None = None
+) -> Manifest:
     """Create and store the blobs of a run; returns its manifest, which is not signed yet.
 
     Args:
         report: receives which files of a data folder were read.
+        private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
 
     Raises:
         UserError: unknown or unusable model, unusable data, or settings that contradict each other.
@@ -98,7 +104,7 @@ def make_run(request: RunRequest, store: BlobStore, *, report: TextReport | None
             parts = read_weights(folder, config, in_16_bits=draft.inner.lora_rank > 0)
             files = [str(store.put(part)) for part in parts]
         texts = _texts(request, chat_template, report)
-        data = _store_data(draft, texts, tokenizer, store)
+        data = _store_data(draft, texts, tokenizer, store, private=private)
         spec = TokenizerSpec(blob=store.put(tokenizer_json), end_of_text=end_of_text, chat_template=chat_template)
         draft = draft.model_copy(update={"tokenizer": spec, "data": data})
         if not files:
@@ -140,6 +146,7 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
     draft = Manifest(
         name=request.name,
         organiser=request.organiser,
+        is_open=request.is_open,
         model=model,
         tokenizer=TokenizerSpec(blob=NO_HASH),
         data=DataSpec(kind=kind, index=index, heldout=NO_HASH, heldout_tokens=request.heldout_tokens, train_tokens=0),
@@ -191,7 +198,9 @@ def _texts(request: RunRequest, chat_template: str, report: TextReport | None = 
             return
 
 
-def _store_data(draft: Manifest, texts: Iterable[str], tokenizer: Tokenizer, store: BlobStore) -> DataSpec:
+def _store_data(
+    draft: Manifest, texts: Iterable[str], tokenizer: Tokenizer, store: BlobStore, *, private: Path | None
+) -> DataSpec:
     kind = draft.data.kind
     vocab_size = draft.model.vocab_size
     shards, heldout = build_dataset(
@@ -200,10 +209,17 @@ def _store_data(draft: Manifest, texts: Iterable[str], tokenizer: Tokenizer, sto
         vocab_size=vocab_size,
         shard_tokens=0 if kind == "local" else SHARD_TOKENS,
         heldout_tokens=draft.data.heldout_tokens,
+        extra_tokens=0 if private is None else draft.data.heldout_tokens,
         piece_tokens=max(PIECE_SEQUENCES * draft.inner.sequence_tokens, LEAST_PIECE_TOKENS),
     )
     width = token_dtype(vocab_size).itemsize
-    heldout_tokens = len(heldout) // width
+    heldout_tokens = draft.data.heldout_tokens
+    heldout, secret = heldout[: width * heldout_tokens], heldout[width * heldout_tokens :]
+    if private is not None and len(secret) > width * draft.inner.sequence_tokens:
+        try:
+            write_atomically(private_text_file(private, store.put(heldout)), [secret])
+        except OSError as error:
+            raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
     if kind == "local":
         return DataSpec(kind=kind, heldout=store.put(heldout), heldout_tokens=heldout_tokens, train_tokens=0)
     entries = [(str(store.put(shard)), len(shard) // width) for shard in shards]
@@ -216,6 +232,14 @@ def _store_data(draft: Manifest, texts: Iterable[str], tokenizer: Tokenizer, sto
         heldout_tokens=heldout_tokens,
         train_tokens=sum(tokens for _, tokens in entries),
     )
+
+
+def private_text_file(folder: Path, heldout: str) -> Path:
+    """The file with the tokens on which checkpoints are checked, for the run whose public held-out set is the blob `heldout`.
+
+    An attacker could train on the public set, so that bad weights seem good.
+    """
+    return folder / f"{heldout}.tokens"
 
 
 def _section(overrides: dict[str, Any], section: str) -> dict[str, Any]:

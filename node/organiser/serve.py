@@ -1,33 +1,45 @@
 """`llm-node bootstrap`: the node that peers join a run through.
 
-It publishes the signed manifest, provides the tokenizer and the data shards, relays connections to peers behind
-firewalls, and serves the status page. It also keeps a copy of the newest weights, so that the organiser gets the model.
-It does not train and makes no decisions, so the peers can continue without it.
+It publishes the signed manifest and the control record, provides the tokenizer and the data shards, relays connections to
+peers behind firewalls, and serves the status page. It also approves and keeps checkpoints, so that the organiser gets the
+model and can roll the run back. It does not train, and the peers can continue without it.
 """
 
 import asyncio
 import contextlib
+import json
 import logging
+from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 
+from model.data.shards import decode_tokens
+from node.events.control import KeyNeedsBackup
 from node.events.log import EventLog
 from node.events.network import NoPublicAddress, RunPublished, SwarmChanged
-from node.machine.home import Home, keep_manifest, kept_manifest, read_list
-from node.organiser.new_run import with_initial_state
+from node.machine.compute import Compute, ThreadCompute
+from node.machine.home import Home, keep_manifest, kept_manifest, read_certificate, read_list
+from node.organiser.approval import DEFAULT_BUDGET_BYTES, Approval
+from node.organiser.controls import ADDRESSES_FILE, Controls
+from node.organiser.new_run import private_text_file, with_initial_state
+from node.organiser.timekeeper import Timekeeper
 from node.pipeline.planning.plan_book import PlanBook
-from node.state.archive import Archive
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources
 from node.swarm.status_service import StatusService
+from node.training.initial_model import fetch_initial_files
 from protocol.blobs import BlobStore
+from protocol.control import Control
 from protocol.directory import validate_entry
 from protocol.errors import UserError
+from protocol.files import write_atomically
+from protocol.gate import Gate
 from protocol.identity import BlobId, Identity, PeerId, hold_identity
 from protocol.libp2p.addresses import is_loopback, is_public
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
+from protocol.link import MAX_ADDRESSES, Link
 from protocol.manifest import Manifest
 from protocol.signed_manifest import SignedManifest
 
@@ -35,34 +47,55 @@ logger = logging.getLogger(__name__)
 
 CHECKED_PARAMETERS = 200_000_000
 """Up to this model size, the hash of the initial weights is checked before publishing, which takes a few seconds."""
+NUM_OWN_ADDRESSES = 2
+"""Addresses of this node in a link."""
 ROUTER_S = 12
 """p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
 
 
-async def serve_run(
-    home: Home, manifest_path: Path, config: DaemonConfig, *, http: tuple[str, int] | None, name: str, events: EventLog
-) -> None:
-    """Run a bootstrap node until this is cancelled.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServeOptions:
+    """Choices of the organiser.
 
     Args:
         http: host and port of the status page, or None.
         name: shown on the status page.
+        budget_bytes: disk space for approved checkpoints.
+    """
+
+    http: tuple[str, int] | None = None
+    name: str = ""
+    budget_bytes: int = DEFAULT_BUDGET_BYTES
+
+
+async def serve_run(
+    home: Home, source: Path | SignedManifest, config: DaemonConfig, options: ServeOptions, *, events: EventLog
+) -> None:
+    """Run a bootstrap node until this is cancelled.
+
+    Args:
+        source: the organiser's manifest file, or the manifest of a run that this node takes over as its successor.
 
     Raises:
-        UserError: the manifest is invalid, its data is missing, or the port is taken.
+        UserError: the manifest is invalid, its data is missing, the port is taken, or another node leads the run.
     """
     with hold_identity(home.identity):
         identity = Identity.load_or_create(home.identity)
         store = BlobStore(home.blobs)
         store.remove_leftovers()
-        manifest = read_manifest(manifest_path)
-        _check_complete(manifest, store)
-        signed = SignedManifest.sign(manifest, identity)
-        _warn_of_new_weights(home, manifest)
-        folder = home.run(manifest.run_id)
+        if isinstance(source, Path):
+            manifest = read_manifest(source)
+            _check_complete(manifest, store)
+            signed = SignedManifest.sign(manifest, identity)
+            _warn_of_new_weights(home, manifest)
+        else:
+            signed = source
+            Controls(home, signed.manifest, identity).take_over()
+        folder = home.run(signed.manifest.run_id)
         keep_manifest(folder, signed)
         events.write_to(folder / "events.jsonl")
         transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
+        Gate(transport)  # refuses all peers until the service has its own gate
         # If this node has moved, its peers do not know the new address. The transport dials them in the background.
         for peer, known in groupby(read_list(folder / "peers.json"), lambda address: address.rpartition("/")[2]):
             await transport.learn(PeerId(peer), list(known))
@@ -73,34 +106,105 @@ async def serve_run(
                 await asyncio.sleep(1.0)
             else:
                 events.emit(NoPublicAddress())
-            resources = Resources(identity=identity, transport=transport, store=store, events=events, folder=folder)
-            await serve(signed, resources, http=http, name=name)
+            resources = Resources(
+                identity=identity,
+                certificate=read_certificate(folder),  # a successor is known by it until the peers have its record
+                transport=transport,
+                store=store,
+                events=events,
+                folder=folder,
+            )
+            with contextlib.closing(ThreadCompute()) as compute:
+                await serve(home, signed, resources, compute=compute, options=options)
 
 
-async def serve(signed: SignedManifest, resources: Resources, *, http: tuple[str, int] | None, name: str) -> None:
-    """Run the services of a bootstrap node until this is cancelled. `http` and `name` are those of `serve_run`."""
+async def serve(
+    home: Home, signed: SignedManifest, resources: Resources, *, compute: Compute, options: ServeOptions
+) -> None:
+    """Run the services of a bootstrap node until this is cancelled. `compute` runs the checks of the checkpoints."""
     manifest, transport, events = signed.manifest, resources.transport, resources.events
+    controls = Controls(home, manifest, resources.identity, unix_time=resources.unix_time)
+    controls.check_leads()
     announcement = Announcement(
         run=manifest.run_id,
         peer=resources.identity.peer_id,
-        name=name,
+        name=options.name,
         progress=Progress(traffic=transport.traffic),
+        control_version=lambda: service.membership.control.version,
         unix_time=resources.unix_time,
         role="bootstrap",
         state="serving",
     )
-    service = StatusService(signed, resources, record=announcement.record, http=http)
-    service.on_heartbeat(_SwarmWatch(service).poll)
-    service.on_heartbeat(Archive(manifest, resources, service.directory, announcement=announcement).poll)
-    if manifest.pipeline.stages > 1:
-        plans = PlanBook(manifest, payload_bytes=0, transport=transport, events=events)
-        service.on_heartbeat(lambda: plans.follow(service.directory.peers))
-    async with service.running():
-        events.emit(RunPublished(run=manifest.run_id, name=manifest.name, addresses=await transport.addresses()))
+    service: StatusService = StatusService(signed, resources, record=announcement.record, http=options.http)
+    async with service.running():  # first, because the peers may have a newer control record than this home
         try:
-            await asyncio.Event().wait()  # until this is cancelled
+            with controls.book() as book:
+                is_first = not book.tickets
+            ticket = controls.publish()
+            service.control_gossip.read_file()
+            await fetch_initial_files(manifest, service, None)  # a successor may have only those of one stage
+            _start_watchers(home, service, controls, compute=compute, options=options)
+            addresses = await transport.addresses()
+            link = Link(run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket).encode()
+            await _store_link_addresses(service, controls)
+            events.emit(
+                RunPublished(
+                    run=manifest.run_id, name=manifest.name, addresses=addresses, link=link, is_open=manifest.is_open
+                )
+            )
+            if is_first:
+                events.emit(KeyNeedsBackup())
+            while True:
+                controls.check_leads(service.membership.control)
+                _announce_approved(announcement, service.membership.control, manifest)
+                await asyncio.sleep(1.0)
         finally:
             announcement.state = "leaving"
+
+
+def _start_watchers(
+    home: Home, service: StatusService, controls: Controls, *, compute: Compute, options: ServeOptions
+) -> None:
+    manifest = controls.manifest
+    try:
+        text = private_text_file(home.organiser_folder(), manifest.data.heldout).read_bytes()
+    except OSError:  # this home has not run `init`, or there was too little text
+        text = service.store.read(BlobId(manifest.data.heldout))
+    tokens = decode_tokens(text, manifest.model.vocab_size)
+    approval = Approval(
+        service, folder=controls.folder, compute=compute, tokens=tokens, budget_bytes=options.budget_bytes
+    )
+    service.on_heartbeat(Timekeeper(service, controls.file).poll)
+    service.on_heartbeat(approval.poll)
+    service.on_heartbeat(_SwarmWatch(service).poll)
+    service.on_heartbeat(lambda: _store_link_addresses(service, controls))
+    if manifest.pipeline.stages > 1:
+        plans = PlanBook(manifest, payload_bytes=0, transport=service.transport, events=service.events)
+        service.on_heartbeat(lambda: plans.follow(service.directory.peers))
+
+
+def _announce_approved(announcement: Announcement, control: Control, manifest: Manifest) -> None:
+    """Show the round of the approved checkpoint in this node's record. If there is none yet, ask the peers for a snapshot."""
+    announcement.progress.round = 0 if control.approved is None else control.approved.round
+    announcement.wants_state = control.approved is None and manifest.pipeline.stages == 1
+
+
+def _for_links(own: list[str]) -> list[str]:
+    """This node's addresses for a link. A private one would make volunteers dial private addresses in records, too."""
+    return ([address for address in own if is_public(address)] or own)[:NUM_OWN_ADDRESSES]
+
+
+async def _store_link_addresses(service: StatusService, controls: Controls) -> None:
+    """Store addresses for new links: this node's, then those of trusted peers, which answer while this node is offline."""
+    addresses = _for_links(await service.transport.addresses())
+    is_on_internet = any(map(is_public, addresses))
+    for peer, record in sorted(service.directory.trusted_trainers.items()):
+        usable = await service.transport.learn(peer, record.addresses)
+        addresses += [a for a in usable if "/p2p-circuit" not in a and is_public(a) == is_on_internet][:1]
+    path = controls.folder / ADDRESSES_FILE
+    if addresses[:MAX_ADDRESSES] != read_list(path):
+        with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones
+            write_atomically(path, [json.dumps(addresses[:MAX_ADDRESSES]).encode()], is_cache=True)
 
 
 class _SwarmWatch:
@@ -150,7 +254,7 @@ def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
         last = kept_manifest(runs[-1]).manifest
         if last.organiser == manifest.organiser and "local" not in (last.data.kind, manifest.data.kind):
             logger.warning(
-                "volunteers of your last run will join this one, which starts from new weights; to go on with the old model, "
+                "volunteers with --follow will join this run, which starts from new weights; to go on with the old model, "
                 "use `llm-node export FOLDER --run %s`, then `llm-node init --model FOLDER`",
                 last.run_id[:12],
             )

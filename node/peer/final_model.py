@@ -1,23 +1,30 @@
 """The end of a run: all peers agree on one final model, and the organiser's node gets a copy.
 
 1. The replicas average without training until they are close to each other.
-2. The peer that reports the lowest held-out loss publishes its weights. If it does not, the next one does.
-3. All others check and adopt these weights. If two peers have published, all adopt the weights that more peers list.
+2. The trusted peer that reports the lowest held-out loss publishes its weights. If it does not, the next one does.
+3. All others check and adopt these weights. If there are several, the approved ones win, then those that most trusted
+   invitations list.
 4. The peers stay until the organiser's node has downloaded the weights.
+
+If no trusted peer trains, a public one publishes. The others adopt its weights when the organiser's node has approved them.
+If that node is offline, they adopt only weights that are as near to their own as those of a usual partner.
 """
 
 import asyncio
 import contextlib
 import functools
 import math
+from collections import Counter
+from dataclasses import dataclass
 
 from node.events.training import ExchangeEnded, FinalAveragingStarted, HandingOver
 from node.state.archive import ask_for_copy
 from node.state.sharing import drawn_order
 from node.state.snapshots import Snapshots
-from node.training.rounds import exchange_note, new_averager
+from node.training.partners import Partners
 from protocol.identity import PeerId
-from protocol.records import SnapshotRef
+from protocol.invitations import member_of
+from protocol.records import PeerRecord, SnapshotRef
 
 FINAL_ROUNDS = 2
 """Time limit of the final averaging in rounds. Steps 2 and 3 together have the same limit."""
@@ -33,6 +40,15 @@ MAX_HANDOVER_S = 1800.0
 HANDOVER_POLL_INTERVAL_S = 2.0
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agreement:
+    """How many peers have the same final model as this one. See `RunFinished` for the fields."""
+
+    is_common: bool
+    num_holders: int
+    num_peers: int
+
+
 class FinalModel:
     """One peer's part in making the final model, after its last round."""
 
@@ -43,13 +59,13 @@ class FinalModel:
         self._offers = snapshots.offers
         self._view = snapshots.offers.view
         self._peer = self._session.identity.peer_id
-        self._round = self._session.manifest.sync.total_rounds
+        self._round = self._session.total_rounds
 
-    async def agree(self) -> bool:
-        """Steps 1 to 3. Returns whether this peer now has the same model as the others."""
+    async def agree(self) -> Agreement:
+        """Steps 1 to 3."""
         session, sync = self._session, self._session.manifest.sync
         if not sync.partners:
-            return False
+            return Agreement(is_common=False, num_holders=1, num_peers=1 + len(self._view.trainers))
         last_round_ends_s = asyncio.get_running_loop().time() + session.clock.left_s(self._round - 1)
         patience_s = max(FINAL_ROUNDS * sync.round_s, MIN_FINAL_S)
         if trainers := self._view.trainers:
@@ -57,8 +73,11 @@ class FinalModel:
             await self._average_without_training(until_s=last_round_ends_s + patience_s)
             await self.measure_loss()
             await session.service.beat()
-        is_common = await self._choose_one(until_s=last_round_ends_s + 2 * patience_s, patience_s=patience_s)
-        return is_common or not self._trainer.is_shared  # a peer that never averaged with others has the only model
+        await self._choose_one(until_s=last_round_ends_s + 2 * patience_s, patience_s=patience_s)
+        others, own = self._finishers(), self._own()
+        num_holders = 1 + sum(own in record.snapshots for record in others.values())
+        is_alone = not self._trainer.is_shared and not others
+        return Agreement(is_common=num_holders > 1 or is_alone, num_holders=num_holders, num_peers=1 + len(others))
 
     async def measure_loss(self) -> float | None:
         """Measure the held-out loss of the current weights; None for a pipeline stage."""
@@ -74,19 +93,17 @@ class FinalModel:
         measure the model's loss.
         """
         service, manifest, stage = self._session.service, self._session.manifest, self._session.announcement.stage
-        if stage is None and not (manifest.sync.partners and self._offers.organiser):
+        if stage is None and not (manifest.sync.partners and self._session.leader_record):
             return  # there is no common model, or no node that wants it
-        transfer_s = 4 * self._trainer.flat.theta.numel() / HANDOVER_BYTES_PER_S if self._offers.organiser else 0.0
+        transfer_s = 4 * self._trainer.flat.theta.numel() / HANDOVER_BYTES_PER_S if self._session.leader_record else 0.0
         limit_s = min(HANDOVER_S + transfer_s, MAX_HANDOVER_S)
         self._session.events.emit(HandingOver(seconds=round(limit_s, 1)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
-                while stage is not None or self._offers.organiser:
+                while stage is not None or self._session.leader_record:
                     await service.beat()
-                    copy = await ask_for_copy(
-                        PeerId(manifest.organiser), stage or 0, manifest.run_id, service.transport
-                    )
-                    if copy is not None and copy.round >= self._round:
+                    copy = await ask_for_copy(service.membership.leader, stage or 0, manifest.run_id, service.transport)
+                    if copy is not None and copy.round >= self._round and copy.root not in self._snapshots.refused:
                         return
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
@@ -95,72 +112,106 @@ class FinalModel:
         # Averaging in pairs needs at least log2(number of peers) exchanges until every peer's weights have reached all
         # others.
         num_exchanges = 2 + math.ceil(math.log2(1 + len(self._view.trainers)))
-        async with new_averager(session, trainer) as averager:
+        partners = Partners(session, trainer)
+        async with partners.averager:
             for round in range(self._round + 1, self._round + 1 + num_exchanges):
                 update = await session.compute.run(functools.partial(trainer.replica.pack, round=round, tokens=1))
-                results = await averager.exchange(update, candidates=self._view.trainers, deadline_s=until_s)
-                remotes = [each.remote for each in results if each.remote is not None]
-                outcome = await session.compute.run(trainer.apply, remotes)
-                for result in results:
-                    session.events.emit(ExchangeEnded.of(exchange_note(result, outcome, round=self._round)))
+                results = await partners.exchange(update, self._view.trainers, deadline_s=until_s, by_speed=False)
+                for note in await partners.average(results, round=self._round):
+                    session.events.emit(ExchangeEnded.of(note))
 
-    async def _choose_one(self, *, until_s: float, patience_s: float) -> bool:
-        """Steps 2 and 3. Returns whether at least one other peer holds the same model.
+    async def _choose_one(self, *, until_s: float, patience_s: float) -> None:
+        """Steps 2 and 3.
 
         Args:
             until_s: event loop time until which this peer waits for the first publisher, and then for slower peers to
                 adopt the weights.
             patience_s: additional seconds to wait for each further publisher.
         """
-        snapshots, loop = self._snapshots, asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
         deadline_s = until_s
         skipped: set[PeerId] = set()
-        is_shared = False
         while True:
             await self._view.refresh()
-            own = next((ref for ref in snapshots.held if ref.round == self._round), None)
-            listed = [own] if own is not None else []
-            for record in (self._view.trainers | self._offers.organiser).values():
-                listed += [r for r in record.snapshots if r.round == self._round and r.root not in snapshots.refused]
-            best = max(listed, key=lambda ref: (listed.count(ref), ref.root), default=None)
-            is_shared |= own is not None and listed.count(own) > 1
+            own, best = self._own(), self._best()
             is_late = loop.time() >= deadline_s
             have_all = all(own in record.snapshots for record in self._view.trainers.values())
             if best is not None and best == own and (is_late or have_all):
-                return is_shared
-            leader = next((peer for peer in self._by_loss() if peer not in skipped), None)
+                return
+            publisher = next((peer for peer in self._publishers() if peer not in skipped), None)
             if best is not None and best != own:
-                is_shared = await self._adopt(best)
-                if not is_shared and is_late:
-                    return False
-            elif best is None and leader == self._peer:
-                await snapshots.publish(self._round)
-                skipped.add(self._peer)  # if the disk is full, the next peer publishes
+                if not await self._adopt(best) and is_late:
+                    return
+            elif best is None and publisher == self._peer and own is None:
+                await self._snapshots.publish(self._round)
+                if self._own() is None:
+                    skipped.add(self._peer)  # the disk is full, so the next peer publishes
                 await self._session.service.beat()
-            elif leader is None:
-                return False
+            elif publisher is None:
+                return
             elif is_late:
-                skipped.add(leader)
+                skipped.add(publisher)
+                if (record := self._view.trainers.get(publisher)) is not None and not record.is_trusted:
+                    # Its invitation may have any number of further identities.
+                    skipped |= {peer for peer, other in self._view.trainers.items() if not other.is_trusted}
                 deadline_s = loop.time() + patience_s
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _by_loss(self) -> list[PeerId]:
-        """All live trainers, the one with the lowest held-out loss first, and those without a loss last, in random
-        order."""
-        reported = {peer: record.val_loss for peer, record in self._view.trainers.items()}
-        reported[self._peer] = self._session.progress.val_loss
-        losses = {peer: math.inf if loss is None else loss for peer, loss in reported.items()}
-        return sorted(drawn_order(self._session.manifest.run_id, self._round, losses), key=lambda peer: losses[peer])
+    def _own(self) -> SnapshotRef | None:
+        return next((ref for ref in self._snapshots.held if ref.round == self._round), None)
+
+    def _finishers(self) -> dict[PeerId, PeerRecord]:
+        """The other live trainers, and those that have left after the last round."""
+        stage, departed = self._session.announcement.stage, self._session.service.directory.departed
+        done = {
+            p: r for p, r in departed.items() if r.role == "trainer" and r.stage == stage and r.round >= self._round
+        }
+        return done | self._view.trainers
+
+    def _best(self) -> SnapshotRef | None:
+        """The final snapshot that all peers should adopt; None if there is none yet."""
+        approved = self._offers.approved
+        if approved is not None and approved.round == self._round and approved.root not in self._snapshots.refused:
+            return approved
+        lists = [(member_of(peer, r.certificate), r.snapshots) for peer, r in self._finishers().items()]
+        lists.append((self._session.member, self._snapshots.held))
+        if any(member.is_trusted for member, _ in lists):
+            lists = [(member, refs) for member, refs in lists if member.is_trusted]
+        elif self._session.leader_record:
+            return None  # wait for its approval
+        refused = self._snapshots.refused
+        listed = [
+            (member, r) for member, refs in lists for r in refs if r.round == self._round and r.root not in refused
+        ]
+        num_peers, num_invitations = Counter(ref for _, ref in listed), Counter(ref for _, ref in set(listed))
+        available = [ref for ref in num_peers if ref == self._own() or self._offers.holders(ref)]
+        return max(available, key=lambda ref: (num_invitations[ref], num_peers[ref], ref.root), default=None)
+
+    def _publishers(self) -> list[PeerId]:
+        """All live trainers: trusted ones first, and among those the one with the lowest held-out loss."""
+        reported = {peer: (record.is_trusted, record.val_loss) for peer, record in self._view.trainers.items()}
+        reported[self._peer] = self._session.member.is_trusted, self._session.progress.val_loss
+        ranks = {
+            peer: (not is_trusted, math.inf if loss is None else loss) for peer, (is_trusted, loss) in reported.items()
+        }
+        return sorted(drawn_order(self._session.manifest.run_id, self._round, ranks), key=lambda peer: ranks[peer])
 
     async def _adopt(self, ref: SnapshotRef) -> bool:
         """Replace our final weights by another peer's, if they are available and as good; returns whether they were."""
         own_loss = self._session.progress.val_loss
+        vouchers = [record for record in self._finishers().values() if record.is_trusted and ref in record.snapshots]
+        is_vouched = ref == self._offers.approved or bool(vouchers)
         found = await self._snapshots.download(
             ref,
             lambda: self._offers.holders(ref),  # they may leave during the download, once the organiser has a copy
             max_loss=lambda: math.inf if own_loss is None else own_loss + FINAL_MARGIN,
         )
         if found is None:
+            return False
+        if not is_vouched and not await self._session.compute.run(self._trainer.is_near, found.weights):
+            self._snapshots.refuse(
+                ref, "no trusted peer vouches for them, and they are far from the weights of this peer"
+            )
             return False
         await self._snapshots.adopt(found, round=ref.round)
         await self._session.service.beat()

@@ -25,7 +25,7 @@ class PeerState(Enum):
     FINISHING = auto()
     """Agreeing with the other peers on the final model, after the last round."""
     MOVING = auto()
-    """Saving a checkpoint, to join another stage of the model afterwards."""
+    """Saving a checkpoint, to load other weights afterwards: those of another stage, or of a rollback."""
     FOLLOWING = auto()
     """Saving a checkpoint and ending, to join the organiser's new run afterwards."""
     LEAVING = auto()
@@ -43,8 +43,11 @@ class Trigger(Enum):
     """The final model is handed over, or the owner's number of rounds is reached."""
     OWNER_STOPPED = auto()
     NEW_RUN_FOUND = auto()
+    EXCLUDED = auto()
+    """The peer's invitation was revoked or has expired."""
+    ROLLED_BACK = auto()
     OTHER_STAGE_CHOSEN = auto()
-    STAGE_LEFT = auto()
+    CHECKPOINT_SAVED = auto()
     INTERRUPTED = auto()
     """An error or a cancellation has ended the training."""
     MOVE_FAILED = auto()
@@ -59,11 +62,14 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.TRAINING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.TRAINING, Trigger.NEW_RUN_FOUND): PeerState.FOLLOWING,
     (PeerState.TRAINING, Trigger.OTHER_STAGE_CHOSEN): PeerState.MOVING,
+    (PeerState.TRAINING, Trigger.ROLLED_BACK): PeerState.MOVING,
+    (PeerState.TRAINING, Trigger.EXCLUDED): PeerState.LEAVING,
     (PeerState.TRAINING, Trigger.INTERRUPTED): PeerState.FAILED,
     (PeerState.FINISHING, Trigger.WORK_DONE): PeerState.LEAVING,
     (PeerState.FINISHING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.FINISHING, Trigger.ROLLED_BACK): PeerState.MOVING,
     (PeerState.FINISHING, Trigger.INTERRUPTED): PeerState.FAILED,
-    (PeerState.MOVING, Trigger.STAGE_LEFT): PeerState.JOINING,
+    (PeerState.MOVING, Trigger.CHECKPOINT_SAVED): PeerState.JOINING,
     (PeerState.MOVING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.FOLLOWING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.LEAVING, Trigger.OWNER_STOPPED): PeerState.LEAVING,

@@ -29,6 +29,7 @@ class PeerOptions:
         saves_memory: use activation checkpointing and an optimizer without state, even if there is enough memory.
         compiles: compile parts of the model in the background (kernels/compiled.py).
         noise: strength of the noise that protects `local_data`; 0 for none.
+        follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
         age_s: seconds since the command was started; they are part of the time to the first step.
     """
 
@@ -44,7 +45,12 @@ class PeerOptions:
     saves_memory: bool = False
     compiles: bool = False
     noise: float = 0.0
+    follows: bool = False
     age_s: float = 0.0
+
+    def may_follow(self, manifest: Manifest) -> bool:
+        """Whether this peer may go on to the run of `manifest` without asking its owner."""
+        return self.follows and self.local_data is None and manifest.data.kind != "local"
 
     def estimate_memory(self, manifest: Manifest) -> MemoryEstimate:
         """The memory that a run needs with these choices, and that is free now."""

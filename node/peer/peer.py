@@ -16,10 +16,12 @@ import gc
 import math
 
 from model.data.shards import Tokens
+from node.events.control import EndAnnounced, NewRunNotJoined, RollingBack
 from node.events.data import WaitingForData
 from node.events.pipeline import StageTaken
 from node.events.training import NewRunFound
 from node.machine.compute import Compute
+from node.peer.certificates import not_invited
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
@@ -29,6 +31,7 @@ from node.swarm.service import Resources
 from node.swarm.session import Session
 from node.swarm.status_service import StatusService
 from node.training.batches import BatchSource, open_source
+from node.training.disk_estimate import check_free_disk
 from node.training.privacy import epsilon
 from node.training.training_state import TrainingState
 from protocol.errors import LlmNodeError, TransportError, UserError
@@ -53,7 +56,7 @@ class Peer:
         options: choices of the owner.
 
     Raises:
-        UserError: this machine has too little free memory.
+        UserError: this machine has too little free memory or disk space.
     """
 
     def __init__(self, signed: SignedManifest, resources: Resources, *, compute: Compute, options: PeerOptions) -> None:
@@ -65,11 +68,17 @@ class Peer:
         self._estimate = options.estimate_memory(signed.manifest)
         if problem := self._estimate.problem():
             raise problem
+        check_free_disk(signed.manifest, resources.store, resources.folder)
         self._assignment = Assignment(self.session, self._estimate)
         self.lifecycle = Lifecycle(self.session.announcement)
         self._training: Training | None = None
         self._source: BatchSource | None = None
+        self._last_round = 0
+        self._offered_run = ""
+        """The last round and the new run of which the owner has been told."""
+        self._is_excluded = False
         self.service.on_heartbeat(self._poll_for_new_run)
+        self.service.on_heartbeat(self._obey_control)
 
     @property
     def trainer(self) -> TrainingState | None:
@@ -89,16 +98,20 @@ class Peer:
         """
         self.progress.began_s = asyncio.get_running_loop().time() - self._options.age_s
         async with self.service.running():
+            self._check_membership()
             source, heldout = await self._open_data()
             self._source = source
             await self._assignment.choose()
             await self._train_parts(source, heldout)
+        if self._is_excluded:
+            self._check_membership()
         return self.summary()
 
     async def _train_parts(self, source: BatchSource, heldout: Tokens) -> None:
         """Train the chosen part of the model, and after each move the next one."""
         assignment = self._assignment
         previous: int | None = None
+        target: int | None
         while True:
             if assignment.stage is not None:
                 self.session.events.emit(StageTaken(stage=assignment.stage, stages=self.manifest.pipeline.stages))
@@ -116,17 +129,18 @@ class Peer:
                     raise
                 target, previous = previous, None  # the previous stage has a checkpoint here
             else:
-                if not self.lifecycle.advance(Trigger.STAGE_LEFT):
+                if not self.lifecycle.advance(Trigger.CHECKPOINT_SAVED):
                     return
-                assert assignment.next_stage is not None
                 target, previous = assignment.next_stage, assignment.stage
+                if target is None:  # a rollback
+                    target, previous = previous, None
             self._training = None
             gc.collect()  # there may not be enough memory for the old and the new stage at once
             await assignment.take(target)
 
     def summary(self) -> Summary:
         """What this peer has contributed so far."""
-        progress, total = self.progress, self.manifest.sync.total_rounds
+        progress, total = self.progress, self.session.total_rounds
         return Summary(
             rounds=progress.rounds_done,
             tokens=progress.session_tokens,
@@ -145,11 +159,37 @@ class Peer:
         )
 
     async def _poll_for_new_run(self) -> None:
-        """Leave if there is a new run, which the same command then joins."""
+        """Leave if there is a new run that this peer may follow. The same command then joins it."""
         await asyncio.sleep(NEW_RUN_S)
         found = await newer_run(self.service.transport, self.manifest)
-        if found is not None and self.lifecycle.advance(Trigger.NEW_RUN_FOUND):
-            self.session.events.emit(NewRunFound(name=found.manifest.name))
+        if found is None:
+            return
+        if self._options.may_follow(found.manifest):
+            if self.lifecycle.advance(Trigger.NEW_RUN_FOUND):
+                self.session.events.emit(NewRunFound(name=found.manifest.name))
+        elif found.manifest.run_id != self._offered_run:
+            self._offered_run = found.manifest.run_id
+            self.session.events.emit(NewRunNotJoined(name=found.manifest.name))
+
+    async def _obey_control(self) -> None:
+        """Act on the organiser's changes to the control record."""
+        control, events = self.session.control, self.session.events
+        if self._membership_problem():
+            self._is_excluded |= self.lifecycle.advance(Trigger.EXCLUDED)
+        elif control.num_rollbacks != self.session.announcement.num_rollbacks:
+            if self.lifecycle.advance(Trigger.ROLLED_BACK):
+                events.emit(RollingBack(round=0 if control.approved is None else control.approved.round))
+        elif control.last_round != self._last_round:
+            self._last_round = control.last_round
+            if control.last_round:
+                events.emit(EndAnnounced(total_rounds=control.last_round))
+
+    def _membership_problem(self) -> str:
+        return self.service.membership.problem(self.session.identity.peer_id, self.service.resources.certificate)
+
+    def _check_membership(self) -> None:
+        if problem := self._membership_problem():
+            raise not_invited(problem)
 
     def _protection(self) -> str:
         if not self._options.noise or self.trainer is None or self._source is None:
@@ -183,13 +223,12 @@ class Peer:
 async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest | None:
     """The organiser's new run, if the organiser has replaced this one to change its settings, text or model.
 
-    None if there is none, if that node is offline, or if one of the two runs uses local data: then the volunteers
-    decide which run they join.
+    None if there is none, or if the organiser's node is offline. Only that node is asked, because any other could send an
+    older run of the same organiser.
     """
     try:
         found = await fetch_manifest(transport, PeerId(manifest.organiser))
     except LlmNodeError:
         return None
-    is_private = "local" in (found.manifest.data.kind, manifest.data.kind)
     is_new = found.manifest.organiser == manifest.organiser and found.manifest.run_id != manifest.run_id
-    return found if is_new and not is_private else None
+    return found if is_new else None

@@ -82,9 +82,14 @@ class PipelineStage(ModelPart):
         steps.enter()
         # Store copies of the next stage's weights, in case that stage loses all its peers.
         next_stage = (self._stage + 1) % manifest.pipeline.stages
-        archive = Archive(manifest, service.resources, service.directory, stages=[next_stage])
-        archive.drop_others(in_use={ref.root for ref in snapshots.held})
-        return steps, [*steps.watchers, archive.poll, functools.partial(self._move_if_needed, steps)]
+        archive = Archive(
+            manifest, service.resources, service.directory, stage=next_stage, control=lambda: service.membership.control
+        )
+
+        async def keep_copy() -> None:
+            await archive.poll(in_use=[ref.root for ref in snapshots.held])
+
+        return steps, [*steps.watchers, keep_copy, functools.partial(self._move_if_needed, steps)]
 
     async def end(self) -> None:
         if self._steps is not None:

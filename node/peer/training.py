@@ -70,12 +70,18 @@ class Training:
             TransportError: no other peer provides the weights that are needed to start.
         """
         session, stage = self._session, self._assignment.stage
+        num_rollbacks = session.control.num_rollbacks
+        if num_rollbacks != session.announcement.num_rollbacks:
+            session.announcement.num_rollbacks = num_rollbacks
+            session.announcement.run_started_at_s = None
+            session.progress.forget_losses()
         await fetch_initial_files(session.manifest, session.service, stage)
         recipe = await session.compute.run(
             choose_recipe, self._options, self._estimate, stage=stage, folder=session.folder
         )
         with contextlib.closing(await session.compute.run(self._new_part, recipe, heldout)) as part:
             self.trainer = part.trainer
+            part.trainer.num_rollbacks = num_rollbacks
             part.trainer.tokens = session.progress.tokens  # counted over all stages that this peer has trained
             await self._run_part(part, recipe, source)
 
@@ -136,16 +142,25 @@ class Training:
     async def _train(self, rounds: RoundLoop, snapshots: Snapshots, *, cursor: int | None) -> None:
         trainer = snapshots.trainer
         await rounds.run(cursor=cursor, max_rounds=self._options.max_rounds)
-        if not 0 < self._session.manifest.sync.total_rounds <= trainer.round:
+        if not 0 < self._session.total_rounds <= trainer.round:
             return
         self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
         self.agreed = False  # in case the owner stops this peer now
         final = FinalModel(snapshots)
-        agreed = await final.agree()
+        trainer.drop_ema()
+        agreement = await final.agree()
         loss = await final.measure_loss()
-        self.agreed = agreed
+        self.agreed = agreement.is_common
         # Wait while the disk is full, because soon only this peer may have the model.
         while not await self._checkpoints.save(trainer, rounds.batches, final=True):  # noqa: ASYNC110
             await asyncio.sleep(SAVE_AGAIN_S)
-        self._session.events.emit(RunFinished(loss=loss, agreed=agreed))
+        self._session.events.emit(
+            RunFinished(
+                loss=loss,
+                agreed=agreement.is_common,
+                holders=agreement.num_holders,
+                peers=agreement.num_peers,
+                sees_all=self._session.service.directory.level == 0,
+            )
+        )
         await final.hand_over()

@@ -46,8 +46,8 @@ class Assignment:
                 directory = self._session.service.directory
                 self.stage = await choose_stage(directory, stages=self.fitting, peer=peer, announce=self.take)
 
-    async def take(self, stage: int) -> None:
-        """Switch to this stage and announce it."""
+    async def take(self, stage: int | None) -> None:
+        """Switch to this stage, or to the whole model if it is None, and announce it."""
         self.stage = stage
         self.next_stage = None
         self._session.announcement.stage = stage

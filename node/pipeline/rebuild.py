@@ -1,7 +1,6 @@
 """Rebuilds a stage that has lost all its peers. It continues from the first of these that is available:
 
-1. the newest copy in an archive (node/state/archive.py). Any peer may claim to have one, so copies that the lost peers
-   listed in their last records come first, then copies that several peers have;
+1. the newest copy that another node has (node/state/archive.py). All peers of a split model are trusted;
 2. the weights of the published model, if the run began with one;
 3. the mean of the layers of the neighbouring stages. Each layer adds to the residual stream, and neighbouring layers
    learn similar functions, so this is far better than random weights (CheckFree, arXiv 2506.15461);
@@ -20,9 +19,8 @@ from node.events.pipeline import RebuiltFrom, StageLost, StageRebuilt
 from node.events.weights import SnapshotRefused
 from node.pipeline.stage_records import stage_peers
 from node.pipeline.trainer import StageTrainer
-from node.state.archive import COPIES_FILE, ask_for_copy, decode_stage, read_copies, swarm_round
-from node.state.snapshots import MAX_RESUME_LAG
-from node.state.votes import choose_snapshots
+from node.state.archive import ask_for_copy, decode_stage, read_copy, swarm_round
+from node.state.offers import vouched_snapshots
 from node.swarm.session import Session
 from node.training.initial_model import max_weights_bytes
 from protocol.blob_transfer import fetch_blob
@@ -34,9 +32,6 @@ NUM_TRIES = 5
 TRY_AGAIN_S = 3.0
 MAX_ASKED = 32
 """Number of nodes that are asked for a copy."""
-MIN_VOTES = 2
-"""Number of lost replicas whose last records must list a copy before it replaces a peer's own checkpoint. A single
-record may be false."""
 
 
 class StageRebuilder:
@@ -45,8 +40,7 @@ class StageRebuilder:
     def __init__(self, session: Session, trainer: StageTrainer) -> None:
         self._session, self._trainer, self._manifest = session, trainer, session.manifest
         self._directory, self._resources = session.service.directory, session.service.resources
-        copies = {} if session.folder is None else read_copies(session.folder / COPIES_FILE)
-        self._own = copies.get(trainer.stage)
+        self._own = read_copy(session.folder, trainer.stage, session.control)
 
     def swarm_round(self) -> int:
         """The median round of all stages' peers; 0 if there are none."""
@@ -56,7 +50,7 @@ class StageRebuilder:
         """Load a state into the trainer, and set its round to that of the other stages.
 
         Args:
-            newer_than: the round of this peer's own checkpoint, if it is recent. Only a later and trusted copy replaces it.
+            newer_than: the round of this peer's own checkpoint, if it is recent. Only a later copy replaces it.
             has_checkpoint: whether this peer has any checkpoint of this stage, which may be old.
 
         Returns:
@@ -96,7 +90,7 @@ class StageRebuilder:
         self._session.events.emit(StageRebuilt(stage=self._trainer.stage, round=of_round, source=source))
 
     async def _find_copies(self, *, newest: int, newer_than: int | None) -> list[tuple[SnapshotRef, list[PeerId]]]:
-        """Copies of this stage up to round `newest`, and the peers that have them; the most trusted copy first."""
+        """Copies of this stage up to round `newest`, and the peers that have them; the newest copy first."""
         records, transport = self._directory.peers, self._resources.transport
         asked = sorted(records, key=lambda peer: records[peer].role != "bootstrap")[:MAX_ASKED]
         stage, run = self._trainer.stage, self._manifest.run_id
@@ -105,28 +99,18 @@ class StageRebuilder:
         for peer, answer in zip(asked, answers, strict=True):
             if answer is not None:
                 holders.setdefault(answer, []).append(peer)
-        departed = {p: r for p, r in self._directory.departed.items() if r.stage == stage and r.role == "trainer"}
-        lost = {peer: r for peer, r in departed.items() if r.state in ("training", "leaving")}
-        num_votes = 1 if newer_than is None else MIN_VOTES
-        trusted = {each.ref for each in choose_snapshots(lost) if len(each.voters) >= num_votes}
-        if self._own is not None and self._own.round + MAX_RESUME_LAG >= newest:
-            trusted.add(self._own)
-        copies = [
-            (ref, peers)
-            for ref, peers in holders.items()
-            if ref.round <= newest and (newer_than is None or (ref in trusted and ref.round > newer_than))
-        ]
-        return sorted(copies, key=lambda each: (each[0] not in trusted, len(each[1]) < 2, -each[0].round))
+        copies = [(ref, peers) for ref, peers in holders.items() if (newer_than or -1) < ref.round <= newest]
+        return sorted(copies, key=lambda each: -each[0].round)
 
     async def _fetch_newest(self, stage: int) -> dict[str, Tensor] | None:
         """The newest weights of a stage that has peers. They may replace their snapshots during a download, so the
         directory is read again before each attempt."""
         tried: set[SnapshotRef] = set()
         for _ in range(NUM_TRIES):
-            candidates = choose_snapshots(stage_peers(await self._directory.refresh(), stage))
-            for ref, voters in [(each.ref, each.voters) for each in candidates if each.ref not in tried]:
+            offered = vouched_snapshots(stage_peers(await self._directory.refresh(), stage))
+            for ref, holders in [(ref, holders) for ref, holders in offered.items() if ref not in tried]:
                 tried.add(ref)
-                if (weights := await self._fetch(stage, ref, voters)) is not None:
+                if (weights := await self._fetch(stage, ref, holders)) is not None:
                     return weights
         return None
 

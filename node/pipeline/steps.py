@@ -169,7 +169,7 @@ class PipelineSteps(InnerSteps):
 
     async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
         """Run one iteration, once there is a path through the model. The result has no tokens if the run is over by then."""
-        total = self._session.manifest.sync.total_rounds
+        total = self._session.total_rounds
         clock = self._session.clock
         await self._wait_for_path()
         left_s = clock.left_s(total - 1) if total else math.inf

@@ -1,50 +1,54 @@
-"""Assembles the weights of the whole model from the archive of a bootstrap node."""
+"""Assembles the weights of the whole model from a checkpoint that the organiser's node has approved."""
 
 import contextlib
 from pathlib import Path
 
 from torch import Tensor
 
-from node.state.archive import ALL_FILE, decode_stage, read_copies
+from node.state.approved import current, of_round, read_approved
+from node.state.archive import decode_stage
 from protocol.blobs import BlobDamagedError, BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.manifest import Manifest
 
 
-def assemble(manifest: Manifest, folder: Path, store: BlobStore) -> tuple[dict[str, Tensor], int]:
-    """Assemble the trained weights of the whole model from the copies of a bootstrap node.
+def assemble(
+    manifest: Manifest, folder: Path, store: BlobStore, *, round: int | None = None
+) -> tuple[dict[str, Tensor], int]:
+    """Assemble the trained weights of the whole model.
 
     Args:
-        folder: the run's folder in the home of that node.
+        folder: the run's folder in the home of the bootstrap node.
+        round: of the checkpoint; None for the current one.
 
     Returns:
-        The weights by name, and the oldest round among the stages.
+        The weights by name, and their round.
 
     Raises:
-        UserError: stages are missing or damaged.
+        UserError: there is no such checkpoint, or it is damaged.
     """
     while True:
-        kept = read_copies(folder / ALL_FILE)
-        missing = [str(stage) for stage in range(manifest.pipeline.stages) if stage not in kept]
-        if missing:
+        kept = read_approved(folder)
+        checkpoint = current(kept) if round is None else of_round(kept, round)
+        if checkpoint is None:
             raise UserError(
-                f"stage {', '.join(missing)} of {manifest.name} is not in this home; use the home of the bootstrap "
-                "node, once every stage has published a state"
+                f"this home has no approved model of {manifest.name}; use the home of the bootstrap node, once every "
+                "stage has published a snapshot"
             )
         with contextlib.ExitStack() as files:
             try:
-                readers = {stage: files.enter_context(store.opened(BlobId(ref.root))) for stage, ref in kept.items()}
+                readers = [files.enter_context(store.opened(BlobId(ref.root))) for ref in checkpoint.approved.parts]
             except BlobDamagedError:
-                if read_copies(folder / ALL_FILE) == kept:
+                if read_approved(folder) == kept:
                     raise
-                continue  # a running bootstrap node has just replaced a copy
+                continue  # a running bootstrap node has just replaced this checkpoint
             weights: dict[str, Tensor] = {}
-            for stage, read in readers.items():
+            for stage, read in enumerate(readers):
                 try:
                     weights |= decode_stage(manifest, stage, read())
                 except CheckpointError as error:
                     raise UserError(
-                        f"the state of stage {stage} is damaged ({error}); let the bootstrap node fetch it again"
+                        f"stage {stage} of this model is damaged ({error}); choose another with --round"
                     ) from None
-            return weights, min(ref.round for ref in kept.values())
+            return weights, checkpoint.approved.round

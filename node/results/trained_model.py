@@ -1,8 +1,8 @@
 """Loads the trained model of a run, to continue texts with it or to export it for `transformers`.
 
 The model comes from the newest checkpoint in this home: the EMA of the weights if it has one, else the weights
-after the last averaging. In the home of a bootstrap node, it comes from the copies that this node has collected
-(node/state/archive.py).
+after the last averaging. In the home of a bootstrap node, it comes from a checkpoint that this node has approved
+(node/state/approved.py).
 """
 
 from collections.abc import Iterable, Iterator
@@ -18,10 +18,11 @@ from model.generate import generate
 from model.lora import MergedWeights
 from model.tokenizer import Tokenizer
 from model.transformer import Transformer, stage_layers
-from node.machine.home import Home, kept_manifest
+from node.machine.home import Home, load_run
 from node.machine.memory import free_memory_bytes
 from node.results.assemble import assemble
-from node.state.archive import ALL_FILE, read_copies
+from node.state.approved import current, read_approved
+from node.swarm.control_file import ControlFile
 from node.training.initial_model import initial_model
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
@@ -95,46 +96,18 @@ class TrainedModel:
         )
 
 
-def load_run(home: Home, run: str | None) -> tuple[Manifest, Path]:
-    """The manifest and folder of a run in this home.
-
-    Args:
-        run: name of the run or beginning of its id; None for the latest run.
-
-    Raises:
-        UserError: no run fits, or several do.
-    """
-    fitting: list[tuple[Manifest, Path]] = []
-    damaged: list[UserError] = []
-    for folder in home.runs():
-        try:
-            manifest = kept_manifest(folder).manifest
-        except UserError as error:
-            damaged.append(error)
-            continue
-        if run is None or manifest.name == run or manifest.run_id.startswith(run):
-            fitting.append((manifest, folder))
-    if len({manifest.run_id for manifest, _ in fitting}) > 1 and run is not None:
-        ids = ", ".join(manifest.run_id[:12] for manifest, _ in fitting)
-        raise UserError(f"several runs fit {run!r}; choose one of {ids} with --run")
-    if fitting:
-        return fitting[-1]
-    if damaged:
-        raise damaged[-1]
-    named = "" if run is None else f" {run!r}"
-    raise UserError(f"no run{named} in {home.root}; join one first, or choose another home with --home")
-
-
-def load_trained(home: Home, run: str | None) -> TrainedModel:
-    """The newest model of a run.
+def load_trained(home: Home, run: str | None, *, round: int | None = None) -> TrainedModel:
+    """The newest model of a run, or the approved one of `round`.
 
     Raises:
         UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or there is too little memory.
     """
     manifest, folder = load_run(home, run)
     store = BlobStore(home.blobs)
-    load = _load_stages if manifest.pipeline.stages > 1 else _load_checkpoint
-    model, round = load(manifest, folder, store)
+    if manifest.pipeline.stages > 1 or round is not None:
+        model, round = _load_approved(manifest, folder, store, round)
+    else:
+        model, round = _load_checkpoint(manifest, folder, store)
     tokenizer_json = store.read(manifest.tokenizer_blob)
     tokenizer = Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text)
     model.eval()
@@ -142,11 +115,14 @@ def load_trained(home: Home, run: str | None) -> TrainedModel:
 
 
 def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> tuple[Transformer, int]:
-    """The model in the newest checkpoint, or in the copy of a bootstrap node if that is newer, and its round."""
+    """The model in the newest checkpoint, or the approved one if that is newer, and its round."""
     loaded = load_newest(folder / "checkpoints")
-    copy = read_copies(folder / ALL_FILE).get(0)
-    if copy is not None and (loaded is None or loaded.meta["round"] < copy.round):
-        return _load_stages(manifest, folder, store)
+    kept = current(read_approved(folder))
+    is_discarded = (
+        loaded is not None and loaded.meta.get("num_rollbacks", 0) < ControlFile(folder, manifest).read().num_rollbacks
+    )
+    if kept is not None and (loaded is None or is_discarded or loaded.meta["round"] <= kept.approved.round):
+        return _load_approved(manifest, folder, store, None)
     if loaded is None:
         raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
     model = _empty_model(manifest, store)
@@ -158,11 +134,11 @@ def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> tupl
     return model, int(loaded.meta["round"])
 
 
-def _load_stages(manifest: Manifest, folder: Path, store: BlobStore) -> tuple[Transformer, int]:
-    """The model that a bootstrap node has collected, and the round of its oldest stage."""
+def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> tuple[Transformer, int]:
+    """A model that the bootstrap node has approved, and its round."""
     if not manifest.inner.lora_rank:
         _check_memory(manifest, 4 * manifest.model.num_parameters)
-    weights, round = assemble(manifest, folder, store)
+    weights, round = assemble(manifest, folder, store, round=round)
     model = _empty_model(manifest, store)
     model.load_state_dict(weights, strict=not manifest.inner.lora_rank, assign=True)
     return model, round

@@ -49,6 +49,7 @@ from node.training.rounds import RoundLoop
 from protocol import directory
 from protocol.blobs import BlobStore
 from protocol.identity import Identity, PeerId
+from protocol.invitations import Ticket
 from protocol.manifest import DataSpec, InitialStateSpec, InnerSpec, Manifest, TokenizerSpec
 from protocol.signed_manifest import SignedManifest
 from protocol.simulated.links import Chance, LinkSpec
@@ -101,9 +102,11 @@ class Swarm:
         self.chance = Chance(scenario.swarm.seed)
         organiser = self.identity(-1)  # no peer has this number
         self.signed = SignedManifest.sign(_manifest_of(scenario, organiser.peer_id), organiser)
+        run = self.signed.manifest.run_id
+        self.ticket = Ticket.issue(organiser, run=run, kind="trusted", secret=bytes.fromhex(run))
         self.network = self._make_network(folder)
         self.live: dict[int, SimulatedPeer] = {}
-        self._numbers: dict[PeerId, int] = {}
+        self._numbers = {organiser.peer_id: -1}  # it is offline, but peers that are alone call it
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
     async def run(self) -> dict[str, Any]:
@@ -237,7 +240,12 @@ class SimulatedPeer:
         # All simulated peers are honest, so the directory need not check records when it stores them.
         self._transport = transport = MemoryTransport(swarm.network, identity.peer_id)
         resources = Resources(
-            identity=identity, transport=transport, store=swarm.store, events=events, unix_time=swarm.network.now_s
+            identity=identity,
+            certificate=swarm.ticket.certify(identity.peer_id),
+            transport=transport,
+            store=swarm.store,
+            events=events,
+            unix_time=swarm.network.now_s,
         )
         forward_s = swarm.scenario.model.forward_s
         self._compute = ToyCompute(lambda: swarm.duration_s(forward_s, number, self.session.progress.round))
@@ -340,7 +348,7 @@ def _manifest_of(scenario: Scenario, organiser: PeerId) -> Manifest:
         organiser=organiser,
         model=PRESETS[scenario.model.preset],
         tokenizer=TokenizerSpec(blob=no_hash),
-        data=DataSpec(kind="local", heldout=no_hash, heldout_tokens=tokens + 1, train_tokens=0),
+        data=DataSpec(kind="files", index=no_hash, heldout=no_hash, heldout_tokens=tokens + 1, train_tokens=0),
         inner=InnerSpec(
             optimizer="adamw", lr=LEARNING_RATE, warmup_rounds=0.0, sequence_tokens=tokens, step_sequences=1
         ),

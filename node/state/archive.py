@@ -1,30 +1,28 @@
-"""The archive: copies of snapshots that the organiser exports from, and that lost stages are rebuilt from.
+"""A stage peer's copy of the next stage's weights, from which that stage is rebuilt if it loses all its peers.
 
-The bootstrap node stores a copy of each stage's newest snapshot with enough votes. A model that is not split counts as a
-single stage. `llm-node export` and `generate` assemble the model from these copies (node/results/assemble.py). Each peer
-of a split model also stores a copy of the next stage, so that a lost stage can be rebuilt (node/pipeline/rebuild.py).
+Other nodes ask for such copies on streams `/llm-node/stage-state/1` (node/pipeline/rebuild.py). The organiser's node
+answers with its own (node/organiser/approval.py).
 """
 
 import asyncio
 import contextlib
-import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from statistics import median_low
 
-from pydantic import TypeAdapter
 from torch import Tensor
 
-from model.formats.weights import decode_weights, encode_chunks
+from model.formats.weights import Buffer, decode_weights, encode_chunks
 from model.transformer import trained_parameters
 from node.events.weights import SnapshotArchived, SnapshotRefused
-from node.state.votes import NUM_VOTES, choose_snapshots
-from node.swarm.announcement import Announcement
+from node.state.offers import vouched_snapshots
+from node.state.snapshot_store import SnapshotStore
 from node.swarm.service import Resources
 from node.training.initial_model import max_weights_bytes, model_shapes
 from protocol.blob_transfer import fetch_blob
+from protocol.control import Control
 from protocol.directory import Directory
-from protocol.errors import LlmNodeError, UserError
+from protocol.errors import LlmNodeError
 from protocol.files import write_atomically
 from protocol.identity import BlobId, PeerId, RunId
 from protocol.manifest import Manifest
@@ -34,12 +32,9 @@ from protocol.wire import Hash, Message, read_message, write_message
 
 STATE_PROTOCOL = "/llm-node/stage-state/1"
 ASK_TIMEOUT_S = 10.0
-ALL_FILE = "stages.json"
-COPIES_FILE = "copies.json"
-"""Files that list the copies of a bootstrap node and of a stage peer. One home may have been used for both."""
-
+COPY_FILE = "copy.json"
+BLOBS_FILE = "copy-blobs.json"
 Records = Mapping[PeerId, PeerRecord]
-_LIST = TypeAdapter(dict[int, SnapshotRef])
 
 
 class StateRequest(Message):
@@ -70,7 +65,7 @@ def swarm_round(records: Records) -> int:
     return median_low(rounds) if rounds else 0
 
 
-def decode_stage(manifest: Manifest, stage: int, data: bytes) -> dict[str, Tensor]:
+def decode_stage(manifest: Manifest, stage: int, data: Buffer) -> dict[str, Tensor]:
     """The weights in a stage's snapshot, by name.
 
     Raises:
@@ -80,30 +75,38 @@ def decode_stage(manifest: Manifest, stage: int, data: bytes) -> dict[str, Tenso
     return decode_weights(data, shapes)
 
 
-def possible_round(manifest: Manifest, resources: Resources) -> float:
-    """The highest round that the run can have reached; only on the organiser's node. The age of the run is that of the
-    tokenizer file, which `llm-node init` has written. Reports of later rounds are false."""
-    try:
-        elapsed_s = resources.unix_time() - resources.store.path(manifest.tokenizer_blob).stat().st_mtime
-    except OSError:
-        return math.inf
-    return elapsed_s / manifest.sync.round_s + 1 if elapsed_s > 0.0 else math.inf  # a clock may have been set back
+def serve_copies(transport: Transport, run: RunId, copy_of: Callable[[int], SnapshotRef | None]) -> None:
+    """Tell peers that ask which copy of a stage this node has."""
+
+    async def serve(stream: Stream) -> None:
+        async with asyncio.timeout(ASK_TIMEOUT_S):
+            request = await read_message(stream, StateRequest)
+        await write_message(stream, StateReply(kept=copy_of(request.stage) if request.run == run else None))
+
+    transport.handle(STATE_PROTOCOL, serve)
 
 
-def read_copies(file: Path | None) -> dict[int, SnapshotRef]:
-    """The copies that a file lists, by stage; empty if the file cannot be read."""
+class _Copy(Message):
+    stage: Stage
+    ref: SnapshotRef
+    num_rollbacks: int
+
+
+def read_copy(folder: Path | None, stage: int, control: Control) -> SnapshotRef | None:
+    """The copy of `stage` in the folder of a run; None if there is none, or if it is from before a rollback."""
+    copy = _read(folder)
+    is_usable = copy is not None and (copy.stage, copy.num_rollbacks) == (stage, control.num_rollbacks)
+    return copy.ref if copy is not None and is_usable else None
+
+
+def _read(folder: Path | None) -> _Copy | None:
     with contextlib.suppress(OSError, ValueError):
-        return {} if file is None else _LIST.validate_json(file.read_bytes())
-    return {}
+        return None if folder is None else _Copy.model_validate_json((folder / COPY_FILE).read_bytes())
+    return None
 
 
 class Archive:
-    """Keeps a copy of the newest snapshot of some stages, and tells other peers which copies it has.
-
-    Args:
-        stages: the stages to copy; None for all, as on a bootstrap node.
-        announcement: of a bootstrap node, whose record tells new peers about its copies.
-    """
+    """Keeps a copy of the newest snapshot of one stage. It replaces the copy of any other stage."""
 
     def __init__(
         self,
@@ -111,117 +114,69 @@ class Archive:
         resources: Resources,
         directory: Directory,
         *,
-        stages: Sequence[int] | None = None,
-        announcement: Announcement | None = None,
+        stage: int,
+        control: Callable[[], Control],
     ) -> None:
-        self._manifest, self._resources, self._directory = manifest, resources, directory
-        self._stages = range(manifest.pipeline.stages) if stages is None else stages
-        folder = resources.folder
-        self._file = None if folder is None else folder / (ALL_FILE if stages is None else COPIES_FILE)
-        self._kept = read_copies(self._file)
-        self._announcement = announcement
-        self._announce()
+        self._manifest = manifest
+        self._resources = resources
+        self._directory = directory
+        self._stage = stage
+        self._control = control
+        self._num_rollbacks = control().num_rollbacks
+        self._blobs = SnapshotStore(resources.store, resources.folder, name=BLOBS_FILE)
+        self._kept = read_copy(resources.folder, stage, control())
         self._refused: set[SnapshotRef] = set()
-        self._unfinished: set[SnapshotRef] = set()
-        """Copies whose download has failed. It can be continued as long as other peers offer them."""
-        resources.transport.handle(STATE_PROTOCOL, self.serve)
+        serve_copies(resources.transport, manifest.run_id, self._copy_of)
 
-    async def serve(self, stream: Stream) -> None:
-        """Handler of `/llm-node/stage-state/1`."""
-        async with asyncio.timeout(ASK_TIMEOUT_S):
-            request = await read_message(stream, StateRequest)
-        is_ours = request.run == self._manifest.run_id and request.stage in self._stages
-        await write_message(stream, StateReply(kept=self._kept.get(request.stage) if is_ours else None))
+    def _copy_of(self, stage: int) -> SnapshotRef | None:
+        return self._kept if (stage, self._control().num_rollbacks) == (self._stage, self._num_rollbacks) else None
 
-    def drop_others(self, *, in_use: Collection[str]) -> None:
-        """Remove the copies of other stages, which remain if this peer has moved from another stage. Snapshots whose
-        roots are `in_use` stay in the store."""
-        for stage in [each for each in self._kept if each not in self._stages]:
-            ref = self._kept.pop(stage)
-            self._write_list()
-            if ref.root not in in_use:
-                self._drop(ref)
+    async def poll(self, *, in_use: Collection[str] = ()) -> None:
+        """Replace the copy if the stage's peers offer a newer snapshot, and delete downloads that cannot be finished.
 
-    async def poll(self) -> None:
-        """Replace copies for which other peers offer a newer snapshot."""
-        self._announce()
-        offered = {ref for record in self._directory.trainers.values() for ref in record.snapshots}
-        for ref in self._unfinished - offered:
-            self._drop(ref)
-        self._unfinished &= offered
-        newest, limit = swarm_round(self._directory.peers) + 1, math.inf
-        if self._announcement is not None:
-            limit = possible_round(self._manifest, self._resources)
-            if any(ref.round > limit for ref in self._kept.values()):
-                limit = math.inf  # the home was copied from another machine, so its files are newer than the run
-        total, is_split = self._manifest.sync.total_rounds, self._manifest.pipeline.stages > 1
-        for stage in self._stages:
-            old = self._kept.get(stage)
-            if old is not None and old.round == total > 0:
-                continue  # the final state, which a peer that trains after the end must not replace
-            oldest = -1 if old is None else old.round
-            trainers = {peer: r for peer, r in self._directory.trainers.items() if (r.stage or 0) == stage}
-            for candidate in choose_snapshots(trainers):
-                ref, has_quorum = candidate.ref, len(candidate.voters) >= NUM_VOTES
-                if oldest > newest and (is_split or has_quorum):
-                    oldest = -1  # the copy is of a round that the peers have not reached, so it is false
-                last = newest if has_quorum else min(newest, limit)
-                if oldest < ref.round <= last and ref not in self._refused and ref != old:
-                    if not await self._fetch(stage, ref, candidate.voters):
-                        continue
-                    self._kept[stage] = ref
-                    self._write_list()
-                    if old is not None:
-                        self._drop(old)
-                    part = stage if is_split else None
-                    self._resources.events.emit(SnapshotArchived(stage=part, round=ref.round, root=ref.root[:12]))
-                    break
-
-    async def _fetch(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
-        """Download a snapshot; returns whether it is here and belongs to this stage.
-
-        Only the header is read, because a bootstrap node may have less memory than the model needs.
+        Args:
+            in_use: roots of snapshots that this peer needs for other reasons.
         """
+        trainers = {peer: r for peer, r in self._directory.trusted_trainers.items() if r.stage == self._stage}
+        offered = vouched_snapshots(trainers)
+        newest = swarm_round(self._directory.peers) + 1
+        # A copy of a round that the peers have not reached is false, or the run has gone back.
+        oldest = -1 if self._kept is None or self._kept.round > newest else self._kept.round
+        for ref, holders in offered.items():
+            if oldest < ref.round <= newest and ref not in self._refused and await self._fetch(ref, holders):
+                self._keep(ref)
+                break
+        stored = _read(self._resources.folder)  # differs from `_kept` if the file could not be written
+        needed = [self._kept, stored.ref if stored is not None and stored.stage == self._stage else None, *offered]
+        self._blobs.remove_others([*in_use, *(ref.root for ref in needed if ref is not None)])
+
+    async def _fetch(self, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
+        """Download a snapshot; returns whether it is here and belongs to this stage. Only its header is read."""
         blob, limit, resources = BlobId(ref.root), max_weights_bytes(self._manifest), self._resources
-        was_here = resources.store.has(blob)
+        if not resources.store.has(blob):
+            self._blobs.add(blob)
         try:
             await fetch_blob(blob, transport=resources.transport, store=resources.store, donors=donors, max_bytes=limit)
         except LlmNodeError:
-            self._unfinished.add(ref)
             return False
-        header = bytes(next(encode_chunks(trained_parameters(model_shapes(self._manifest, stage)))))
+        header = bytes(next(encode_chunks(trained_parameters(model_shapes(self._manifest, self._stage)))))
         with resources.store.path(blob).open("rb") as file:
             if file.read(len(header)) == header:
                 return True
         self._refused.add(ref)
+        self._blobs.remove(blob)
         resources.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason="they are of another model"))
-        if not was_here:  # otherwise a false offer could remove a blob that this node needs
-            self._drop(ref)
         return False
 
-    def _announce(self) -> None:
-        """Put the round of the copies into this node's record, so that peers which come after the end of the run notice
-        that it is over. If the model is not split, also offer the copy, or ask the peers for a snapshot."""
-        if (announcement := self._announcement) is not None:
-            announcement.progress.round = max((ref.round for ref in self._kept.values()), default=0)
-            if self._manifest.pipeline.stages == 1:
-                store = self._resources.store
-                announcement.snapshots = [ref for ref in self._kept.values() if store.has(BlobId(ref.root))]
-                announcement.wants_state = not announcement.snapshots
-
-    def _write_list(self) -> None:
-        if self._file is not None:
+    def _keep(self, ref: SnapshotRef) -> None:
+        self._kept = ref
+        events, folder = self._resources.events, self._resources.folder
+        if folder is not None:
+            copy = _Copy(stage=self._stage, ref=ref, num_rollbacks=self._num_rollbacks)
             try:
-                write_atomically(self._file, [_LIST.dump_json(self._kept)])
+                write_atomically(folder / COPY_FILE, [copy.model_dump_json().encode()])
             except OSError as error:
-                self._resources.events.note_disk(self._file, error)
+                events.note_disk(folder / COPY_FILE, error)
             else:
-                self._resources.events.note_disk(self._file, None)
-
-    def _drop(self, ref: SnapshotRef) -> None:
-        """Remove a copy from the store, unless one of the home's lists still contains it."""
-        folder = self._resources.folder
-        lists = [self._kept, *(read_copies(folder / name) for name in (ALL_FILE, COPIES_FILE) if folder is not None)]
-        if all(ref.root != kept.root for listed in lists for kept in listed.values()):
-            with contextlib.suppress(UserError):
-                self._resources.store.remove(BlobId(ref.root))
+                events.note_disk(folder / COPY_FILE, None)
+        events.emit(SnapshotArchived(stage=self._stage, round=ref.round, root=ref.root[:12]))

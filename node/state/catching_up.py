@@ -4,7 +4,8 @@ import contextlib
 from dataclasses import dataclass
 
 from node.events.weights import DivergedFromSwarm
-from node.state.snapshots import Snapshots, max_lag
+from node.state.offers import max_lag
+from node.state.snapshots import Snapshots
 from protocol.errors import UserError
 
 

@@ -1,11 +1,11 @@
 """Chooses the weights from which a peer starts. It takes the first of these that is available:
 
 1. its own checkpoint, if the other peers are at most `max_lag` rounds ahead;
-2. the newest snapshot with enough votes, if it passes this peer's loss check; if no peer trains now, the copy in the
-   archive of the organiser's node;
+2. the newest snapshot that is approved or that a trusted peer lists, if it passes this peer's loss check;
 3. its own checkpoint, however old it is;
 4. the initial weights, if the run has only just begun.
 
+A checkpoint from before a rollback is never used.
 A pipeline stage that has lost all its peers is rebuilt first (node/pipeline/rebuild.py).
 """
 
@@ -17,7 +17,8 @@ from typing import Protocol
 from model.formats.checkpoint import LoadedCheckpoint
 from node.events.weights import CheckpointResumed, WaitingForSnapshot
 from node.state.checkpoints import Checkpoints
-from node.state.snapshots import Snapshots, max_lag
+from node.state.offers import max_lag
+from node.state.snapshots import Snapshots
 from protocol.blob_transfer import BlobUnavailableError
 from protocol.blobs import BlobDamagedError
 from protocol.errors import LlmNodeError, TransportError, UserError
@@ -74,10 +75,12 @@ class Joining:
         saved = await self._checkpoints.load()
         if saved is not None:
             self._trainer.count_earlier(saved.meta)  # even if it then starts from other peers' weights
+            if saved.meta.get("num_rollbacks", 0) < self._trainer.num_rollbacks:
+                saved = None
         swarm_round = await self._find_swarm()
         if swarm_round is None:
             self._check_not_over(None if saved is None else saved.meta["round"])
-        others_round = swarm_round or max((record.round for record in self._offers.organiser.values()), default=0)
+        others_round = swarm_round or self._approved_round
         if swarm_round is None and rebuilder is not None:
             others_round = rebuilder.swarm_round()
         is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._session.manifest)
@@ -97,10 +100,15 @@ class Joining:
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
         return start
 
+    @property
+    def _approved_round(self) -> int:
+        approved = self._session.control.approved
+        return 0 if approved is None else approved.round
+
     async def _replace_old(self, saved: LoadedCheckpoint, *, others_round: int) -> Start:
         """Adopt a snapshot. If that fails, an old checkpoint is better than none."""
         with contextlib.suppress(TransportError, UserError):
-            if await self._wait_for_snapshot():
+            if (self._offers.view.trainers or self._offers.snapshots) and await self._wait_for_snapshot():
                 return Start()
         start = await self._resume(saved)
         if self._trainer.round >= others_round:
@@ -119,8 +127,8 @@ class Joining:
     def _check_not_over(self, own_round: int | None) -> None:
         """Refuse to start if the run has ended, because this peer would train it again, alone. A peer that has nearly
         finished may finish it."""
-        total = self._session.manifest.sync.total_rounds
-        if not any(0 < total <= organiser.round for organiser in self._offers.organiser.values()):
+        total = self._session.total_rounds
+        if not 0 < total <= self._approved_round:
             return
         if own_round is None or total - own_round > max_lag(self._session.manifest):
             raise UserError(
@@ -149,9 +157,8 @@ class Joining:
                 num_polls += 1
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
-                # If no peer trains now, the weights may still come from the organiser's node.
-                is_offered = not offers.view.trainers and any(r.root not in snapshots.refused for r in offers.snapshots)
-                if swarm_round <= 1 and not is_offered and num_polls >= NUM_POLLS:
+                is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
+                if swarm_round <= 1 and not is_approved and num_polls >= NUM_POLLS:
                     return False
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError("no usable weights of this run could be downloaded; try again in a minute")

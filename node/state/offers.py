@@ -4,14 +4,25 @@ import math
 import statistics
 from collections.abc import Mapping
 
+from averaging.clock import median_per_invitation
 from node.swarm.session import Session
 from protocol.directory import SwarmView
 from protocol.identity import PeerId
+from protocol.manifest import Manifest
 from protocol.records import PeerRecord, SnapshotRef
+
+MAX_RESUME_LAG = 8
+"""Weights that are at most this many rounds old are always recent enough to continue from."""
+
+
+def max_lag(manifest: Manifest) -> int:
+    """A peer whose weights are more than this many rounds behind the swarm replaces them by a snapshot."""
+    return max(MAX_RESUME_LAG, manifest.sync.snapshot_rounds)
 
 
 class Offers:
-    """The snapshots that other nodes offer for one part of the model.
+    """The snapshots of one part of the model that may be adopted: those that the control record approves, and those that a
+    trusted peer lists. Any peer can deliver them, because the blob's hash is checked.
 
     Args:
         view: the peers that train this part.
@@ -22,36 +33,56 @@ class Offers:
         self.view = view
 
     @property
-    def organiser(self) -> dict[PeerId, PeerRecord]:
-        """The record of the organiser's bootstrap node, if it is online."""
-        organiser = self._session.manifest.organiser
-        records = self._session.service.directory.peers.items()
-        return {peer: record for peer, record in records if peer == organiser and record.role == "bootstrap"}
+    def approved(self) -> SnapshotRef | None:
+        """This part of the newest approved checkpoint."""
+        approved = self._session.control.approved
+        return None if approved is None else approved.parts[self._session.announcement.stage or 0]
 
     @property
-    def donors(self) -> Mapping[PeerId, PeerRecord]:
-        """The nodes whose snapshots may be used: the trainers, or the organiser's node if there are none."""
-        return self.view.trainers or self.organiser
+    def snapshots(self) -> list[SnapshotRef]:
+        """The snapshots that may be adopted and that some node offers now, newest first.
 
-    @property
-    def snapshots(self) -> set[SnapshotRef]:
-        """All snapshots that the donors list."""
-        return {ref for record in self.donors.values() for ref in record.snapshots}
+        An old approved one is left out while trusted peers train, because they soon publish a better one.
+        """
+        trusted, swarm_round = self.view.trusted_trainers, self.swarm_round or 0
+        found = set(vouched_snapshots(trusted))
+        approved = self.approved
+        is_old = (
+            approved is not None and bool(trusted) and swarm_round - approved.round > max_lag(self._session.manifest)
+        )
+        if approved is not None and not is_old and self.holders(approved):
+            found.add(approved)
+        return sorted(found, key=lambda ref: (-ref.round, ref != approved, ref.root))
 
     def holders(self, ref: SnapshotRef) -> list[PeerId]:
-        """The nodes that list this snapshot."""
-        records = self.view.trainers | self.organiser
-        return [peer for peer, record in records.items() if ref in record.snapshots]
+        """The nodes that offer this snapshot, trusted ones first."""
+        listing = {peer: record for peer, record in self.view.trainers.items() if ref in record.snapshots}
+        if ref == self.approved:
+            listing |= self._session.leader_record
+        return sorted(listing, key=lambda peer: not listing[peer].is_trusted)
 
     @property
     def swarm_round(self) -> int | None:
-        """The median round of the live trainers; None if there are none."""
-        rounds = [record.round for record in self.view.trainers.values()]
-        return statistics.median_low(rounds) if rounds else None
+        """The current round of the live trainers; None if there are none, or if no trusted source confirms their round."""
+        if trusted := self.view.trusted_trainers:
+            return int(median_per_invitation([(record.invitation, record.round) for record in trusted.values()]))
+        round = self._session.clock.confirmed_round(self.view.trainers)
+        return round and min(round, self._session.total_rounds or round)
 
     @property
     def reported_loss(self) -> float:
-        """The median of the held-out losses that the trainers report, or the loss of random guessing if there is none.
-        False reports of a minority hardly change a median."""
-        losses = [record.val_loss for record in self.view.trainers.values() if record.val_loss is not None]
-        return statistics.median_low(losses) if losses else math.log(self._session.manifest.model.vocab_size)
+        """The median of the held-out losses that trusted trainers report, or the loss of random guessing if there is none."""
+        records = self.view.trusted_trainers.values()
+        losses = [(record.invitation, record.val_loss) for record in records if record.val_loss is not None]
+        return median_per_invitation(losses) if losses else math.log(self._session.manifest.model.vocab_size)
+
+
+def vouched_snapshots(trusted: Mapping[PeerId, PeerRecord]) -> dict[SnapshotRef, list[PeerId]]:
+    """The snapshots that these trusted trainers list, newest first, each with the peers that list it. Snapshots of rounds
+    that most of them have not reached are left out."""
+    holders: dict[SnapshotRef, list[PeerId]] = {}
+    for peer, record in sorted(trusted.items()):
+        for ref in set(record.snapshots):
+            holders.setdefault(ref, []).append(peer)
+    newest = statistics.median_high([record.round for record in trusted.values()] or [0]) + 1
+    return {ref: holders[ref] for ref in sorted(holders, key=lambda ref: (-ref.round, ref.root)) if ref.round <= newest}

@@ -1,8 +1,9 @@
 """Keeps recent snapshots available for new peers.
 
 The weights of the replicas always differ a little, so new peers cannot download parts from different replicas. Instead,
-every few rounds one random peer publishes its weights. A few other peers download this snapshot, compare its loss with
-their own, and also offer it if it is as good.
+every few rounds one random trusted peer publishes its weights. A few other peers download this snapshot, compare its loss
+with their own, and also offer it if it is as good. If no trusted peer trains, a public one publishes, and its snapshot is
+copied only after the organiser's node has approved it.
 """
 
 import functools
@@ -48,12 +49,13 @@ class Sharing:
         snapshots = self._snapshots
         newest_held = max((ref.round for ref in snapshots.held), default=-1)
         snapshots.delete_replaced()
-        for ref in sorted(self._offers.snapshots, key=lambda ref: -ref.round):
+        for ref in self._offers.snapshots:
             keepers = self._order(ref.round)[:NUM_KEEPERS]
-            is_new = newest_held < ref.round <= (self._offers.swarm_round or 0) + 1
-            if not is_new or ref.root in snapshots.refused or self._peer not in keepers or not self._is_due(ref.round):
+            is_approved = ref == self._offers.approved and not self._is_final(ref.round)
+            is_new = newest_held < ref.round and ref.root not in snapshots.refused
+            if not is_new or self._peer not in keepers or not (is_approved or self._is_due(ref.round)):
                 continue
-            donors = [peer for peer in self._offers.holders(ref) if peer in keepers]
+            donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
             if donors and await snapshots.download(ref, donors, max_loss=functools.partial(self._max_loss, ref.round)):
                 snapshots.hold(ref)
                 self._session.events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
@@ -66,14 +68,25 @@ class Sharing:
     def _is_due(self, round: int) -> bool:
         """Whether a snapshot may be published after `round`. New peers can request additional snapshots. Requests can
         be faked, so they increase the rate at most fourfold."""
-        sync = self._session.manifest.sync
-        if 0 < sync.total_rounds <= round:  # now all peers adopt the final model instead
+        if self._is_final(round):
             return False
-        interval = sync.snapshot_rounds
+        interval = self._session.manifest.sync.snapshot_rounds
+        publishers = self._offers.view.trusted_trainers or (
+            {} if self._session.member.is_trusted else self._offers.view.trainers
+        )
         is_wanted = any(record.wants_state for record in self._offers.view.peers.values())
-        known = {*self._snapshots.held, *self._offers.snapshots}
+        known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
         newest = max((ref.round for ref in known if ref.round < round), default=-interval)
         return (round + 1) % interval == 0 or (is_wanted and round - newest >= max(1, interval // 4))
 
+    def _is_final(self, round: int) -> bool:
+        """Whether the weights after `round` are the final model, which all peers adopt instead of only storing it."""
+        return 0 < self._session.total_rounds <= round
+
     def _order(self, round: int) -> list[PeerId]:
-        return drawn_order(self._session.manifest.run_id, round, [self._peer, *self._offers.view.trainers])
+        """`drawn_order` of all trainers, with the trusted ones first."""
+        is_trusted = {peer: record.is_trusted for peer, record in self._offers.view.trainers.items()}
+        is_trusted[self._peer] = self._session.member.is_trusted
+        return sorted(
+            drawn_order(self._session.manifest.run_id, round, is_trusted), key=lambda peer: not is_trusted[peer]
+        )

@@ -12,8 +12,6 @@ from protocol.errors import UserError
 from protocol.files import write_atomically
 from protocol.identity import BlobId
 
-_FILE = "snapshots.json"
-
 
 class SnapshotStore:
     """The snapshots in a blob store, with a list of them in a file, so that the next session can remove old ones.
@@ -24,11 +22,12 @@ class SnapshotStore:
 
     Args:
         folder: the run's folder; None writes no list.
+        name: of the list's file.
     """
 
-    def __init__(self, store: BlobStore, folder: Path | None) -> None:
+    def __init__(self, store: BlobStore, folder: Path | None, *, name: str = "snapshots.json") -> None:
         self.blobs = store
-        self._file = None if folder is None else folder / _FILE
+        self._file = None if folder is None else folder / name
         self._roots: set[str] = set()
         if self._file is not None:
             with contextlib.suppress(OSError, ValueError, TypeError):

@@ -18,7 +18,6 @@ from torch import Tensor
 from node.events.weights import SnapshotAdopted, SnapshotFailed, SnapshotPublished, SnapshotRefused, SnapshotUnavailable
 from node.state.offers import Offers
 from node.state.snapshot_store import SnapshotStore
-from node.state.votes import choose_snapshots
 from node.swarm.session import Session
 from node.training.initial_model import max_weights_bytes
 from node.training.training_state import TrainingState
@@ -26,13 +25,10 @@ from protocol.blob_transfer import Donors, fetch_blob
 from protocol.directory import SwarmView
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId
-from protocol.manifest import Manifest
 from protocol.records import SnapshotRef
 
 NUM_KEPT = 2
 """Number of snapshots that a peer stores. The older one is kept, because others may still be downloading it."""
-MAX_RESUME_LAG = 8
-"""Weights that are at most this many rounds old are always recent enough to continue from."""
 ADOPTION_MARGIN = 0.5
 """A snapshot is not adopted if its loss exceeds the one that the trainers report by this much, in nats per token."""
 MAX_DISTANCE = 0.5
@@ -40,11 +36,6 @@ MAX_DISTANCE = 0.5
 
 OnFailure = Callable[[LlmNodeError], None]
 """Called with the error of a failed download. It may raise the error to stop further attempts."""
-
-
-def max_lag(manifest: Manifest) -> int:
-    """A peer whose weights are more than this many rounds behind the swarm replaces them by a snapshot."""
-    return max(MAX_RESUME_LAG, manifest.sync.snapshot_rounds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,14 +99,14 @@ class Snapshots:
             is_near = distance <= MAX_DISTANCE or not can_compare
             problem = "" if is_near else "they are too far from the weights of this peer"
         if problem:
-            self._refuse(ref, problem)
+            self.refuse(ref, problem)
             return None
         return Downloaded(ref, weights, loss)
 
     async def download_best(
         self, *, newer_than: int = -1, better_than: float | None = None, on_failure: OnFailure | None = None
     ) -> Downloaded | None:
-        """Download the best snapshot that has enough votes and passes the check; None if there is none.
+        """Download the newest snapshot that may be adopted and passes the check; None if there is none.
 
         The directory is read again before each attempt, because the peers may have replaced their snapshots during a
         long download.
@@ -127,15 +118,14 @@ class Snapshots:
         tried = set(self.refused)
         while True:
             await self.offers.view.refresh()
-            candidates = choose_snapshots(self.offers.donors)
-            untried = [each for each in candidates if each.ref.root not in tried and each.ref.round > newer_than]
+            untried = [ref for ref in self.offers.snapshots if ref.root not in tried and ref.round > newer_than]
             if not untried:
                 return None
             self.delete_replaced()
-            tried.add(untried[0].ref.root)
+            tried.add(untried[0].root)
             found = await self.download(
-                untried[0].ref,
-                untried[0].voters,
+                untried[0],
+                self.offers.holders(untried[0]),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
                 on_failure=on_failure,
             )
@@ -157,9 +147,13 @@ class Snapshots:
     def hold(self, ref: SnapshotRef) -> None:
         """Offer a snapshot that is on this disk, and delete the oldest one if there are more than NUM_KEPT."""
         held = sorted([*(each for each in self.held if each.root != ref.root), ref], key=lambda each: each.round)
-        for old in held[:-NUM_KEPT]:
+        kept = held[-NUM_KEPT:]
+        approved = self.offers.approved
+        if approved is not None and approved in held[:-NUM_KEPT] and not self.session.member.is_trusted:
+            kept[0] = approved  # no peer may adopt our own snapshots, so this one is worth more
+        for old in set(held) - set(kept):
             self._store.remove(old.root)
-        self._offer(held[-NUM_KEPT:])
+        self._offer(kept)
 
     def withdraw(self, is_unwanted: Callable[[SnapshotRef], bool]) -> None:
         """Stop offering some snapshots. They stay on the disk until `delete_replaced` is called."""
@@ -199,10 +193,11 @@ class Snapshots:
         try:
             return await self.session.compute.run(self.trainer.read_snapshot, data)
         except CheckpointError as error:
-            self._refuse(ref, str(error))
+            self.refuse(ref, str(error))
             return None
 
-    def _refuse(self, ref: SnapshotRef, reason: str) -> None:
+    def refuse(self, ref: SnapshotRef, reason: str) -> None:
+        """Delete a downloaded snapshot, and never try it again."""
         self.refused.add(ref.root)
         self._store.remove(ref.root)
         self.session.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=reason))

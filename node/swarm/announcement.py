@@ -10,6 +10,7 @@ from typing import Literal
 from bootstrap.document import printable
 from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
+from protocol.invitations import Certificate
 from protocol.records import MAX_LINKS, PeerRecord, SnapshotRef
 
 AnnouncedState = Literal["joining", "training", "serving", "leaving"]
@@ -19,7 +20,7 @@ MAX_LOSS = 1e6
 LINK_BYTES = 56
 """Size of a link in a record."""
 LINKS_AND_ADDRESSES_BYTES = 2400
-"""Size limit of the links and addresses in a record. The rest of a record takes at most 1.6 KiB."""
+"""Size limit of the links and addresses in a record. The rest of a record takes at most 2.1 KiB."""
 
 
 @lru_cache(maxsize=1)
@@ -43,12 +44,15 @@ class Announcement:
     peer: PeerId
     name: str
     progress: Progress
+    certificate: Certificate | None = None
+    control_version: Callable[[], int] = lambda: 0
     unix_time: Callable[[], float] = time.time
     role: Literal["trainer", "bootstrap"] = "trainer"
     state: AnnouncedState = "joining"
     stage: int | None = None
     next_stage: int | None = None
     plan: int = 0
+    num_rollbacks: int = 0
     run_started_at_s: float | None = None
     snapshots: Sequence[SnapshotRef] = ()
     wants_state: bool = False
@@ -69,6 +73,9 @@ class Announcement:
             sequence=self._sequence,
             role=self.role,
             state=self.state,
+            certificate=self.certificate,
+            control_version=self.control_version(),
+            num_rollbacks=self.num_rollbacks,
             name=printable(self.name)[:32],
             version=software_version(),
             addresses=list(addresses)[:8],

@@ -58,11 +58,11 @@ class Progress:
         self._steps.append((seconds, tokens))
 
     def count_exchange(self, note: ExchangeNote) -> None:
-        """Count one exchange. If no partner was free, that is not a failure."""
+        """Count one exchange. If no partner was free, or it is on probation, that is not a failure."""
         self.recent.append(note)
         if note.outcome in ("averaged", "clipped"):
             self.exchanges_ok += 1
-        elif note.outcome != "alone":
+        elif note.outcome not in ("alone", "probation"):
             self.exchanges_failed += 1
 
     def count_validation(self, loss: float, round: int) -> None:
@@ -73,6 +73,11 @@ class Progress:
         self._val_losses.append((round, loss))
         if self.first_val_loss is None:
             self.first_val_loss = loss
+
+    def forget_losses(self) -> None:
+        """Call this after a rollback, because the losses are those of discarded weights."""
+        self.train_loss = self.val_loss = self.val_round = None
+        self._val_losses.clear()
 
     def val_loss_after(self, round: int) -> float | None:
         """The last held-out loss that was measured after at most `round` rounds, or else the oldest remembered one;

@@ -2,6 +2,7 @@
 of the others, and answers on these protocols:
 
     /llm-node/manifest/1   the signed manifest
+    /llm-node/control/1    the newest control record
     /llm-node/blob/1       tokenizer, shards, snapshots
     /llm-node/status/1     the status document, which `--http` shows as a web page
 
@@ -22,13 +23,17 @@ from typing import Any
 from node.events.log import EventLog
 from node.events.network import IdentityShared
 from node.swarm.contact import Contact
+from node.swarm.control_gossip import ControlGossip
 from protocol.blob_transfer import serve_blobs
 from protocol.blobs import BlobStore
 from protocol.directory import Directory
 from protocol.errors import LlmNodeError
 from protocol.files import write_atomically
+from protocol.gate import Gate
 from protocol.identity import Identity, PeerId
+from protocol.invitations import Certificate
 from protocol.manifest_transfer import publish_manifest
+from protocol.membership import Membership
 from protocol.records import PeerRecord
 from protocol.signed_manifest import SignedManifest
 from protocol.speed_groups import SpeedGroups
@@ -50,6 +55,7 @@ class Resources:
 
     Args:
         identity: the node's key.
+        certificate: the proof that it was invited; None on the organiser's node.
         transport: the connection to other nodes.
         store: the node's blobs.
         events: the node's event log.
@@ -59,6 +65,7 @@ class Resources:
     """
 
     identity: Identity
+    certificate: Certificate | None = None
     transport: Transport
     store: BlobStore
     events: EventLog
@@ -83,9 +90,17 @@ class Service:
         self.resources = resources
         self.transport, self.store, self.events = resources.transport, resources.store, resources.events
         self._signed, self._record, self._folder = signed, record, resources.folder
-        self.directory = Directory(dht=self.transport.dht, identity=resources.identity, run=signed.manifest.run_id)
+        self.membership = membership = Membership(signed.manifest, unix_time=resources.unix_time)
+        self.directory = Directory(
+            dht=self.transport.dht, identity=resources.identity, run=membership.run, membership=membership
+        )
+        self.control_gossip = ControlGossip(
+            membership, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
+        )
         self.speed_groups = SpeedGroups(self.directory, dht=self.transport.dht, identity=resources.identity)
-        self._watchers: dict[Watcher, asyncio.Task[None] | None] = {self._update_speed_groups: None}
+        self._watchers: dict[Watcher, asyncio.Task[None] | None] = dict.fromkeys(
+            [self.control_gossip.poll, self._update_speed_groups]
+        )
         self._cached: list[str] = []
         has_met = self._folder is not None and (self._folder / "peers.json").exists()  # in an earlier session
         self._contact = Contact(self.events, has_met=has_met)
@@ -112,21 +127,26 @@ class Service:
                     task.cancel()
 
     def donors(self) -> list[PeerId]:
-        """Peers to download blobs from. Bootstrap nodes come last, and each peer has its own order, so that the load is
-        distributed. The organiser's node is always listed, because some blobs may only be there."""
+        """Peers to download blobs from. Trusted peers come first, then the bootstrap node, then public peers. Each peer has its
+        own order, so that the load is distributed. The organiser's node is always listed, because some blobs may only be there."""
         records, own = self.directory.peers, self.transport.peer_id
-        organiser = PeerId(self._signed.manifest.organiser)
+        organiser = self.membership.leader
         order = {peer: hashlib.sha256(f"{own}/{peer}".encode()).digest() for peer in records}
-        donors = sorted(records, key=lambda peer: (records[peer].role == "bootstrap", order[peer]))
+        donors = sorted(
+            records, key=lambda peer: (not records[peer].is_trusted, records[peer].role == "bootstrap", order[peer])
+        )
         return donors if organiser in (own, *donors) else [*donors, organiser]
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the services inside the block. On leaving, the record is published again, to announce that the node
         leaves."""
+        Gate(self.transport, self.membership).present(self.resources.certificate)
         publish_manifest(self.transport, self._signed)
         serve_blobs(self.transport, self.store)
+        await self.transport.join_dht()
         await self._read_directory()  # first, because the place of our record depends on the size of the swarm
+        await self.control_gossip.poll()
         await self.beat()
         async with asyncio.TaskGroup() as tasks:
             heart = tasks.create_task(self._heartbeat(tasks))
@@ -146,6 +166,7 @@ class Service:
             await self._beat()
 
     async def _beat(self) -> None:
+        self.control_gossip.read_file()
         num_failed = self.directory.num_failed_reads
         try:
             stored = await self.directory.publish(self._record(await self.transport.addresses()))
@@ -161,7 +182,7 @@ class Service:
         records = self.directory.peers
         self._contact.note(problem, num_peers=len(records), now_s=asyncio.get_running_loop().time())
         addresses: list[str] = []
-        for peer, record in records.items():
+        for peer, record in sorted(records.items(), key=lambda item: not item[1].is_trusted):  # only some are cached
             addresses += await self.transport.learn(peer, record.addresses)
         self._cache(addresses)
 

@@ -12,9 +12,13 @@ from node.machine.compute import Compute
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources, Service
-from protocol.identity import Identity
+from protocol.control import Control
+from protocol.identity import Identity, PeerId
+from protocol.invitations import member_of
 from protocol.manifest import Manifest
+from protocol.records import PeerRecord
 from protocol.signed_manifest import SignedManifest
+from protocol.slots import Member
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,18 +55,52 @@ class Session:
         manifest, unix_time = signed.manifest, resources.unix_time
         progress = Progress(traffic=resources.transport.traffic)
         announcement = Announcement(
-            run=manifest.run_id, peer=resources.identity.peer_id, name=name, progress=progress, unix_time=unix_time
+            run=manifest.run_id,
+            peer=resources.identity.peer_id,
+            name=name,
+            progress=progress,
+            certificate=resources.certificate,
+            control_version=lambda: service.membership.control.version,
+            unix_time=unix_time,
+        )
+        service: Service = service_type(signed, resources, record=announcement.record)
+        clock = RoundClock(
+            round_s=manifest.sync.round_s,
+            has_end=manifest.sync.total_rounds > 0,
+            unix_time=unix_time,
+            own=member_of(resources.identity.peer_id, resources.certificate),
+            control=lambda: service.membership.control,
         )
         return cls(
             manifest=manifest,
-            service=service_type(signed, resources, record=announcement.record),
+            service=service,
             compute=compute,
-            clock=RoundClock(
-                round_s=manifest.sync.round_s, has_end=manifest.sync.total_rounds > 0, unix_time=unix_time
-            ),
+            clock=clock,
             progress=progress,
             announcement=announcement,
         )
+
+    @property
+    def control(self) -> Control:
+        """The newest control record."""
+        return self.service.membership.control
+
+    @property
+    def total_rounds(self) -> int:
+        """The number of rounds after which the run ends; 0 for a run without end. The organiser can change it."""
+        return self.service.membership.total_rounds
+
+    @property
+    def member(self) -> Member:
+        """This peer's own invitation and trust."""
+        return member_of(self.identity.peer_id, self.service.resources.certificate)
+
+    @property
+    def leader_record(self) -> dict[PeerId, PeerRecord]:
+        """The record of the leader's bootstrap node by its peer id; empty if that node is offline."""
+        leader = self.service.membership.leader
+        record = self.service.directory.peers.get(leader)
+        return {leader: record} if record is not None and record.role == "bootstrap" else {}
 
     @property
     def identity(self) -> Identity:

@@ -41,7 +41,8 @@ class StatusService(Service):
         self._history = self._open_history()
         self._status: dict[str, Any] | None = None
         self._closed = False
-        if http is not None or self.transport.peer_id == signed.manifest.organiser:
+        self._num_rollbacks = self.membership.control.num_rollbacks
+        if http is not None or self.transport.peer_id == self.membership.leader:
             self.on_heartbeat(self._survey)
 
     def status(self) -> dict[str, Any]:
@@ -49,7 +50,9 @@ class StatusService(Service):
         now_s = time.time()
         fresh = self._status is not None and abs(now_s - self._status["generated_at_s"]) <= STATUS_AGE_S
         if self._status is None or not (fresh or self._closed):  # requests may arrive after closing
-            self._status = swarm_status(self._history, self._signed.manifest, now_s=now_s)
+            self._status = swarm_status(
+                self._history, self._signed.manifest, now_s=now_s, total_rounds=self.membership.total_rounds
+            )
         return self._status
 
     @contextlib.asynccontextmanager
@@ -65,6 +68,10 @@ class StatusService(Service):
 
     async def _read_directory(self) -> None:
         await super()._read_directory()
+        control = self.membership.control
+        if control.num_rollbacks != self._num_rollbacks and control.approved is not None:
+            self._history.forget_rounds_after(control.approved.round)
+        self._num_rollbacks = control.num_rollbacks
         self._history.observe(self.directory.all_records.values(), now_s=time.time())
         if self._folder is not None:
             self.events.note_disk(self._folder / "status.db", self._history.problem)

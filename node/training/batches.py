@@ -26,14 +26,21 @@ from node.events.log import EventLog
 from node.swarm.session import Session
 from protocol.blob_transfer import fetch_blob
 from protocol.blobs import BlobDamagedError, BlobStore
-from protocol.errors import TransportError, UserError
+from protocol.errors import DataError, TransportError, UserError
 from protocol.identity import BlobId, PeerId
 from protocol.manifest import Manifest
 
 MAX_SHARD_BYTES = 16 << 20
 MAX_INDEX_BYTES = 64 << 20
 MAX_SHARDS = 2000
-"""Number of shards that a peer stores, about 2 GB. In a long run, all shards would fill the volunteer's disk."""
+MAX_STORED_BYTES = 2 * 10**9
+"""Number and total size of the shards that a peer stores. In a long run, all shards would fill the volunteer's disk."""
+MAX_DOWNLOADS = 8
+"""Shards that are downloaded at the same time. They are stored in addition to MAX_STORED_BYTES."""
+MAX_TOKENS_PER_BYTE = 2
+"""Real tokenizers make at most about one token of a byte. A hostile one could repeat the volunteer's text, which would
+defeat `--noise` (docs/PRIVACY.md)."""
+_MAX_ADDED_TOKENS = 16
 RETRY_S = 2.0
 """Time between two attempts to download a shard while no other shard is stored here."""
 
@@ -88,6 +95,8 @@ class ShardSource(BatchSource):
         self._shards = [BlobId(blob) for blob, tokens in index.entries if tokens > manifest.inner.sequence_tokens]
         if not self._shards:
             raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
+        self._listed = {blob for blob, _ in index.entries}
+        self._downloading = asyncio.Semaphore(MAX_DOWNLOADS)
         self._store = store
         self._fetch = fetch
         self._events = events
@@ -103,12 +112,10 @@ class ShardSource(BatchSource):
         return RoundBatches(tokens, seed=seed, sequence_tokens=self._manifest.inner.sequence_tokens)
 
     async def prefetch(self, round: int, part: int = 0) -> None:
-        if not part:  # once per round is enough
-            await asyncio.to_thread(self._remove_oldest)
         blob = self.shard_of(round, part)
         if not self._store.has(blob):
             try:
-                await self._fetch(blob)
+                await self._download(blob)
             except (TransportError, UserError) as error:
                 self._events.emit(PrefetchFailed(shard=blob[:12], round=round, reason=str(error)))
 
@@ -123,7 +130,7 @@ class ShardSource(BatchSource):
         while True:
             try:
                 if not self._store.has(blob):
-                    await self._fetch(blob)
+                    await self._download(blob)
                 return await asyncio.to_thread(self._store.read, blob)
             except BlobDamagedError as error:  # the store has removed it, so the next pass downloads it again
                 self._events.emit(BlobDamaged(blob=blob[:12], reason=str(error)))
@@ -138,17 +145,39 @@ class ShardSource(BatchSource):
                     blob = wanted
                     await asyncio.sleep(RETRY_S)
 
+    async def _download(self, blob: BlobId) -> None:
+        async with self._downloading:
+            await asyncio.to_thread(self._remove_oldest)
+            await self._fetch(blob)
+
     def _remove_oldest(self) -> None:
+        """Delete the shards that exceed the limits. Partial ones count too, because a donor can break off each download."""
         if self._peer == self._manifest.organiser:  # other peers may not have these shards
             return
-        with suppress(OSError, UserError):  # the disk cannot be written, or another thread has removed a shard
-            here = sorted(self._shards_here(), key=lambda shard: self._store.path(shard).stat().st_mtime)
-            for shard in here[:-MAX_SHARDS]:
-                self._store.remove(shard)
+        room_bytes = stored_shards_bytes(self._manifest)
+        with suppress(UserError):  # the disk cannot be written
+            files = self._store.files(self._listed)
+            for number, shard in enumerate(sorted(files, key=lambda shard: -files[shard].st_mtime)):
+                room_bytes -= files[shard].st_size
+                if room_bytes < 0 or number >= MAX_SHARDS:
+                    self._store.remove(shard)
 
     def _shards_here(self) -> list[BlobId]:
         stored = set(self._store.blobs())  # lists the folder only once, because there may be thousands of shards
         return [shard for shard in self._shards if shard in stored]
+
+
+def stored_shards_bytes(manifest: Manifest) -> int:
+    """The total size of the shards that a peer keeps. It is never more than the manifest says that the data has."""
+    return min(MAX_STORED_BYTES, manifest.data.train_tokens * token_dtype(manifest.model.vocab_size).itemsize)
+
+
+def listed_shards(store: BlobStore, index: BlobId) -> set[str]:
+    """The shards that an index lists; empty if it is not here or cannot be used. A damaged index stays as it is."""
+    with suppress(OSError, UserError):
+        if store.path(index).stat().st_size <= MAX_INDEX_BYTES:
+            return {shard for shard, _ in ShardIndex.unpack(store.path(index).read_bytes()).entries}
+    return set()
 
 
 async def open_source(session: Session, *, local_data: Path | None) -> tuple[BatchSource, Tokens]:
@@ -208,8 +237,16 @@ async def open_source(session: Session, *, local_data: Path | None) -> tuple[Bat
 
 def _tokenise(folder: Path, tokenizer: Tokenizer, report: TextReport, chat_template: str) -> Tokens:
     dtype = token_dtype(tokenizer.vocab_size)
-    documents = iter_files(folder, report, chat_template=chat_template)
-    return np.concatenate([np.asarray([*tokenizer.encode(text), tokenizer.eot_id], dtype) for text in documents])
+    parts = []
+    for text in iter_files(folder, report, chat_template=chat_template):
+        ids = tokenizer.encode(text)
+        if len(ids) > MAX_TOKENS_PER_BYTE * (num_bytes := len(text.encode())) + _MAX_ADDED_TOKENS:
+            raise DataError(
+                f"the run's tokenizer makes {len(ids):,} tokens from {num_bytes:,} bytes of your text, so it may repeat "
+                "the text; join another run"
+            )
+        parts.append(np.asarray([*ids, tokenizer.eot_id], dtype))
+    return np.concatenate(parts)
 
 
 def _seed(text: str, round: int, part: int) -> int:

@@ -4,6 +4,7 @@ Random weights are computed by each peer. Those of a published model are distrib
 organiser's node, later also by peers that have them.
 """
 
+from collections import Counter
 from typing import overload
 
 import torch
@@ -23,6 +24,9 @@ from protocol.manifest import Manifest
 
 Device = torch.device | str
 
+FILE_HEADER_BYTES = 1 << 16
+"""Room for the header in a file of a published model. Such a file has at most one layer."""
+
 
 def model_shapes(manifest: Manifest, stage: int | None) -> Stage:
     """The whole model (`stage` None) or one stage, without memory for its weights."""
@@ -38,32 +42,33 @@ def _new_model(manifest: Manifest, stage: int | None) -> Stage:
 
 
 def max_weights_bytes(manifest: Manifest) -> int:
-    """Size limit of a file with weights of this run: 4 bytes per parameter, and 1 MiB for the header."""
-    num_parameters = manifest.model.num_parameters
-    if manifest.inner.lora_rank:  # on a small model, adapters can be larger than the model itself
-        num_parameters = sum(parameter.numel() for parameter in model_shapes(manifest, None).parameters())
-    return 4 * num_parameters + (1 << 20)
+    """Size limit of a snapshot: 4 bytes per trained parameter, and 1 MiB for the header."""
+    return 4 * manifest.num_trained + (1 << 20)
 
 
 async def fetch_initial_files(manifest: Manifest, service: Service, stage: int | None) -> None:
-    """Download the files that `initial_model` needs and that are not here yet.
+    """Download the files that `initial_model` needs and that are not here yet. Each may have at most 4 bytes for each
+    parameter that belongs in it.
 
     Raises:
         TransportError: no peer provides them at the moment.
     """
     if not (files := manifest.initial_state.files):
         return
-    numbers = sorted({file_number(name) for name, _ in model_shapes(manifest, stage).named_parameters()})
-    missing = [BlobId(files[number]) for number in numbers if not service.store.has(BlobId(files[number]))]
+    num_parameters = Counter[int]()
+    with torch.device("meta"):
+        for name, parameter in _new_model(manifest, stage).named_parameters():
+            num_parameters[file_number(name)] += parameter.numel()
+    missing = [number for number in sorted(num_parameters) if not service.store.has(BlobId(files[number]))]
     if missing:
         service.events.emit(FetchingPublishedModel(files=len(missing)))
-    for blob in missing:
+    for number in missing:
         await fetch_blob(
-            blob,
+            BlobId(files[number]),
             transport=service.transport,
             store=service.store,
             donors=service.donors,
-            max_bytes=max_weights_bytes(manifest),
+            max_bytes=4 * num_parameters[number] + FILE_HEADER_BYTES,
         )
 
 

@@ -11,13 +11,13 @@ less. The volunteer's training loss is not published, and partners' weights get 
 import importlib.util
 import logging
 import math
-import secrets
 import sys
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
 
+from model.secret_random import add_normal_noise
 from protocol.errors import UserError
 from protocol.manifest import Manifest
 
@@ -41,7 +41,6 @@ class NoisyGradient:
         self._noise = noise
         self._momentum = momentum
         self._sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
-        self._generator = torch.Generator(parameters[0].device).manual_seed(secrets.randbits(63))
 
     def add(self) -> None:
         """Limit the current gradient, which must be that of one sequence, and add it to the sum."""
@@ -55,8 +54,8 @@ class NoisyGradient:
     def finish(self, num_sequences: int) -> None:
         """Replace the current gradient by the noisy mean over the step's sequences, and begin a new sum."""
         for total, gradient in zip(self._sums, self._gradients(), strict=True):
-            noise = torch.randn(total.shape, generator=self._generator, device=total.device)
-            gradient.copy_(total.add_(noise, alpha=self._noise * MAX_NORM)).div_(num_sequences)
+            add_normal_noise(total, std=self._noise * MAX_NORM)
+            gradient.copy_(total).div_(num_sequences)
             total.mul_(self._momentum)
 
     def forget(self) -> None:
@@ -74,9 +73,8 @@ def check_noise(manifest: Manifest, noise: float) -> None:
     Raises:
         UserError: it makes no sense, or the library is missing.
     """
-    if manifest.data.kind != "local" or manifest.pipeline.stages > 1:
-        kind = "public text" if manifest.data.kind != "local" else "a model that is split into stages"
-        raise UserError(f"--noise protects local data, but {manifest.name} trains on {kind}; join without --noise")
+    if manifest.data.kind != "local":
+        raise UserError(f"--noise protects local data, but {manifest.name} trains on public text; join without --noise")
     if importlib.util.find_spec("opacus") is None:
         raise UserError(f"--noise needs the package opacus; install it with: {sys.executable} -m pip install opacus")
     ratio = noise * math.sqrt(manifest.num_trained) / manifest.inner.step_sequences

@@ -13,9 +13,8 @@ import math
 import sys
 from collections.abc import Awaitable, Callable
 
-from averaging.averager import Averager
 from averaging.clock import SUSPENDED_S
-from averaging.replica import Outcome, Update
+from averaging.replica import Update
 from averaging.transfer import ExchangeResult
 from model.data.batches import RoundBatches
 from node.events.network import ConnectionSlow
@@ -23,11 +22,9 @@ from node.events.training import ExchangeEnded, LossMeasured, StepDone, Training
 from node.swarm.session import Session
 from node.training.batches import BatchSource
 from node.training.inner_steps import InnerSteps
+from node.training.partners import Partners
 from node.training.training_state import StepStats, TrainingState
 from protocol.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
-from protocol.identity import PeerId
-from protocol.manifest import MIN_AUTO_PARTNERS
-from protocol.records import ExchangeNote
 
 EVALUATION_SHARE = 0.02
 """Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
@@ -74,7 +71,7 @@ class RoundLoop:
         self._source = source
         self._view = view
         self._after_round = after_round
-        self._averager = new_averager(session, trainer)
+        self._partners = Partners(session, trainer)
         self._step: asyncio.Task[tuple[StepStats, float]] | None = None
         """The step in progress."""
         self._evaluation_s = 0.0
@@ -104,13 +101,13 @@ class RoundLoop:
         trainer = self._trainer
         clock = self._session.clock
         self._start_clock(trainer.round)
-        present = min(int(clock.position), session.manifest.sync.total_rounds or sys.maxsize)
+        present = min(int(clock.position), session.total_rounds or sys.maxsize)
         if trainer.round < present:  # the others have gone on since this peer's checkpoint
             trainer.round = present
             cursor = None
         self._update_progress()
         exchange: asyncio.Task[None] | None = None
-        async with self._averager, asyncio.TaskGroup() as tasks:
+        async with self._partners.averager, asyncio.TaskGroup() as tasks:
             await session.service.beat()  # from now on, other peers can choose this one as a partner
             while not self._is_over(max_rounds):
                 if self._source is not None:
@@ -133,15 +130,15 @@ class RoundLoop:
                 self._step.cancel()
 
     def _start_clock(self, round: int) -> None:
-        """Take over the time of the other trainers. If they have all left, go on after the last round that the organiser's
-        node knows. So a peer that was away at the end of a run does not train the rest alone."""
-        organiser = self._session.service.directory.peers.get(PeerId(self._session.manifest.organiser))
-        round = max(round, organiser.round if organiser is not None else 0)
-        is_online = bool(self._session.service.directory.peers)
-        self._session.clock.start(round, self._view.trainers, is_online=is_online)
+        """Take over the time of the other trainers. If they have all left, go on after the newest approved checkpoint. So a
+        peer that was away at the end of a run does not train the rest alone."""
+        session = self._session
+        round = max(round, 0 if session.control.approved is None else session.control.approved.round)
+        is_online = bool(session.service.directory.peers)
+        session.clock.start(round, self._view.trainers | session.leader_record, is_online=is_online)
 
     def _is_over(self, max_rounds: int) -> bool:
-        total = self._session.manifest.sync.total_rounds
+        total = self._session.total_rounds
         has_done_enough = bool(max_rounds) and self._session.progress.rounds_done >= max_rounds
         return has_done_enough or (bool(total) and self._trainer.round >= total)
 
@@ -152,13 +149,16 @@ class RoundLoop:
         progress = self._session.progress
         while True:
             # If the swarm is rounds behind, because other peers have started the run again, go back to their round.
-            clock.follow(self._view.trainers)
+            clock.follow(self._view.trainers | self._session.leader_record)
+            self._session.announcement.run_started_at_s = clock.started_at_s
             trainer.round = min(trainer.round, int(clock.position) + 1)
             if (left_s := clock.left_s(trainer.round)) <= 0.0:
                 return
             if self._step is None:
                 await self._prepare_data(tasks)
                 trainer.position = clock.position
+                if (control := self._session.control).last_round:
+                    trainer.early_end = control.fall_from_round, control.last_round
                 self._step = tasks.create_task(self._steps.step(self.batches))
             await asyncio.wait((self._step,), timeout=left_s)
             if not self._step.done():
@@ -199,7 +199,7 @@ class RoundLoop:
             await self._view.refresh()
             self._start_clock(trainer.round + 1)
         next_round = max(int(session.clock.position), trainer.round + 1)
-        if total := session.manifest.sync.total_rounds:
+        if total := session.total_rounds:
             next_round = min(next_round, total)
         num_divergences = trainer.num_divergences
         update = await session.compute.run(trainer.end_round, next_round)
@@ -212,12 +212,10 @@ class RoundLoop:
     async def _average(self, update: Update) -> None:
         """Exchange the packed weights with partners, average them, and measure the held-out loss."""
         session = self._session
-        trainer = self._trainer
         min_s = MIN_EXCHANGE_SHARE * session.manifest.sync.round_s
         deadline_s = asyncio.get_running_loop().time() + max(session.clock.left_s(update.round + 1), min_s)
         results = await self._exchange(update, deadline_s=deadline_s)
-        outcome = await session.compute.run(trainer.apply, [each.remote for each in results if each.remote is not None])
-        for note in (exchange_note(each, outcome, round=update.round) for each in results):
+        for note in await self._partners.average(results, round=update.round):
             session.progress.count_exchange(note)
             session.events.emit(ExchangeEnded.of(note))
         self._count_timeouts(results, round=update.round)
@@ -240,19 +238,17 @@ class RoundLoop:
         if self._session.manifest.sync.partners == 0:
             return []
         if update.round < self._next_exchange_round:
-            self._averager.pause(next_round=self._next_exchange_round)
+            self._partners.averager.pause(next_round=self._next_exchange_round)
             return []
         own = self._session.identity.peer_id
         run = self._session.manifest.run_id
         await self._view.refresh(extra=bucket_to_visit(run, update.round, own))
-        progress = self._session.progress
         similar = self._session.service.speed_groups.trainers
         candidates = {
             peer: record for peer, record in similar.items() if record.stage == self._session.announcement.stage
         }
         candidates |= self._view.trainers
-        speeds = {peer: record.tokens_per_s for peer, record in candidates.items()} | {own: progress.tokens_per_s}
-        return await self._averager.exchange(update, candidates=candidates, speeds=speeds, deadline_s=deadline_s)
+        return await self._partners.exchange(update, candidates, deadline_s=deadline_s)
 
     async def _evaluate(self, round: int) -> None:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
@@ -260,7 +256,7 @@ class RoundLoop:
         loop = asyncio.get_running_loop()
         manifest = self._session.manifest
         progress = self._session.progress
-        is_last = bool(manifest.sync.total_rounds) and round >= manifest.sync.total_rounds
+        is_last = 0 < self._session.total_rounds <= round
         # A forward pass takes about a third of a training step.
         expected_s = self._evaluation_s or self._steps.heldout_tokens / max(3 * progress.tokens_per_s, 1e-9)
         num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
@@ -281,25 +277,6 @@ class RoundLoop:
         progress.step = self._trainer.steps_in_round
         progress.tokens = self._trainer.tokens
         self._session.announcement.run_started_at_s = clock.started_at_s
-
-
-def new_averager(session: Session, trainer: TrainingState) -> Averager:
-    """Create the averager that exchanges the trainer's weights with the run's number of partners per round."""
-    partners = max(session.manifest.num_partners, 1)
-    return Averager(
-        transport=session.service.transport,
-        identity=session.identity,
-        run=session.manifest.run_id,
-        payload_bytes=trainer.replica.payload_bytes,
-        partners=partners,
-        num_optional=partners - MIN_AUTO_PARTNERS if session.manifest.sync.partners == "auto" else 0,
-    )
-
-
-def exchange_note(result: ExchangeResult, outcome: Outcome, *, round: int) -> ExchangeNote:
-    """Describe the result of an exchange for this peer's record and the event log."""
-    kind = result.outcome if result.remote is None else outcome.verdicts[result.remote.peer].kind
-    return ExchangeNote(round=round, partner=result.partner, outcome=kind, seconds=round_to(result.seconds, 3))
 
 
 def round_to(value: float, digits: int = 4) -> float:

@@ -64,6 +64,10 @@ class TrainingState(ABC):
         self.replica = Replica(self.flat.theta, admission=Admission(), loss=self._sample_loss)
         self.position = 0.0
         """Time since the run began, in rounds. The learning rate depends on it."""
+        self.early_end: tuple[int, int] | None = None
+        """After `llm-node finish`: the round in which the learning rate begins to fall, and the number of all rounds."""
+        self.num_rollbacks = 0
+        """`Control.num_rollbacks` when the weights were loaded."""
         self.round = 0
         self.steps_in_round = 0
         self.tokens_in_round = 0
@@ -81,6 +85,10 @@ class TrainingState(ABC):
     def result(self) -> Tensor:
         """The weights that users and new peers get, fp32 [P] in main memory."""
         return self.replica.base if self._ema is None else self._ema
+
+    def drop_ema(self) -> None:
+        """Make the current weights the result. Call this at the end of a run, when the learning rate has fallen."""
+        self._ema = None
 
     def _new_optimizer(self) -> InnerOptimizer:
         return build_optimizer(self._module, self.optimizer_kind, weight_decay=self.manifest.inner.weight_decay)
@@ -111,6 +119,11 @@ class TrainingState(ABC):
         sync = self.manifest.sync
         inner = self.manifest.inner
         rate = learning_rate(self.position, inner.lr, warmup=inner.warmup_rounds, total=sync.total_rounds)
+        if self.early_end is not None:
+            first, last = self.early_end
+            rate = min(
+                rate, learning_rate(self.position, inner.lr, warmup=inner.warmup_rounds, total=last, fall_from=first)
+            )
         gains = self.replica.swarm_size.gains
         if inner.optimizer == "muon":
             rate *= gains.learning_rate * self.replica.swarm_size.slow_peer_factor
@@ -171,6 +184,11 @@ class TrainingState(ABC):
         squares = sum(float((weights[name] - view).square().sum()) for name, view in own.items())
         return math.sqrt(squares) / max(float(torch.linalg.vector_norm(self.replica.base)), 1e-30)
 
+    def is_near(self, weights: Mapping[str, Tensor]) -> bool:
+        """Whether `weights` are as near to our own as those of a usual partner."""
+        norm = float(torch.linalg.vector_norm(self.replica.base))
+        return self.distance(weights) * norm <= self.replica.admission.limit(0.0)
+
     def adopt(self, weights: Mapping[str, Tensor], round: int) -> None:
         """Continue from another peer's weights in `round`. The optimizer state is reset, and the training of the current
         round is discarded."""
@@ -202,6 +220,8 @@ class TrainingState(ABC):
             "cursor": batches.cursor if batches is not None and self.steps_in_round else None,
             "admission": self.replica.admission.state_dict(),
             "swarm_size": self.replica.swarm_size.state_dict(),
+            "public_partners": self.replica.public_partners.state_dict(),
+            "num_rollbacks": self.num_rollbacks,
         }
         return tensors, meta
 
@@ -235,6 +255,7 @@ class TrainingState(ABC):
         )
         self.replica.admission.load_state_dict(meta["admission"])
         self.replica.swarm_size.load_state_dict(meta["swarm_size"])
+        self.replica.public_partners.load_state_dict(meta["public_partners"])
         self.flat.theta.copy_(tensors["theta"])
         if self._ema is not None:
             self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory

@@ -51,6 +51,12 @@ def split_address(address: str) -> tuple[str, PeerId]:
     return match["path"], PeerId(match["peer"])
 
 
+def has_valid_host(address: str) -> bool:
+    """Whether an address begins with a well-formed host and port."""
+    match = _LISTEN.match(address)
+    return match is not None and _host_is_valid(match)
+
+
 def is_loopback(address: str) -> bool:
     """Whether an address can be reached only from this machine."""
     match = _LISTEN.match(address)

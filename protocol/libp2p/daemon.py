@@ -57,7 +57,8 @@ class Daemon(RestartableP2P):
         on_stream: Callable[[str, Stream], None],
         on_respawn: Callable[[], Coroutine[Any, Any, None]],
     ) -> None:
-        super().__init__(guard=CallGuard().wrap, check_response=check_response)
+        self.call_guard = CallGuard()
+        super().__init__(guard=self.call_guard.wrap, check_response=check_response)
         self.ready = asyncio.Event()
         """Set while p2pd is running."""
         self.num_respawns = 0

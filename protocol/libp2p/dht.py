@@ -35,6 +35,7 @@ from protocol.libp2p.hivemind import (
     limit_blacklist,
     replace_storage,
 )
+from protocol.slots import Member
 from protocol.transport import MAX_TTL_S, Dht, DhtEntry, Validator, is_admissible
 
 _NUM_REPLICAS = 8
@@ -92,7 +93,7 @@ class Libp2pDht(Dht):
         self._daemon = daemon
         self._validator = RecordValidator(validator)
         self._node: Any = None
-        self._storage = BoundedStorage()
+        self._storage = BoundedStorage(self._author_of)
 
     async def start(self) -> None:
         """Join the DHT as a node that answers other nodes. The daemon must be running."""
@@ -118,7 +119,10 @@ class Libp2pDht(Dht):
         return len(self._node.protocol.routing_table.peer_id_to_uid)
 
     async def join(self, peer: PeerId) -> None:
-        """Add a connected peer to the routing table, and find the nodes nearest to us through it."""
+        """Add a connected peer to the routing table, and find the nodes nearest to us through it. This does nothing while
+        the gate does not know the run, because other nodes could not take us for a member either."""
+        if self.gate is not None and not self.gate.knows_run:
+            return
         if await self._node.protocol.call_ping(PeerID.from_base58(peer)) is not None:
             await self._search(self._node.node_id, lambda value: None)
 
@@ -135,13 +139,13 @@ class Libp2pDht(Dht):
         """If too many peers have not answered, forget them."""
         limit_blacklist(self._node, max_peers=_MAX_REMEMBERED_SILENT_PEERS)
 
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
+    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
         assert 0.0 < ttl_s <= MAX_TTL_S
         expires_at_s = time.time() + ttl_s
         key_id = DHTID.generate(source=key)
         packed = MSGPackSerializer.dumps([key, bytes(value)])
         # The nodes nearest to this other key are the same, but they have no records to send us.
-        nearest = await self._search(DHTID(int(key_id) ^ 1), lambda value: None)
+        nearest = await self._search(DHTID(int(key_id) ^ 1), lambda value: None, trusted_only=trusted_only)
         nearest = dict(sorted(nearest.items(), key=lambda item: item[0].xor_distance(key_id))[:_NUM_REPLICAS])
         own = DHTRecord(key_id.to_bytes(), MSGPackSerializer.dumps(subkey), packed, expires_at_s)
         is_stored_here = (
@@ -156,16 +160,18 @@ class Libp2pDht(Dht):
         )
         return any(answer and answer[0] for answer in await asyncio.gather(*calls)) or is_stored_here
 
-    async def get(self, key: str) -> list[DhtEntry]:
+    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
         key_id = DHTID.generate(source=key)
         found: dict[str, DhtEntry] = {}
         self._collect(key, self._storage.get(key_id), found)
-        await self._search(key_id, lambda value: self._collect(key, value, found))
+        await self._search(key_id, lambda value: self._collect(key, value, found), trusted_only=trusted_only)
         return list(found.values())
 
-    async def _search(self, key: DHTID, use: Callable[[ValueWithExpiration | None], None]) -> dict[DHTID, PeerID]:
+    async def _search(
+        self, key: DHTID, use: Callable[[ValueWithExpiration | None], None], *, trusted_only: bool = False
+    ) -> dict[DHTID, PeerID]:
         """Ask the nodes nearest to `key` for their records, which are passed to `use`. The first nodes are those of our
-        routing table, and each answer names others.
+        routing table, and each answer names others. Nodes that do not belong to the run are skipped.
 
         Returns:
             This node and all nodes that have answered.
@@ -176,8 +182,12 @@ class Libp2pDht(Dht):
         known = dict[DHTID, PeerID]()
         answered = {own: self._daemon.peer_id}
         asked = {own}
+        if trusted_only and self.gate is not None:  # other nodes may have filled the routing table
+            known |= {node_id(peer): peer for peer in map(PeerID.from_base58, self.gate.trusted_peers())}
 
         async def ask(node: DHTID) -> None:
+            if not await self._may_hold_records(known[node], trusted_only=trusted_only):
+                return
             answer = await call_find(self._node, known[node], key)
             if answer is not None:
                 value, neighbours = answer
@@ -201,6 +211,27 @@ class Libp2pDht(Dht):
                     asked.update(missing)
                     await asyncio.gather(*map(ask, missing))
         return answered
+
+    async def _may_hold_records(self, peer: PeerID, *, trusted_only: bool) -> bool:
+        if self.gate is None:
+            return True
+        member = self.gate.member(PeerId(peer.to_base58()))
+        if member is None and not trusted_only:
+            with suppress(TimeoutError):  # the gate goes on asking, for the next search
+                async with asyncio.timeout(_CALL_TIMEOUT_S):
+                    member = await self.gate.identify(PeerId(peer.to_base58()))
+        return member is not None and (member.is_trusted or not trusted_only)
+
+    def _author_of(self, subkey: str, packed: bytes) -> Member | None:
+        """The member that has signed a record; None for a stranger.
+
+        `RecordValidator` cannot refuse strangers. One record of a peer that was just revoked would make hivemind drop all
+        records in an answer.
+        """
+        if self.gate is None:
+            return Member(invitation=subkey, is_trusted=True)
+        opened = open_record(MSGPackSerializer.dumps(subkey), packed)
+        return None if opened is None else self.gate.author_of(opened[2])
 
     @staticmethod
     def _collect(key: str, answer: ValueWithExpiration | None, found: dict[str, DhtEntry]) -> None:

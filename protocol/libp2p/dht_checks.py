@@ -5,17 +5,20 @@ may have any size. `CallGuard` and `check_response` prevent this. `Daemon` appli
 """
 
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from protocol.errors import ProtocolError
+from protocol.identity import PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
-from protocol.transport import MAX_TTL_S
+from protocol.slots import Member, Slots
+from protocol.transport import MAX_TTL_S, Gatekeeper
 
-MAX_CALLS = 64
+MAX_CALLS = 128
 """Incoming DHT calls served at the same time."""
 MAX_CALLS_PER_PEER = 8
+_MAX_WAITING_CALLS = 4096
+"""Calls that wait while their sender is asked for its certificate. It is more than the gate's questions can hold up."""
 MAX_KEYS_PER_STORE = 64
 MAX_KEYS_PER_FIND = 4
 """An answer can contain all records of each requested key, so this limits how much one request makes us send."""
@@ -30,28 +33,44 @@ def node_id(peer: PeerID) -> DHTID:
 
 
 class CallGuard:
-    """Checks every incoming DHT call, and limits how many are served at the same time."""
+    """Checks every incoming DHT call, refuses those of strangers, and limits how many are served at the same time."""
 
     def __init__(self) -> None:
-        self._calls: Counter[str] = Counter()
+        self.gate: Gatekeeper | None = None
+        self._slots = Slots(per_peer=MAX_CALLS_PER_PEER, in_total=MAX_CALLS)
+        self._waiting = Slots(per_peer=MAX_CALLS_PER_PEER, in_total=_MAX_WAITING_CALLS)
 
     def wrap(self, handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         """`handler`, preceded by these checks."""
 
         async def guarded(request: Any, context: Any) -> Any:
-            peer = context.remote_id.to_base58()
-            if self._calls[peer] >= MAX_CALLS_PER_PEER or self._calls.total() >= MAX_CALLS:
-                raise ProtocolError("too many calls at once", peer=peer)
+            peer = PeerId(context.remote_id.to_base58())
             _check_request(request, context.remote_id)
-            self._calls[peer] += 1
+            if isinstance(request, dht_pb2.PingRequest) and not request.peer.node_id:
+                return await handler(request, context)  # it only asks for the time, and changes nothing here
+            member = await self._identify(peer)
+            if not self._slots.take(peer, member):
+                raise ProtocolError("too many calls at once", peer=peer)
             try:
                 return await handler(request, context)
             finally:
-                self._calls[peer] -= 1
-                if not self._calls[peer]:
-                    del self._calls[peer]
+                self._slots.release(peer, member)
 
         return guarded
+
+    async def _identify(self, peer: PeerId) -> Member | None:
+        """The caller's membership; None without a gate. Raises ProtocolError for a stranger."""
+        if self.gate is None:
+            return None
+        member = self.gate.member(peer)
+        if member is None and self._waiting.take(peer, None):
+            try:
+                member = await self.gate.identify(peer)
+            finally:
+                self._waiting.release(peer, None)
+        if member is None:
+            raise ProtocolError("no valid certificate", peer=peer)
+        return member
 
 
 def _check_request(request: Any, peer: PeerID) -> None:

@@ -5,31 +5,49 @@ one is refused.
 """
 
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from protocol.libp2p.hivemind import (
     DHTID,
     DictionaryDHTValue,
     ValueWithExpiration,
 )
+from protocol.slots import Member
 from protocol.transport import MAX_TTL_S
 
 MAX_KEYS = 1024
 MAX_ENTRIES_PER_KEY = 512
 MAX_BYTES_PER_KEY = 768 << 10
 MAX_TOTAL_BYTES = 32 << 20
+PUBLIC_SHARE = 1 / 4
+"""The part of each of these limits that the peers of one public invitation may use."""
+
+
+class _Stored(NamedTuple):
+    value: bytes
+    expires_at_s: float
+    invitation: str
 
 
 class BoundedStorage:
     """The records that this node holds, by key and subkey, within fixed limits. It has the methods that hivemind calls.
 
     Of two records under one subkey, the one that expires later is kept. When the storage is full, records with new keys
-    or subkeys are refused, but existing records can still be replaced. So an attacker that fills the storage keeps new
-    peers out for at most MAX_TTL_S, and cannot remove existing records.
+    or subkeys are refused, but existing records can still be replaced. A public invitation can fill only a part of the
+    storage, and no peer can remove existing records.
+
+    Args:
+        author_of: given a record's subkey and value, returns the member that has signed it; None refuses the record.
     """
 
-    def __init__(self) -> None:
-        self._tables: dict[DHTID, dict[str, tuple[bytes, float]]] = {}
+    def __init__(self, author_of: Callable[[str, bytes], Member | None]) -> None:
+        self._author_of = author_of
+        self._tables: dict[DHTID, dict[str, _Stored]] = {}
+        self._bytes_of: Counter[str] = Counter()
+        self._keys_of: dict[str, Counter[DHTID]] = {}
+        """For each invitation, its number of records under each key."""
         self.total_bytes = 0
         self._next_sweep_s = 0.0
 
@@ -43,23 +61,41 @@ class BoundedStorage:
         now_s = time.time()
         if not isinstance(subkey, str) or not now_s < expiration_time <= now_s + MAX_TTL_S:
             return False
-        table = self._live_table(key)
-        if not table:
-            self._drop_expired(now_s)
-            if len(self._tables) >= MAX_KEYS:
-                return False
-        old_value, old_expiry_s = table.get(subkey, (b"", 0.0))
-        growth = len(value) - len(old_value)
-        is_full = (
-            (subkey not in table and len(table) >= MAX_ENTRIES_PER_KEY)
-            or sum(len(other) for other, _ in table.values()) + growth > MAX_BYTES_PER_KEY
-            or self.total_bytes + growth > MAX_TOTAL_BYTES
-        )
-        if is_full or expiration_time <= old_expiry_s:
+        if (author := self._author_of(subkey, value)) is None:
             return False
-        self._tables.setdefault(key, table)[subkey] = value, expiration_time
-        self.total_bytes += growth
+        self._drop_expired(now_s)
+        table = self._live_table(key)
+        old = table.get(subkey)
+        if old is not None and expiration_time <= old.expires_at_s:
+            return False
+        others = [stored for name, stored in table.items() if name != subkey]
+        growth = len(value) - (0 if old is None else len(old.value))
+        num_keys = len(self._tables) + (not table)
+        if not _fits(others, value, num_keys=num_keys, total_bytes=self.total_bytes + growth):
+            return False
+        if not author.is_trusted:
+            alike = [stored for stored in others if stored.invitation == author.invitation]
+            keys = self._keys_of.get(author.invitation, Counter())
+            own_bytes = self._bytes_of[author.invitation] + growth
+            if not _fits(
+                alike, value, num_keys=len(keys) + (key not in keys), total_bytes=own_bytes, share=PUBLIC_SHARE
+            ):
+                return False
+        if old is not None:
+            self._count(key, old, -1)
+        new = self._tables.setdefault(key, table)[subkey] = _Stored(value, expiration_time, author.invitation)
+        self._count(key, new, 1)
         return True
+
+    def _count(self, key: DHTID, stored: _Stored, sign: int) -> None:
+        self.total_bytes += sign * len(stored.value)
+        self._bytes_of[stored.invitation] += sign * len(stored.value)
+        keys = self._keys_of.setdefault(stored.invitation, Counter())
+        keys[key] += sign
+        if not keys[key]:
+            del keys[key]
+        if not keys:
+            del self._keys_of[stored.invitation], self._bytes_of[stored.invitation]
 
     def get(self, key: DHTID) -> ValueWithExpiration | None:
         """All unexpired records under `key`, as a new dictionary of hivemind's type."""
@@ -67,7 +103,7 @@ class BoundedStorage:
         if not table:
             return None
         dictionary = DictionaryDHTValue()
-        for subkey, (value, expires_at_s) in table.items():
+        for subkey, (value, expires_at_s, _) in table.items():
             dictionary.store(subkey, value, expires_at_s)
         return ValueWithExpiration(dictionary, dictionary.latest_expiration_time)
 
@@ -77,7 +113,7 @@ class BoundedStorage:
             if (found := self.get(key)) is not None:
                 yield key, found
 
-    def _live_table(self, key: DHTID) -> dict[str, tuple[bytes, float]]:
+    def _live_table(self, key: DHTID) -> dict[str, _Stored]:
         """The unexpired records under `key`. If there are none, the empty dictionary is not part of the storage.
 
         Records that expire too late are dropped too: our clock was wrong when they came.
@@ -86,8 +122,8 @@ class BoundedStorage:
         if table is None:
             return {}
         now_s = time.time()
-        for subkey in [name for name, (_, at_s) in table.items() if not now_s < at_s <= now_s + MAX_TTL_S]:
-            self.total_bytes -= len(table.pop(subkey)[0])
+        for subkey in [name for name, (_, at_s, _) in table.items() if not now_s < at_s <= now_s + MAX_TTL_S]:
+            self._count(key, table.pop(subkey), -1)
         if not table:
             del self._tables[key]
         return table
@@ -98,3 +134,14 @@ class BoundedStorage:
             self._next_sweep_s = now_s + 1.0
             for key in list(self._tables):
                 self._live_table(key)
+
+
+def _fits(others: list[_Stored], value: bytes, *, num_keys: int, total_bytes: int, share: float = 1.0) -> bool:
+    """Whether `value` fits beside the other records of its key, within a share of the limits. `num_keys` and `total_bytes`
+    already include it."""
+    return (
+        len(others) < share * MAX_ENTRIES_PER_KEY
+        and sum(len(stored.value) for stored in others) + len(value) <= share * MAX_BYTES_PER_KEY
+        and num_keys <= share * MAX_KEYS
+        and total_bytes <= share * MAX_TOTAL_BYTES
+    )

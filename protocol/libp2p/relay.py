@@ -24,7 +24,8 @@ from protocol.libp2p.relay_messages import (
     write_relay_message,
 )
 from protocol.libp2p.streams import Libp2pStream
-from protocol.transport import Stream
+from protocol.slots import Member, Slots
+from protocol.transport import Incoming, Stream
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 _STOP = "/libp2p/circuit/relay/0.2.0/stop"
@@ -34,10 +35,18 @@ _MAX_RESERVATIONS = 100_000
 
 
 class Relay:
-    """Serves the streams of the protocol `HOP`."""
+    """Serves the streams of the protocol `HOP`.
 
-    def __init__(self, daemon: Daemon) -> None:
+    Args:
+        incoming: passes the streams on, but only those of members.
+    """
+
+    def __init__(self, daemon: Daemon, incoming: Incoming) -> None:
         self._daemon = daemon
+        self._incoming = incoming
+        self._slots = Slots(per_peer=1, in_total=_MAX_RESERVATIONS)
+        self._members: dict[bytes, tuple[PeerId, Member | None]] = {}
+        """The holder of each reservation, as it is counted in `_slots`."""
         self._reservations: dict[bytes, float] = {}
         """When each reservation expires, in Unix time, by binary peer id."""
 
@@ -62,10 +71,14 @@ class Relay:
     async def _reserve(self, stream: Stream) -> None:
         now_s = time.time()
         peer = _binary_id(stream.peer)
-        self._reservations = {each: end_s for each, end_s in self._reservations.items() if end_s > now_s}
-        if len(self._reservations) >= _MAX_RESERVATIONS and peer not in self._reservations:
+        for ended in [each for each, end_s in self._reservations.items() if end_s <= now_s or each == peer]:
+            del self._reservations[ended]
+            self._slots.release(*self._members.pop(ended))
+        member = self._incoming.member(stream.peer)
+        if not self._slots.take(stream.peer, member):
             await _answer(stream, RelayStatus.RESERVATION_REFUSED)
             return
+        self._members[peer] = stream.peer, member
         expires_at_s = int(now_s) + _RESERVATION_S
         self._reservations[peer] = expires_at_s
         await _answer(stream, RelayStatus.OK, reservation={"expire": expires_at_s})

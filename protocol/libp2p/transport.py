@@ -20,11 +20,12 @@ from protocol.identity import Identity, PeerId
 from protocol.libp2p.addresses import is_loopback, is_public, split_address
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
+from protocol.libp2p.dial_policy import DialPolicy
 from protocol.libp2p.launch import allow_many_files
 from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from protocol.libp2p.relay import HOP, Relay
 from protocol.tasks import Tasks
-from protocol.transport import Handler, Incoming, Stream, Traffic, Transport, Validator
+from protocol.transport import Gatekeeper, Handler, Incoming, Stream, Traffic, Transport, Validator
 
 logger = logging.getLogger(__name__)
 
@@ -71,14 +72,15 @@ class Libp2pTransport(Transport):
             path, peer = split_address(address)
             if peer != self.peer_id:
                 self._initial.setdefault(peer, []).append(path)
+        self._dial_policy = DialPolicy(config)
         self._process = DaemonProcess(identity.path, config)
         self.daemon = Daemon(self._process, traffic=self.traffic, on_stream=self._accept, on_respawn=self._reconnect)
-        self._relay_service = Incoming(per_peer=256, in_total=8192)
+        self._relay_service = Incoming(per_peer=256, in_total=16384)
         """Connections that this node relays. They stay open for long, and each pair of peers behind routers needs one, so
         the limits are higher."""
         if config.relay_service:
             allow_many_files()  # each relayed connection needs two
-            self._relay_service.handlers[HOP] = Relay(self.daemon).serve
+            self._relay_service.handlers[HOP] = Relay(self.daemon, self._relay_service).serve
         self.dht = Libp2pDht(self.daemon, validator)
         self._tasks = Tasks()
         self._registrations = Tasks()
@@ -90,6 +92,7 @@ class Libp2pTransport(Transport):
     async def addresses(self) -> list[str]:
         await self._ready()
         addresses = await self.daemon.host_addresses()
+        self._dial_policy.set_own(addresses)
         for address in addresses:
             relay, circuit, _ = address.partition("/p2p-circuit")
             if circuit:
@@ -102,8 +105,16 @@ class Libp2pTransport(Transport):
         self._relay = peer
         self._relayed_at_s = asyncio.get_running_loop().time()
 
-    def handle(self, protocol: str, handler: Handler) -> None:
-        super().handle(protocol, handler)
+    def guard(self, gate: Gatekeeper) -> None:
+        super().guard(gate)
+        self._relay_service.gate = self.daemon.call_guard.gate = gate
+
+    async def join_dht(self) -> None:
+        await self._ready()
+        await self._reconnect()
+
+    def handle(self, protocol: str, handler: Handler, *, is_open: bool = False) -> None:
+        super().handle(protocol, handler, is_open=is_open)
         if self._is_running:
             self._registrations.spawn(self.daemon.serve(protocol))
 
@@ -117,6 +128,7 @@ class Libp2pTransport(Transport):
                 await self.daemon.connect(peer, [path], timeout_s=_CONNECT_TIMEOUT_S)
         except TimeoutError:
             raise PeerUnreachableError(f"{peer} does not answer at {path}") from None
+        self._dial_policy.add_given(address)
         await self.learn(peer, [address])
         difference_s = abs(await self.dht.clock_difference_s(peer))
         if difference_s > _MAX_CLOCK_DIFFERENCE_S:
@@ -143,11 +155,11 @@ class Libp2pTransport(Transport):
         paths: dict[str, str] = {}
         for address in addresses[:_MAX_ADDRESSES_PER_PEER]:
             try:
-                path, named = split_address(address)
+                _, named = split_address(address)
             except UserError:
                 continue
             if named == peer != self.peer_id:
-                paths[address] = path
+                paths |= {each: each.removesuffix(f"/p2p/{peer}") for each in self._dial_policy.permitted(address)}
         if paths:
             self._known.pop(peer, None)
             self._known[peer] = list(paths.values())
@@ -225,6 +237,7 @@ class Libp2pTransport(Transport):
             await asyncio.sleep(_UPKEEP_INTERVAL_S if self.dht.num_neighbours else _LONELY_UPKEEP_INTERVAL_S)
             self.daemon.forget_ended_calls()
             self.dht.tidy()
+            self._relay_service.close_former_members()
             if self.daemon.ready.is_set():
                 try:
                     await self._reconnect()

@@ -95,7 +95,7 @@ class DhtNetwork(Protocol):
 
     def latency_s(self, link: LinkSpec, *what: object) -> float: ...
 
-    def nearest(self, key: str, asker: PeerId) -> list[MemoryDht]: ...
+    def nearest(self, key: str, asker: PeerId, *, trusted_only: bool) -> list[MemoryDht]: ...
 
 
 class MemoryDht(Dht):
@@ -115,7 +115,7 @@ class MemoryDht(Dht):
         self._counts = counts
         self._num_taken = 0
 
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
+    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
         assert 0.0 < ttl_s <= MAX_TTL_S
         network = self._network
         self._counts.dht_stores += 1
@@ -123,15 +123,17 @@ class MemoryDht(Dht):
         entry = DhtEntry(subkey=subkey, value=bytes(value), expires_at_s=network.now_s() + ttl_s)
         if not self.alive:
             return False
-        return sum(holder.take(key, entry) for holder in network.nearest(key, self.peer_id)) > 0
+        return (
+            sum(holder.take(key, entry) for holder in network.nearest(key, self.peer_id, trusted_only=trusted_only)) > 0
+        )
 
-    async def get(self, key: str) -> list[DhtEntry]:
+    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
         self._counts.dht_gets += 1
         await self._wait_for_lookup("get", key)
         if not self.alive:
             return []
         best: dict[str, DhtEntry] = {}
-        for holder in self._network.nearest(key, self.peer_id):
+        for holder in self._network.nearest(key, self.peer_id, trusted_only=trusted_only):
             for entry in holder.table.get(key, {}).values():
                 known = best.get(entry.subkey)
                 if known is entry or (known is not None and known.expires_at_s >= entry.expires_at_s):
@@ -145,6 +147,8 @@ class MemoryDht(Dht):
         records = self.table.setdefault(key, {})
         known = records.get(entry.subkey)
         if (known is not None and known.expires_at_s > entry.expires_at_s) or not self._is_valid(key, entry):
+            return False
+        if self.gate is not None and self.gate.author_of(entry.value) is None:
             return False
         records[entry.subkey] = entry
         self._num_taken += 1

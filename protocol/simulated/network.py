@@ -109,11 +109,16 @@ class MemoryNetwork:
         """Whether no partition separates the two peers."""
         return self._groups.get(a, 0) == self._groups.get(b, 0)
 
-    def nearest(self, key: str, asker: PeerId) -> list[MemoryDht]:
+    def nearest(self, key: str, asker: PeerId, *, trusted_only: bool = False) -> list[MemoryDht]:
         """The DHT nodes that hold the records under `key`, as far as `asker` can reach them."""
-        if self._groups:
-            return self.keyspace.nearest_among(key, lambda peer: self.connected(asker, peer))
-        return self.keyspace.nearest(key)
+        if not self._groups and not trusted_only:
+            return self.keyspace.nearest(key)
+
+        def can_hold(peer: PeerId) -> bool:
+            gate = self.transports[peer].dht.gate
+            return self.connected(asker, peer) and (not trusted_only or (gate is not None and gate.is_trusted))
+
+        return self.keyspace.nearest_among(key, can_hold)
 
     def new_stream(self, caller: MemoryTransport, callee: MemoryTransport) -> tuple[MemoryStream, MemoryStream]:
         """The two ends of a new stream."""

@@ -3,17 +3,22 @@
 import pytest
 
 from averaging.clock import RoundClock
+from protocol.control import Control
 from protocol.identity import PeerId
+from protocol.invitations import Ticket
 from protocol.records import PeerRecord
-from tests.protocol.samples import identity, record
+from protocol.slots import Member
+from tests.protocol.samples import ORGANISER, RUN, identity, record, ticket
 
 ROUND_S = 60.0
 NOW_S = 1.8e9
 
 
-def clock(own_error_s: float = 0.0, *, has_end: bool = True) -> RoundClock:
-    """The round clock of a machine whose system clock is wrong by `own_error_s`."""
-    return RoundClock(round_s=ROUND_S, has_end=has_end, unix_time=lambda: NOW_S + own_error_s)
+def clock(own_error_s: float = 0.0, *, has_end: bool = True, invitation: str = "friends") -> RoundClock:
+    """The round clock of a machine whose system clock is wrong by `own_error_s`. By default it has the same invitation as
+    the `trainers`."""
+    own = Member(invitation=ticket(invitation).invitation.key, is_trusted=True)
+    return RoundClock(round_s=ROUND_S, has_end=has_end, unix_time=lambda: NOW_S + own_error_s, own=own)
 
 
 def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, PeerRecord]:
@@ -46,6 +51,21 @@ def test_a_joiner_finds_the_current_round_even_if_its_system_clock_is_wrong(own_
     assert own.position == pytest.approx(5.5, abs=0.1)
 
 
+@pytest.mark.parametrize("own_error_s", [50.0, -50.0])
+def test_a_wrong_system_clock_is_also_corrected_if_all_other_peers_share_another_invitation(own_error_s: float) -> None:
+    own = clock(own_error_s, invitation="only mine")
+    for sequence in (1, 2):
+        own.follow(trainers(330.0, 330.0, 330.0, sequence=sequence))
+        assert own.position == pytest.approx(5.5)
+
+
+def test_one_other_invitation_cannot_change_the_system_time_of_a_peer_that_trains() -> None:
+    own = clock(50.0, invitation="only mine")
+    own.start(2, {}, is_online=True)
+    own.follow(trainers(*[2 * ROUND_S - 50.0] * 3))
+    assert own.position == 2.0
+
+
 def test_a_minority_of_peers_cannot_change_the_current_round() -> None:
     own = clock()
     own.follow(trainers(330.0, 330.0, 330.0))
@@ -72,6 +92,35 @@ def test_a_peer_that_started_without_a_network_takes_over_the_time_of_the_others
     assert own.position == theirs, "from now on, a single other peer cannot change it"
 
 
+def with_invitation(records: dict[PeerId, PeerRecord], invited: Ticket, *numbers: int) -> dict[PeerId, PeerRecord]:
+    """The records, in which the peers with these numbers have another invitation."""
+    peers = [identity(number).peer_id for number in numbers]
+    return records | {peer: records[peer].model_copy(update={"certificate": invited.certify(peer)}) for peer in peers}
+
+
+def test_many_peers_of_one_invitation_count_as_one() -> None:
+    own = clock()
+    records = with_invitation(trainers(330.0, 330.0, *[1e6] * 5), ticket("one more"), 0)
+    own.follow(with_invitation(records, ticket("many"), *range(2, 7)))
+    assert own.position == pytest.approx(5.5)
+
+
+@pytest.mark.parametrize("has_end", [True, False])
+def test_public_peers_cannot_change_the_current_round(has_end: bool) -> None:
+    own = clock(has_end=has_end)
+    strangers = with_invitation(trainers(*[1e6] * 5), ticket("anyone", kind="public"), *range(5))
+    own.start(2, strangers, is_online=True)
+    own.follow(strangers)
+    assert own.position == 2.0
+
+
+def test_no_peer_counts_from_an_earlier_time_than_the_control_record() -> None:
+    control = Control(run=RUN, leader=ORGANISER.peer_id, started_at_s=NOW_S - 330.0)
+    own = RoundClock(round_s=ROUND_S, has_end=False, unix_time=lambda: NOW_S, control=lambda: control)
+    own.follow(trainers(1e6, 1e6, 1e6))
+    assert own.position == pytest.approx(5.5)
+
+
 def test_peers_with_slightly_different_start_times_agree_on_their_median() -> None:
     starts = (300.0, 310.0, 320.0)
     positions = set()
@@ -83,3 +132,14 @@ def test_peers_with_slightly_different_start_times_agree_on_their_median() -> No
         own.follow(others)
         positions.add(own.position)
     assert positions == {310.0 / ROUND_S}
+
+
+def test_not_even_all_trusted_peers_can_move_the_clock_far_into_the_future() -> None:
+    own = clock()
+    own.start(2, {}, is_online=True)
+    future = {
+        peer: r.model_copy(update={"sent_at_s": 9e10, "run_started_at_s": None})
+        for peer, r in trainers(0.0, 0.0, 0.0).items()
+    }
+    own.follow(future)
+    assert own.position == 2.0

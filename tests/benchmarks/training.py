@@ -200,8 +200,8 @@ class Join:
     def __init__(self, folder: Path) -> None:
         listen = "--listen=/ip4/127.0.0.1/tcp/0"
         self._bootstrap = _start("bootstrap", str(folder / "run.toml"), listen, f"--home={folder / 'home'}")
-        address = _wait_for(self._bootstrap, "serving")["addresses"][0]
-        self._peer = _start("join", f"--peer={address}", listen, f"--home={folder / 'peer'}", "--device=cpu")
+        link = _wait_for(self._bootstrap, "serving")["link"]
+        self._peer = _start("join", f"--peer={link}", listen, f"--home={folder / 'peer'}", "--device=cpu")
         _wait_for(self._peer, "listening")
         self.first_bytes = _memory(self._peer, "VmRSS")
         print("  join:", _wait_for(self._peer, "compiled", "log"), flush=True)  # without a compiler, it logs a warning

@@ -112,7 +112,7 @@ def ours(folder: Path, lines: Namespaces, *, step_s: float, minutes: float) -> J
         peers = []
         for index, log in enumerate(logs):
             padded = lines.program(index, functools.partial(padded_main, step_s, log))
-            arguments = ("join", f"--peer={bootstrap.address}", listen[index], "--threads=1")
+            arguments = ("join", f"--peer={bootstrap.link}", listen[index], "--threads=1")
             peers.append(swarm.start(f"peer-{index}", *arguments, program=padded))
         result = shares(logs, step_s=step_s, minutes=minutes)
         ok = [has_averaged(event) for peer in peers for event in list(peer.events) if event["event"] == "exchange"]

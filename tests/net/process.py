@@ -217,6 +217,11 @@ class NodeProcess:
         return self.wait_for("exchange", has_averaged, since=since, count=count)
 
     @property
+    def link(self) -> str:
+        """The link that a bootstrap node has printed."""
+        return str(self.wait_for("serving")["link"])
+
+    @property
     def address(self) -> str:
         """A multiaddress of the node."""
         return str(self.wait_for("listening" if self._command == "join" else "serving")["addresses"][0])

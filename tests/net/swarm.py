@@ -54,6 +54,7 @@ class RealSwarm:
         self._bootstrap: NodeProcess | None = None
         self._trainers: list[NodeProcess] = []
         self._all: list[NodeProcess] = []
+        self._link = ""
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
@@ -124,8 +125,12 @@ class RealSwarm:
             others = [f"--peer={node.address}" for node in self.live_trainers]
             manifest = str(self.folder / "run.toml")
             self._bootstrap = self.start("bootstrap", "bootstrap", manifest, LISTEN, "--http=127.0.0.1:0", *others)
-        assert self._bootstrap.address
+        self._link = self._bootstrap.link
         return self._bootstrap
+
+    def through(self, node: NodeProcess) -> tuple[str, str]:
+        """The options with which a new peer joins through `node`. The bootstrap node in the link may be dead by now."""
+        return f"--peer={self._link or self.bootstrap().link}", f"--peer={node.address}"
 
     def kill_bootstrap(self) -> None:
         """Kill the bootstrap node. The next call of `bootstrap` starts another."""
@@ -142,7 +147,7 @@ class RealSwarm:
         if missing > 0:
             via = self.live_trainers[0] if self.live_trainers else self.bootstrap()
             for _ in range(missing):
-                self.join(f"peer-{next(self._numbers)}", f"--peer={via.address}")
+                self.join(f"peer-{next(self._numbers)}", *self.through(via))
         marks = [(node, node.mark()) for node in self.live_trainers]
         for node, mark in marks:
             node.wait_for("exchange", since=mark)

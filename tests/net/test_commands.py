@@ -77,22 +77,27 @@ def test_an_address_at_which_another_peer_answers_is_refused(swarm: RealSwarm, t
     assert address in refusal(swarm, "join", f"--peer={address}", LISTEN, f"--home={tmp_path}")
 
 
+def test_an_address_without_an_invitation_is_refused(swarm: RealSwarm, tmp_path: Path) -> None:
+    line = refusal(swarm, "join", f"--peer={swarm.bootstrap().address}", LISTEN, f"--home={tmp_path}")
+    assert "this run needs an invitation" in line
+
+
 def test_a_port_in_use_is_named(swarm: RealSwarm, tmp_path: Path) -> None:
     node = swarm.bootstrap()
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         listen = f"--listen=/ip4/127.0.0.1/tcp/{port}"
-        line = refusal(swarm, "join", f"--peer={node.address}", listen, f"--home={tmp_path}")
+        line = refusal(swarm, "join", f"--peer={node.link}", listen, f"--home={tmp_path}")
         assert f"port {port}" in line
         http = f"--http=127.0.0.1:{port}"
-        line = refusal(swarm, "join", f"--peer={node.address}", LISTEN, http, f"--home={tmp_path}")
+        line = refusal(swarm, "join", f"--peer={node.link}", LISTEN, http, f"--home={tmp_path}")
         assert port in line
 
 
 def test_an_identity_that_another_process_uses_is_refused(swarm: RealSwarm) -> None:
     bootstrap = swarm.bootstrap()
     trainer = swarm.trainers(1)[0]
-    line = refusal(swarm, "join", f"--peer={bootstrap.address}", LISTEN, f"--home={trainer.home}")
+    line = refusal(swarm, "join", f"--peer={bootstrap.link}", LISTEN, f"--home={trainer.home}")
     assert "another process uses the identity" in line
     line = refusal(swarm, "bootstrap", str(swarm.folder / "run.toml"), LISTEN, f"--home={bootstrap.home}")
     assert "another process uses the identity" in line

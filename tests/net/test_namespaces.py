@@ -59,7 +59,7 @@ def pair(line: Namespaces, tmp_path: Path) -> Iterator[tuple[NodeProcess, NodePr
         programs = [line.program(index, main_with_pauses) for index in range(2)]
         manifest = str(tmp_path / "run.toml")
         bootstrap = swarm.start("bootstrap", "bootstrap", manifest, listen[0], program=programs[0])
-        via = f"--peer={bootstrap.address}"
+        via = f"--peer={bootstrap.link}"
         near, far = (
             swarm.start(name, "join", via, listen[index], "--threads=1", program=programs[index])
             for index, name in enumerate(("near", "far"))

@@ -7,7 +7,7 @@ import math
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -94,11 +94,10 @@ def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) 
         ]
         assert needed[0] > 1.1 * max(needed[1:])
         bootstrap = swarm.bootstrap()
-        options = (f"--peer={bootstrap.address}", f"--memory={1.05 * max(needed[1:]):.4f}")
+        options = (f"--peer={bootstrap.link}", f"--memory={1.05 * max(needed[1:]):.4f}")
         peers = [swarm.join(f"peer-{number}", *options) for number in range(3)]
         assert {peer.wait_for("stage")["stage"] for peer in peers} == {0, 1}
-        for stage in range(2):
-            bootstrap.wait_for("stage_archived", is_archive_of(stage))
+        bootstrap.wait_for("approved", lambda event: event["round"] == ROUNDS)
         assert all(peer.wait_for("summary")["finished"] for peer in peers)
         done = swarm.command("export", str(tmp_path / "exported"), f"--home={bootstrap.home}")
         assert done.returncode == 0, done.stderr
@@ -108,11 +107,6 @@ def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) 
     shapes = {name: tuple(parameter.shape) for name, parameter in initial.items()}
     trained = decode_weights((tmp_path / "exported" / "model.safetensors").read_bytes(), shapes)
     assert not any(torch.equal(trained[name], initial[name]) for name in initial)
-
-
-def is_archive_of(stage: int) -> Callable[[Event], bool]:
-    """A condition for `stage_archived` events: the last state of this stage."""
-    return lambda event: (event["stage"], event["round"]) == (stage, ROUNDS)
 
 
 # ---- peers that fail
@@ -126,7 +120,7 @@ def swarm(tmp_path: Path) -> Iterator[RealSwarm]:
 
 def start_peers(swarm: RealSwarm, *num_peers: int) -> dict[int, list[NodeProcess]]:
     """Start this many peers at each stage and wait until all train. Each can be told to fail (tests/net/faulty.py)."""
-    options = (f"--peer={swarm.bootstrap().address}", "--threads=1", "--http=127.0.0.1:0", LISTEN)
+    options = (f"--peer={swarm.bootstrap().link}", "--threads=1", "--http=127.0.0.1:0", LISTEN)
     run = Manifest.from_toml((swarm.folder / "run.toml").read_text()).run_id
     peers: dict[int, list[NodeProcess]] = {stage: [] for stage in range(len(num_peers))}
     for stage, number in ((stage, number) for stage, count in enumerate(num_peers) for number in range(count)):
@@ -232,9 +226,8 @@ def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm, source
     for peer in (swarm.bootstrap(), *held[1]):
         peer.kill()
     for keeper in held[0] if source == "neighbours" else ():
-        (listed,) = keeper.home.glob("runs/*/copies.json")
-        for copy in json.loads(listed.read_text()).values():
-            (keeper.home / "blobs" / copy["root"]).unlink()
+        (listed,) = keeper.home.glob("runs/*/copy.json")
+        (keeper.home / "blobs" / json.loads(listed.read_text())["ref"]["root"]).unlink()
     others = [*held[0], *held[2]]
     while not (rebuilt := [event for peer in others for event in events(peer, "stage_rebuilt")]):
         time.sleep(0.1)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.net
 
 def test_sigterm_before_the_first_step_ends_a_peer_without_a_traceback(swarm: RealSwarm) -> None:
     first = swarm.trainers(1)[0]
-    hasty = swarm.join("hasty", f"--peer={first.address}")
+    hasty = swarm.join("hasty", *swarm.through(first))
     assert hasty.address
     daemons = hasty.children()
     hasty.process.send_signal(signal.SIGTERM)
@@ -61,7 +61,7 @@ def close_terminal(swarm: RealSwarm, *arguments: str, after: bytes) -> int:
 def test_a_peer_whose_terminal_is_closed_saves_its_state_and_announces_that_it_leaves(swarm: RealSwarm) -> None:
     first = swarm.trainers(1)[0]
     home = swarm.folder / "in-a-terminal"
-    options = (f"--peer={first.address}", LISTEN, "--threads=1", f"--home={home}")
+    options = (*swarm.through(first), LISTEN, "--threads=1", f"--home={home}")
     assert close_terminal(swarm, "join", *options, after=b"Training from round") == 0
     (log,) = home.glob("runs/*/events.jsonl")
     events = [json.loads(line) for line in log.read_text().splitlines()]
@@ -97,7 +97,7 @@ def test_a_node_started_with_nohup_keeps_running_when_the_terminal_is_closed(swa
 
 STUB = """
 [ "$1" = init ] && exit
-[ "$1" = bootstrap ] && echo '{"event": "serving", "addresses": ["/ip4/127.0.0.1/tcp/1"]}'
+[ "$1" = bootstrap ] && echo '{"event": "serving", "link": "llmnode1"}'
 exec sleep 1000
 """
 

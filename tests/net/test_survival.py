@@ -16,9 +16,11 @@ from averaging.exchange import PROTOCOL, Offer, Propose
 from bootstrap.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_document
 from protocol.directory import validate_entry
 from protocol.errors import StreamClosedError, TransportError
+from protocol.gate import Gate
 from protocol.identity import Identity, PeerId, RunId
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
+from protocol.link import Link
 from protocol.transport import Stream
 from protocol.wire import read_frame, write_frame, write_message
 from tests.net.process import NodeProcess, has_averaged
@@ -65,7 +67,7 @@ def test_after_a_peer_was_killed_the_others_keep_averaging_and_it_can_continue(s
         node.wait_for("exchange", since=mark, count=3)
         node.wait_for_averaging(since=mark)
 
-    back = swarm.join(victim.name, f"--peer={survivors[0].address}")
+    back = swarm.join(victim.name, *swarm.through(survivors[0]))
     resumed = back.wait_for("resumed")
     assert resumed["round"] >= round_before
     assert resumed["tokens"] > 0
@@ -81,9 +83,9 @@ def test_a_new_peer_can_join_after_the_bootstrap_node_was_killed(swarm: RealSwar
     marks = [(node, node.mark()) for node in trainers]
     for node, mark in marks:
         node.wait_for_averaging(2, since=mark)
-        node.wait_for(("snapshot_published", "snapshot_kept"), since=mark)  # a joiner needs a snapshot that both offer
+        node.wait_for(("snapshot_published", "snapshot_kept"), since=mark)
 
-    late = swarm.join("late", f"--peer={trainers[0].address}")
+    late = swarm.join("late", *swarm.through(trainers[0]))
     adopted = late.wait_for("state_adopted")
     assert adopted["loss"] < FRESH_LOSS - 0.5
     assert late.wait_for("validation")["loss"] < FRESH_LOSS - 0.5
@@ -145,7 +147,7 @@ async def ends(stream: Stream) -> bool:
     return False
 
 
-async def test_a_trainer_survives_malformed_messages_to_its_exchange(swarm: RealSwarm, tmp_path: Path) -> None:
+async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: RealSwarm, tmp_path: Path) -> None:
     bootstrap = await asyncio.to_thread(swarm.bootstrap)
     victim, partner = await asyncio.to_thread(swarm.only, 2)
     run = RunId(bootstrap.wait_for("serving")["run"])
@@ -154,6 +156,7 @@ async def test_a_trainer_survives_malformed_messages_to_its_exchange(swarm: Real
         config=DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"], runtime_dir=swarm.temporary / "attacker"),
         validator=validate_entry,
     )
+    Gate(attacker).present(Link.decode(bootstrap.link).ticket.certify(attacker.peer_id))
     async with attacker:
         peer = await attacker.connect(victim.address)
         before_bytes = victim.rss_bytes

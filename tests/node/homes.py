@@ -1,11 +1,14 @@
 """Home folders with the files of an earlier session."""
 
+import json
 import shutil
 from pathlib import Path
 
 from model.formats.checkpoint import save_checkpoint
 from node.machine.home import Home, keep_manifest
+from node.peer.join import _remember_run
 from node.training.trainer import Trainer
+from protocol.signed_manifest import SignedManifest
 from tests.node.runs import Run
 
 
@@ -21,6 +24,13 @@ def left_home(folder: Path, run: Run, trainer: Trainer, *, num_checkpoints: int 
         tensors, meta = trainer.checkpoint(None)
         save_checkpoint(home.run(signed.manifest.run_id) / "checkpoints", tensors, meta, generation=round)
     return home
+
+
+def remember(home: Home, signed: SignedManifest, via: tuple[str, ...], *cached: str) -> Path:
+    """Leave the files of an earlier session, which joined through `via` and met the peers at `cached`."""
+    folder = _remember_run(home, signed, via)
+    (folder / "peers.json").write_text(json.dumps(cached))
+    return folder
 
 
 def newest_checkpoint(home: Home) -> Path:

@@ -8,13 +8,12 @@ from typing import Any
 
 from node.organiser.new_run import RunRequest, make_run
 from protocol.blobs import BlobStore
-from protocol.identity import Identity
 from protocol.manifest import Manifest
 from protocol.signed_manifest import SignedManifest
+from tests.protocol.samples import ORGANISER
 
 Run = tuple[SignedManifest, BlobStore]
 """A signed manifest, and a store with the run's blobs."""
-ORGANISER = Identity.generate(bytes(32))
 
 TINY: dict[str, Any] = {
     "model.vocab_size": 300,

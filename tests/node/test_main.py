@@ -1,7 +1,7 @@
 """Errors that the user can fix: the program prints one line on standard error and ends with exit code 1.
 
 Unreachable addresses, and ports and identities that are in use, are tested in tests/net/test_commands.py, the options
-of the commands in tests/node/cli/, and manifests that a volunteer downloads in tests/node/peer/test_join.py.
+of the commands in tests/node/cli/, and manifests that a volunteer downloads in tests/node/peer/test_find_run.py.
 """
 
 import asyncio

@@ -14,7 +14,8 @@ import torch
 from node.events.log import EventLog
 from node.machine.compute import Compute
 from node.machine.home import Home, keep_manifest
-from node.organiser.serve import serve
+from node.organiser.controls import Controls
+from node.organiser.serve import ServeOptions, serve
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.peer.summary import Summary
@@ -24,13 +25,14 @@ from protocol.blob_transfer import serve_blobs
 from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
 from protocol.identity import Identity, PeerId
+from protocol.invitations import Ticket
 from protocol.records import PeerRecord, SnapshotRef
 from protocol.signed_manifest import SignedManifest
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from tests.node.runs import ORGANISER, Run
-from tests.protocol.samples import identity, record
+from tests.node.runs import Run
+from tests.protocol.samples import ORGANISER, certificate, identity, record, ticket
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -109,8 +111,16 @@ class VirtualSwarm:
         for name in names or self.peers:
             self.peers[name].stop()
 
-    async def live(self, name: str, *, step_s: float = 1.0, call_s: float = 0.05, **options: Any) -> Summary:
-        """Run a peer until it leaves. `step_s` and `call_s` are those of StepCompute, `options` those of PeerOptions."""
+    async def live(
+        self, name: str, *, step_s: float = 1.0, call_s: float = 0.05, invited: Ticket | None = None, **options: Any
+    ) -> Summary:
+        """Run a peer until it leaves.
+
+        Args:
+            step_s, call_s: see StepCompute.
+            invited: the peer's invitation; by default a trusted one that all peers share.
+            options: those of PeerOptions.
+        """
         folder = self.folder(name)
         events, recorded = recording()
         self.recorded.setdefault(name, recorded)
@@ -121,6 +131,7 @@ class VirtualSwarm:
         async with MemoryTransport(self.network, own.peer_id, validator=validate_entry) as transport:
             resources = Resources(
                 identity=own,
+                certificate=(invited or ticket()).certify(own.peer_id),
                 transport=transport,
                 store=self.store(name),
                 events=events,
@@ -142,19 +153,35 @@ class VirtualSwarm:
         home = Home.at(self.folder("organiser"))
         folder = home.run(self.signed.manifest.run_id)
         keep_manifest(folder, self.signed)
+        events, self.recorded["organiser"] = recording()
         async with MemoryTransport(self.network, ORGANISER.peer_id, validator=validate_entry) as transport:
             resources = Resources(
                 identity=ORGANISER,
                 transport=transport,
                 store=self.store("organiser"),
-                events=EventLog(),
+                events=events,
                 folder=folder,
                 unix_time=self.network.now_s,
             )
-            serving = asyncio.create_task(serve(self.signed, resources, http=None, name="organiser"))
+            serving = asyncio.create_task(
+                serve(
+                    home,
+                    self.signed,
+                    resources,
+                    compute=VirtualCompute(seconds_per_call=0.05),
+                    options=ServeOptions(name="organiser"),
+                )
+            )
             yield home
             serving.cancel()
-            await asyncio.wait([serving])
+            with contextlib.suppress(asyncio.CancelledError):
+                await serving
+
+    def controls(self) -> Controls:
+        """The organiser's commands."""
+        return Controls(
+            Home.at(self.folder("organiser")), self.signed.manifest, ORGANISER, unix_time=self.network.now_s
+        )
 
     def store(self, name: str) -> BlobStore:
         """A peer's own copy of the run's blobs."""
@@ -202,13 +229,17 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def neighbourhood(folder: Path, num_nodes: int) -> AsyncIterator[list[Node]]:
-    """Nodes on one network. Most tests test the first and use the others as its peers."""
+async def neighbourhood(folder: Path, num_nodes: int, *, with_organiser: bool = False) -> AsyncIterator[list[Node]]:
+    """Nodes on one network. Most tests test the first and use the others as its peers.
+
+    Args:
+        with_organiser: whether the last node has the organiser's key.
+    """
     network = MemoryNetwork(link=LinkSpec(latency_s=0.01, bytes_per_s=1e8))
     async with contextlib.AsyncExitStack() as stack:
         nodes = []
         for number in range(num_nodes):
-            own = identity(number)
+            own = ORGANISER if with_organiser and number == num_nodes - 1 else identity(number)
             transport = MemoryTransport(network, own.peer_id, validator=validate_entry)
             await stack.enter_async_context(transport)
             store = BlobStore(folder / f"blobs-{number}")
@@ -221,6 +252,7 @@ def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: 
     """A session on this node, for testing single parts of a peer. Its service is not started."""
     resources = Resources(
         identity=node.identity,
+        certificate=certificate(node.peer),
         transport=node.transport,
         store=node.store,
         events=events,

@@ -18,6 +18,7 @@ from protocol.blobs import (
 )
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
+from protocol.invitations import Certificate, Kind, Ticket
 from protocol.manifest import Manifest
 from protocol.records import MAX_ROUND, PeerRecord
 from protocol.simulated.links import LinkSpec
@@ -29,6 +30,8 @@ Log = pytest.LogCaptureFixture
 P = ParamSpec("P")
 RUN = "ab" * 32
 SENT_AT_S = 1.7e9
+ORGANISER = Identity.generate(bytes(32))
+"""The organiser of the runs in tests/node/runs.py."""
 fuzz = settings(max_examples=200, database=None)
 
 
@@ -72,8 +75,20 @@ def manifest(organiser: Identity | None = None, **changes: Any) -> Manifest:
     return Manifest.model_validate(fields | changes)
 
 
+@functools.cache
+def ticket(name: str = "friends", *, kind: Kind = "trusted", run: str = RUN) -> Ticket:
+    """An invitation by ORGANISER whose key depends only on the name. `run` matters only for a public one."""
+    return Ticket.issue(ORGANISER, run=run, kind=kind, name=name, secret=hashlib.sha256(name.encode()).digest())
+
+
+@functools.cache
+def certificate(peer: PeerId) -> Certificate:
+    """A certificate from the trusted invitation that most tests use."""
+    return ticket().certify(peer)
+
+
 def record(own: Identity, **changes: Any) -> PeerRecord:
-    """A trainer's record."""
+    """A trusted trainer's record."""
     fields: dict[str, Any] = {
         "run": RUN,
         "peer": own.peer_id,
@@ -81,6 +96,7 @@ def record(own: Identity, **changes: Any) -> PeerRecord:
         "role": "trainer",
         "state": "training",
         "sent_at_s": SENT_AT_S,
+        "certificate": None if own == ORGANISER else certificate(own.peer_id),
     }
     return PeerRecord.model_validate(fields | changes)
 

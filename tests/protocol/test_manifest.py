@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -162,3 +163,20 @@ def test_the_error_names_the_field_with_the_bad_value(section: str, key: str, va
 )
 def test_impossible_combinations_are_explained(section: str, key: str, value: str, reason: str) -> None:
     assert reason in problem(toml(section, key, value))
+
+
+LOCAL = {"data": {"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0}}
+STAGES = {"pipeline": {"stages": 2}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        (LOCAL | STAGES, "could read the text from the activations"),
+        ({"is_open": True, **LOCAL}, "cannot be open"),
+        ({"is_open": True, **STAGES}, "cannot be open"),
+    ],
+)
+def test_combinations_that_endanger_local_data_or_the_model_are_refused(changes: dict[str, Any], reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
+        manifest(**changes)

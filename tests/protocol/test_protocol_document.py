@@ -9,8 +9,12 @@ from averaging.pairing import priority
 from bootstrap.document import MAX_DOCUMENT_BYTES
 from protocol.blob_transfer import BlobReply, BlobRequest
 from protocol.blobs import LEAF_BYTES, LeafList
+from protocol.control import MAX_CONTROL_BYTES, Approved, Control, Succession
 from protocol.directory import bucket_key
 from protocol.identity import Identity, RunId
+from protocol.invitations import Certificate, Invitation, Ticket
+from protocol.link import Link
+from protocol.transport import MAX_VALUE_BYTES
 from protocol.wire import MAX_MESSAGE_BYTES, encode_message, pack
 from tests.protocol.samples import RUN
 
@@ -27,13 +31,20 @@ def test_the_document_names_every_stream_and_the_right_limits() -> None:
     names = {name for text in sources for name in re.findall(r'PROTOCOL = "(/llm-node/[a-z-]+/\d)"', text)}
     assert len(names) > 3
     assert names <= set(re.findall(r"`(/llm-node/[a-z-]+/\d)`", TEXT))
-    for limit in (MAX_MESSAGE_BYTES, MAX_DOCUMENT_BYTES):
+    for limit in (MAX_MESSAGE_BYTES, MAX_DOCUMENT_BYTES, MAX_CONTROL_BYTES, MAX_VALUE_BYTES):
         assert f"{limit:,}" in TEXT
+
+
+def test_the_document_names_every_field_of_invitations_and_control_records() -> None:
+    for message in (Invitation, Certificate, Ticket, Control, Succession, Approved):
+        assert [name for name in message.model_fields if f"`{name}`" not in TEXT] == []
 
 
 def test_the_test_vectors_are_correct() -> None:
     run, zero, one = RunId(RUN), Identity.generate(bytes(32)), Identity.generate(b"\1" * 32)
     zeros = bytes(LEAF_BYTES)
+    ticket = Ticket.issue(zero, run=run, kind="public", name="x", secret=b"\1" * 32)
+    link = Link(run=run, addresses=[f"/ip4/192.0.2.1/tcp/1/p2p/{zero.peer_id}"], ticket=ticket)
     expected = {
         'payload digest of "llm-node"': payload_hash(b"llm-node").hexdigest(),
         "blob id of the empty blob": LeafList.of_leaves([]).blob,
@@ -48,6 +59,8 @@ def test_the_test_vectors_are_correct() -> None:
         "priority of seeds 00…00 and 01…01 in turn 7 of run abab…ab": (
             f"{priority(run.encode(), 7, zero.peer_id, one.peer_id):064x}"
         ),
+        'link to run abab…ab of seed 00…00 at /ip4/192.0.2.1/tcp/1, public, name "x", secret 01…01': link.encode(),
+        "signature in the certificate of seed 00…00 from that link": ticket.certify(zero.peer_id).signature.hex(),
     }
     vectors = TEXT.split("Test vectors\n")[1]
     assert dict(line.strip().split(" = ") for line in vectors.splitlines() if line.strip()) == expected

@@ -16,8 +16,10 @@ from node.cli.options import (
     NameOption,
     folder_option,
     host_port,
+    link_and_addresses,
     network_options,
 )
+from protocol.errors import UserError
 
 
 def join(
@@ -25,7 +27,8 @@ def join(
         list[str] | None,
         typer.Option(
             "--peer",
-            help="Address of any node of the run; may be repeated. Not needed to continue the run joined last.",
+            help="The link that you were sent, or the address of any node of an open run. Further addresses may be added. "
+            "Not needed to continue the run joined last.",
         ),
     ] = None,
     data: Annotated[
@@ -47,6 +50,10 @@ def join(
             "The model learns less from noisy training.",
         ),
     ] = 0.0,
+    follow: Annotated[
+        bool,
+        typer.Option("--follow", help="If the organiser starts a new run, join it without asking. Not with --data."),
+    ] = False,
     name: NameOption = "",
     http: HttpOption = None,
     listen: ListenOption = None,
@@ -98,7 +105,12 @@ def join(
 
     If the model is split into stages, this peer trains the one that most needs another peer, and moves if that changes.
     """
-    addresses = network_options(peer, listen, announce, port=0)
+    if follow and data is not None:
+        raise UserError(
+            "--follow cannot be used with --data, because only you decide which run sees your files; leave it out"
+        )
+    link, given = link_and_addresses(peer)
+    addresses = network_options(given, listen, announce, port=0)
     page = host_port(http)
     from node.cli import terminal
     from node.machine.home import Home
@@ -119,5 +131,6 @@ def join(
         saves_memory=save_memory,
         compiles=compiles,
         noise=noise,
+        follows=follow,
     )
-    terminal.run_join(place, DaemonConfig(runtime_dir=place.runtime, **addresses), options, as_json=events)
+    terminal.run_join(place, DaemonConfig(runtime_dir=place.runtime, **addresses), options, link=link, as_json=events)

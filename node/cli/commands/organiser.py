@@ -94,6 +94,10 @@ def init(
     heldout_tokens: Annotated[
         int, typer.Option("--heldout-tokens", help="Number of tokens kept for testing the model.")
     ] = 1 << 13,
+    is_open: Annotated[
+        bool,
+        typer.Option("--open", help="Let anyone who knows an address join, with the rights of a public invitation."),
+    ] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
     home: HomeOption = None,
 ) -> None:
@@ -119,10 +123,11 @@ def init(
         heldout_tokens=heldout_tokens,
         seed=seed,
         max_chars=max_chars,
+        is_open=is_open,
         overrides={"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or []),
     )
     report = TextReport()
-    made = make_run(request, BlobStore(place.blobs), report=report)
+    made = make_run(request, BlobStore(place.blobs), report=report, private=place.organiser_folder())
     try:
         write_atomically(manifest, [made.to_toml().encode()])
     except OSError as error:
@@ -139,7 +144,7 @@ def init(
 
 
 def bootstrap(
-    manifest: Annotated[Path, typer.Argument(help="Manifest made by `llm-node init`.")],
+    manifest: Annotated[Path | None, typer.Argument(help="Manifest made by `llm-node init`.")] = None,
     listen: ListenOption = None,
     announce: AnnounceOption = None,
     peer: Annotated[
@@ -147,20 +152,37 @@ def bootstrap(
     ] = None,
     http: HttpOption = None,
     name: NameOption = "bootstrap",
+    keep_gb: Annotated[
+        float,
+        typer.Option(
+            "--keep-gb", min=0.0, max=1e6, help="Disk space for older checkpoints. The last good ones are always kept."
+        ),
+    ] = 20.0,
+    take_over: Annotated[
+        bool,
+        typer.Option(
+            "--take-over", help="Lead the run that this home has joined last, as the organiser's named successor."
+        ),
+    ] = False,
     events: EventsOption = False,
     home: HomeOption = None,
 ) -> None:
-    """Publish a run: give volunteers an address to join, provide the data, and serve the status page.
+    """Publish a run: give volunteers a link to join, provide the data, and serve the status page.
 
-    This node also stores the newest weights, so `llm-node export` with the same --home writes the trained model. Let it run
+    This node also checks and keeps checkpoints, so `llm-node export` with the same --home writes the trained model. Let it run
     until the run has ended.
     """
+    if (manifest is None) != take_over:
+        raise UserError("name either the manifest that `llm-node init` wrote, or --take-over")
     addresses = network_options(peer, listen, announce, port=4001)
     page = host_port(http)
     from node.cli import terminal
-    from node.machine.home import Home
+    from node.machine.home import Home, kept_manifest, load_run
+    from node.organiser.serve import ServeOptions
     from protocol.libp2p.process import DaemonConfig
 
     place = Home.at(home)
     config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, **addresses)
-    terminal.run_bootstrap(place, manifest, config, http=page, name=name, as_json=events)
+    source = manifest or kept_manifest(load_run(place, None)[1])
+    options = ServeOptions(http=page, name=name, budget_bytes=int(keep_gb * 1e9))
+    terminal.run_bootstrap(place, source, config, options, as_json=events)

@@ -12,12 +12,16 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from node.cli.options import link_and_addresses
 from node.cli.output import say
 
 
 def status(
     peer: Annotated[
-        str, typer.Option("--peer", help="Address of a node that can be reached directly, such as the organiser's.")
+        str,
+        typer.Option(
+            "--peer", help="Address of a node that can be reached directly, such as the organiser's, or a link."
+        ),
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole status as JSON.")] = False,
     timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer.")] = 10.0,
@@ -26,7 +30,7 @@ def status(
     from node.cli.status_table import render_status
     from node.swarm.light_client import fetch_status
 
-    document = fetch_status(peer, timeout_s=timeout_s)
+    document = fetch_status([*link_and_addresses([peer])[1], peer][0], timeout_s=timeout_s)
     if as_json:
         say(json.dumps(document))
     else:

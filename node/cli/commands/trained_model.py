@@ -76,6 +76,12 @@ def export(
     adapter: Annotated[
         bool, typer.Option("--adapter", help="Write only the trained adapters of a run with --lora, for peft.")
     ] = False,
+    round: Annotated[
+        int | None,
+        typer.Option(
+            "--round", min=0, help="Write this one of the organiser's `llm-node checkpoints` [default: the newest]"
+        ),
+    ] = None,
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
@@ -86,7 +92,7 @@ def export(
     from node.machine.home import Home
     from node.results.trained_model import load_trained
 
-    trained = load_trained(Home.at(home), run)
+    trained = load_trained(Home.at(home), run, round=round)
     trained.export(folder, only_adapters=adapter)
     what, remedy = "model", "AutoModelForCausalLM.from_pretrained can load it."
     if adapter:

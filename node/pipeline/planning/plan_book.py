@@ -75,7 +75,7 @@ class PlanBook:
         self._refused: set[tuple[int, PeerId]] = set()
         self._data = b""
         self.newest: PlanDocument | None = None
-        transport.handle(PLAN_PROTOCOL, self.serve)
+        transport.handle(PLAN_PROTOCOL, self.serve, is_open=True)
 
     @property
     def number(self) -> int:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -21,10 +22,12 @@ from node.swarm.service import Resources
 from node.training.trainer import Trainer
 from protocol.directory import validate_entry
 from protocol.identity import Identity
+from protocol.invitations import Ticket
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 from tests.node.virtual_swarm import StepCompute
+from tests.protocol.samples import ticket
 from tests.protocol.uplinks import SharedUplinks
 
 P = ParamSpec("P")
@@ -40,17 +43,29 @@ LOSS_CHECK_STEPS = 1 / 12
 
 def train_peers(setup: Setup) -> Result:
     """Let the peers of a row train until the run ends."""
+    return train_swarm(RowSwarm(setup))
+
+
+def train_swarm(swarm: "RowSwarm") -> Result:
+    """Run a swarm in virtual time."""
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
     with mock.patch("node.training.rounds.EVALUATION_SHARE", 0.0):
-        return run_virtual(_Swarm(setup).train())
+        return run_virtual(swarm.train())
 
 
-class _Compute(StepCompute):
+def identity_of(number: int) -> Identity:
+    """The key of a row's peer."""
+    return Identity.generate(bytes([number + 1]) * 32)
+
+
+class CheckedCompute(StepCompute):
     """Also adds the time of the partners' loss checks to the next step."""
 
     def __init__(self, step_s: float) -> None:
         super().__init__(step_s, call_s=0.01)
         self._owed_s = 0.0
+        self.num_checks = 0
+        """Forward passes for loss checks."""
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         trainer = getattr(function, "__self__", None)
@@ -58,6 +73,7 @@ class _Compute(StepCompute):
             return await super().run(function, *args, **kwargs)
         with mock.patch.object(trainer.replica, "_loss", wraps=trainer.replica._loss) as loss:
             result = function(*args, **kwargs)
+        self.num_checks += loss.call_count
         self._owed_s += loss.call_count * LOSS_CHECK_STEPS * self._step_s
         return result
 
@@ -67,7 +83,9 @@ class _Compute(StepCompute):
         return await super().timed(function, *args, **kwargs)
 
 
-class _Swarm:
+class RowSwarm:
+    """The peers of one row."""
+
     def __init__(self, setup: Setup) -> None:
         self._setup, self._row, self._round_s = setup, setup.row, setup.manifest.sync.round_s
         self._network = SharedUplinks(lambda peer: setup.row.uplink_bytes_per_s, latency_s=LATENCY_S)
@@ -130,8 +148,8 @@ class _Swarm:
         return absences
 
     async def _take_part(self, number: int) -> None:
-        identity, events = Identity.generate(bytes([number + 1]) * 32), EventLog()
-        events.listen(self._count)
+        identity, events = identity_of(number), EventLog()
+        events.listen(functools.partial(self._count, number))
         folder = None
         if self._row.offline_share:  # only these peers need checkpoints
             folder = self._setup.folder / f"peer-{number}"
@@ -139,13 +157,14 @@ class _Swarm:
         async with MemoryTransport(self._network, identity.peer_id, validator=validate_entry) as transport:
             resources = Resources(
                 identity=identity,
+                certificate=self._ticket(number).certify(identity.peer_id),
                 transport=transport,
                 store=self._setup.store_of(number),
                 events=events,
                 folder=folder,
                 unix_time=self._network.now_s,
             )
-            compute = _Compute(self._round_s / self._row.steps[number])
+            compute = self._compute(number)
             options = PeerOptions(threads=1, precision="fp32")
             self._peers[number] = Peer(self._setup.signed, resources, compute=compute, options=options)
             try:
@@ -153,7 +172,14 @@ class _Swarm:
             finally:
                 self._sent_bytes += transport.traffic.sent_bytes
 
-    def _count(self, event: NodeEvent) -> None:
+    def _compute(self, number: int) -> CheckedCompute:
+        return CheckedCompute(self._round_s / self._row.steps[number])
+
+    def _ticket(self, number: int) -> Ticket:
+        """The invitation of a peer. All use the trusted link that `llm-node bootstrap` prints."""
+        return ticket()
+
+    def _count(self, number: int, event: NodeEvent) -> None:
         if isinstance(event, ExchangeEnded) and event.round < self._row.rounds:  # not the final averaging
             self._exchanges[event.outcome] += 1
 

@@ -18,7 +18,7 @@ from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.signed_manifest import SignedManifest
 from tests.benchmarks.speedup_runs.rows import Row
-from tests.node.runs import ORGANISER
+from tests.protocol.samples import ORGANISER
 
 PEERS_HELDOUT_TOKENS = 2049
 """Peers check snapshots on this part of the held-out set. On all of it, they would spend more time than on training."""

@@ -5,8 +5,10 @@ from dataclasses import replace
 from node.cli.bootstrap_view import BootstrapView
 from node.events.disk import DiskFailed
 from node.events.network import LeftAlone, RunPublished, SwarmChanged, WebPageStarted
+from protocol.identity import RunId
+from protocol.link import Link
 from tests.node.cli.consoles import plain, terminal, written
-from tests.protocol.samples import identity
+from tests.protocol.samples import RUN, identity, ticket
 
 SWARM = SwarmChanged(peers=3, training=2, round=7, val_loss=3.21, tokens_per_s=12_345.0)
 
@@ -15,15 +17,17 @@ def test_the_bootstrap_node_prints_the_command_for_joining_the_swarm_and_warning
     console = plain()
     view = BootstrapView(console)
     address = f"/ip4/192.0.2.1/tcp/4001/p2p/{identity(5).peer_id}"
+    link = Link(run=RunId(RUN), addresses=[address], ticket=ticket()).encode()
     with view:
         view(WebPageStarted(url="http://127.0.0.1:8080/"))
-        view(RunPublished(run="ab" * 32, name="tiny", addresses=[address]))
+        view(RunPublished(run=RUN, name="tiny", addresses=[address], link=link, is_open=False))
         view(SWARM)
         view(LeftAlone())
         view(DiskFailed(path="/x", reason="full"))
     lines = written(console).splitlines()
     assert lines[0] == "Status page: http://127.0.0.1:8080/"
-    assert f"  llm-node join --peer {address}" in lines, "the command must not be wrapped, so that it can be copied"
+    assert f"  llm-node join --peer {link}" in lines, "the command must not be wrapped, so that it can be copied"
+    assert f"  {address}" in lines
     assert lines[-2].endswith("2 of 3 peers training · round 7 · held-out loss 3.210 · 12.3k tokens/s")
     assert "warning: Cannot write /x" in lines[-1]
 

@@ -1,5 +1,6 @@
 """The lines that `join` prints at the beginning and at the end."""
 
+import re
 from dataclasses import fields
 
 import pytest
@@ -13,16 +14,17 @@ from tests.node.runs import Run, changed
 def test_the_description_of_a_run(run: Run) -> None:
     manifest = run[0].manifest
     lines = run_lines(manifest)
-    assert len(lines) == 4
+    assert len(lines) == 5
     assert all(len(line) <= 80 for line in lines)
     assert lines[0] == f"Run tiny, signed by {manifest.organiser}"
     tokens = count(manifest.data.train_tokens)  # depends on the version of Python, whose sources are the text
     assert lines[1] == f"Model: 18.9k parameters, 1 layer, width 32; data: {tokens} tokens (files)"
     assert lines[2] == f"6 rounds of 3 s; up to 4 partners each; run id {manifest.run_id[:8]}…"
     assert lines[3] == "Traffic: up to 2.22 GB a day each way (281 MB per partner, 1.09 GB snapshots)"
+    assert re.fullmatch(r"Download at the start: about 2\d\d kB; disk space: up to 32\d MB", lines[4])
     signed, _ = changed(run, model__num_layers=4, pipeline__stages=4, pipeline__skip_ratio=0.25)
     assert run_lines(signed.manifest)[2] == "Split into 4 stages; a peer trains one, a micro-batch visits 3"
-    assert "activations" in run_lines(signed.manifest)[-1]
+    assert "activations" in run_lines(signed.manifest)[-2]
 
 
 @pytest.mark.parametrize(

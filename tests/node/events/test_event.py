@@ -26,6 +26,7 @@ VALUES: dict[str, Any] = {
     "complete": True,
     "donors": 3,
     "fallback": True,
+    "freed_bytes": 1_234_567,
     "iteration_s": 6.04,
     "loss": 3.25,
     "outcome": "averaged",
@@ -100,9 +101,19 @@ def test_long_ids_are_cut_to_their_first_digits() -> None:
     assert message.text.startswith("Cannot write /home/x/runs/abababababab…/events.jsonl: full")
 
 
-@pytest.mark.parametrize(("agreed", "words"), [(True, "all peers hold the same model"), (False, "no model in common")])
-def test_the_message_at_the_end_of_a_run_says_whose_model_this_peer_holds(agreed: bool, words: str) -> None:
-    message = RunFinished(agreed=agreed, loss=3.25).describe()
+@pytest.mark.parametrize(
+    ("holders", "sees_all", "words"),
+    [
+        (4, True, "all peers hold the same model"),
+        (4, False, "4 of the 4 peers that this peer sees hold the same model"),
+        (2, True, "2 of the 4 peers hold the same model"),
+        (1, True, "no model in common"),
+    ],
+)
+def test_the_message_at_the_end_of_a_run_says_whose_model_this_peer_holds(
+    holders: int, sees_all: bool, words: str
+) -> None:
+    message = RunFinished(agreed=holders > 1, holders=holders, peers=4, sees_all=sees_all, loss=3.25).describe()
     assert message is not None
     assert words in message.text
     assert "3.250" in message.text

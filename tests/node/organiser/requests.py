@@ -4,7 +4,8 @@ from pathlib import Path
 from typing import Any
 
 from node.organiser.new_run import RunRequest
-from tests.node.runs import ORGANISER, TINY
+from tests.node.runs import TINY
+from tests.protocol.samples import ORGANISER
 
 
 def request(folder: Path, *, settings: dict[str, Any] | None = None, **changes: Any) -> RunRequest:

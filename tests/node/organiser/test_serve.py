@@ -11,13 +11,13 @@ import pytest
 
 from node.events.network import NoPublicAddress
 from node.machine.home import Home
-from node.organiser.serve import read_manifest, serve_run
+from node.organiser.serve import ServeOptions, read_manifest, serve_run
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.node.runs import ORGANISER, Run
+from tests.node.runs import Run
 from tests.protocol.nodes import transport_in
-from tests.protocol.samples import eventually, virtual
+from tests.protocol.samples import ORGANISER, eventually, virtual
 
 CASES = [
     (["10.0.0.5"], [], True),
@@ -42,12 +42,13 @@ async def test_the_organiser_is_warned_if_only_the_local_network_can_reach_the_n
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, hosts: list[str], announce: list[str], is_warned: bool
 ) -> None:
     transport, events = MemoryTransport(MemoryNetwork(), ORGANISER.peer_id), Mock()
-    addresses = ([f"/ip4/{host}/tcp/1"] for host in itertools.chain(hosts, itertools.repeat(hosts[-1])))
+    each_time = itertools.chain(hosts, itertools.repeat(hosts[-1]))
+    addresses = ([f"/ip4/{host}/tcp/1/p2p/{ORGANISER.peer_id}"] for host in each_time)
     monkeypatch.setattr(transport, "addresses", AsyncMock(side_effect=addresses))
     monkeypatch.setattr("node.organiser.serve.Libp2pTransport", lambda **_: transport)
     node = *home_and_manifest(tmp_path, run), DaemonConfig(runtime_dir=tmp_path, announce=announce)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(serve_run(*node, http=None, name="", events=events), timeout=30)
+        await asyncio.wait_for(serve_run(*node, ServeOptions(), events=events), timeout=30)
     assert (NoPublicAddress() in [call.args[0] for call in events.emit.call_args_list]) == is_warned
 
 
@@ -61,7 +62,7 @@ async def test_a_node_with_a_new_address_finds_the_peers_of_its_last_session(tmp
 
         (home.run(read_manifest(path).run_id) / "peers.json").write_text(json.dumps(["!", *await peer.addresses()]))
         config = DaemonConfig(runtime_dir=home.runtime, listen=["/ip4/127.0.0.1/tcp/0"])
-        serving = asyncio.ensure_future(serve_run(home, path, config, http=None, name="", events=Mock()))
+        serving = asyncio.ensure_future(serve_run(home, path, config, ServeOptions(), events=Mock()))
         await eventually(is_found)
         assert not serving.done()
         serving.cancel()

@@ -9,6 +9,7 @@ import torch
 
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.results.trained_model import load_trained
+from node.state.approved import read_approved
 from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError, first_leaf
 from tests.node.peer.outcomes import NAMES, assert_one_model
@@ -90,7 +91,8 @@ async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_repla
     trained = load_trained(home, None)
     assert trained.round == 6
     assert torch.equal(torch.cat([p.detach().flatten() for p in trained.model.parameters()]), swarm.weights("a"))
-    assert len(BlobStore(home.blobs).blobs()) == len(run[1].blobs()) + 1, "older copies must be deleted"
+    approved = {each.approved.parts[0].root for each in read_approved(home.run(swarm.signed.manifest.run_id))}
+    assert set(BlobStore(home.blobs).blobs()) == {*run[1].blobs(), *approved}, "other snapshots must be deleted"
 
 
 @pytest.mark.parametrize("event", ["exchange", "final_averaging"])

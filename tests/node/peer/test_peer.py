@@ -14,9 +14,9 @@ from protocol.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.peer.outcomes import NAMES, assert_one_model
-from tests.node.runs import ORGANISER, Run, changed
+from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.samples import virtual
+from tests.protocol.samples import ORGANISER, virtual
 
 
 def test_the_owner_can_choose_how_a_peer_trains_and_its_measurements_are_kept(
@@ -104,7 +104,7 @@ def test_a_run_whose_peers_all_slept_continues_where_it_stopped(
 
 
 @virtual
-async def test_a_peer_leaves_when_the_organiser_has_started_a_new_run(
+async def test_when_the_organiser_has_started_a_new_run_only_peers_that_may_follow_leave(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.peer.peer.NEW_RUN_S", 4.0)
@@ -112,10 +112,17 @@ async def test_a_peer_leaves_when_the_organiser_has_started_a_new_run(
     new = SignedManifest.sign(run[0].manifest.model_copy(update={"name": "new"}), ORGANISER)
     async with MemoryTransport(swarm.network, ORGANISER.peer_id) as organiser, asyncio.TaskGroup() as tasks:
         publish_manifest(organiser, swarm.signed)
-        tasks.create_task(swarm.live("a"))
+        follower = tasks.create_task(swarm.live("a", follows=True))
+        tasks.create_task(swarm.live("stays"))
         await swarm.until("a", "step", round=4)
         assert not swarm.events("a", "new_run")
         publish_manifest(organiser, new)
+        await asyncio.wait_for(follower, 30.0)
+        await asyncio.sleep(15.0)
+        assert "stays" not in swarm.summaries
+        swarm.stop("stays")
+    assert swarm.events("stays", "new_run_not_joined") == [{"name": "new"}]
+    assert not swarm.summaries["stays"].is_replaced
     assert (swarm.events("a", "new_run"), swarm.summaries["a"].is_replaced) == ([{"name": "new"}], True)
 
 

@@ -26,9 +26,12 @@ from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.manifest import Manifest
+from protocol.records import SnapshotRef
 from protocol.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
-from tests.node.runs import ORGANISER, TINY, Run, write_corpus
+from tests.node.runs import TINY, Run, write_corpus
+from tests.node.state.archives import approve
+from tests.protocol.samples import ORGANISER
 
 END = "<|end|>"
 SETTINGS = {name: value for name, value in TINY.items() if not name.startswith("model.")}
@@ -121,7 +124,7 @@ def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) 
     settings = SETTINGS | {"sync.total_rounds": 4, "inner.warmup_rounds": 0.0, "inner.lora_rank": rank}
     with RealSwarm(tmp_path, settings, model=model) as swarm:
         bootstrap = swarm.bootstrap()
-        peers = [swarm.join(f"peer-{number}", f"--peer={bootstrap.address}") for number in range(3)]
+        peers = [swarm.join(f"peer-{number}", f"--peer={bootstrap.link}") for number in range(3)]
         losses = [peer.wait_for("summary")["val_loss_end"] for peer in peers]
         done = swarm.command("export", str(tmp_path / "exported"), f"--home={peers[0].home}")
         assert done.returncode == 0, done.stderr
@@ -240,8 +243,7 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
         save_checkpoint(folder / "checkpoints", tensors, meta, generation=1)
     else:
         states = [StageTrainer(signed.manifest, stage=stage, store=store).snapshot() for stage in range(stages)]
-        refs = {n: {"round": 1, "root": store.put(data)} for n, data in enumerate(states)}
-        (folder / "stages.json").write_text(json.dumps(refs))
+        approve(folder, [SnapshotRef(round=1, root=store.put(data)) for data in states])
     trained = load_trained(home, None)
     trained.export(tmp_path / "adapters", only_adapters=True)
     trained.export(tmp_path / "whole")

@@ -47,7 +47,7 @@ def staged_manifest(stages: int = 3, *, total_rounds: int = 0, **pipeline: Any) 
             "organiser": peer_id(0),
             "model": CONFIG,
             "tokenizer": {"blob": "0" * 64},
-            "data": {"kind": "local", "heldout": "0" * 64, "heldout_tokens": 512, "train_tokens": 0},
+            "data": {"kind": "files", "index": "0" * 64, "heldout": "0" * 64, "heldout_tokens": 512, "train_tokens": 0},
             "inner": {"lr": 0.01, "sequence_tokens": TOKENS, "step_sequences": 4},
             "sync": {"total_rounds": total_rounds},
             "pipeline": {"stages": stages, "microbatch_sequences": SEQUENCES} | pipeline,

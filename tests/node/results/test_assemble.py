@@ -1,4 +1,4 @@
-"""The whole model is assembled from the copies of its stages."""
+"""The whole model is assembled from the stages of an approved checkpoint."""
 
 import itertools
 from pathlib import Path
@@ -15,11 +15,11 @@ from node.results.trained_model import TrainedModel
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from tests.node.state.archives import MANIFEST, archive, publish
+from tests.node.state.archives import MANIFEST, approve, publish
 
 
-def test_the_whole_model_is_assembled_from_copies_of_its_stages(store: BlobStore, tmp_path: Path) -> None:
-    archive(store, tmp_path, [publish(store, stage, round=4 + stage) for stage in range(3)])
+def test_the_whole_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:
+    approve(tmp_path, [publish(store, stage, round=4 + stage).snapshots[0] for stage in range(3)])
     weights, round = assemble(MANIFEST, tmp_path, store)
     whole = Transformer(MANIFEST.model)
     initialise(whole, MANIFEST.initial_state.seed)
@@ -46,26 +46,34 @@ def test_the_trained_model_can_compute_without_some_stages() -> None:
 
 
 @pytest.mark.parametrize("num_replacements", [1, 5])
-def test_the_model_can_be_assembled_while_a_bootstrap_node_replaces_the_copies(
+def test_the_model_can_be_assembled_while_a_bootstrap_node_replaces_the_checkpoint(
     store: BlobStore, tmp_path: Path, num_replacements: int
 ) -> None:
-    """All copies are replaced each time before one of the first few is opened."""
+    """The checkpoint is replaced and deleted each time before one of the first few files is opened."""
     rounds = iter(range(1, num_replacements + 2))
 
     class ReplacedStore(BlobStore):
         def path(self, blob: BlobId) -> Path:
             for round in itertools.islice(rounds, 1):
-                archive(store, tmp_path, [publish(store, stage, round=round, value=round) for stage in range(3)])
+                for old in store.blobs():
+                    store.remove(old)
+                approve(tmp_path, [publish(store, stage, round=round, value=round).snapshots[0] for stage in range(3)])
             return super().path(blob)
 
     ReplacedStore(store.root).path(BlobId("0" * 64))
     weights, round = assemble(MANIFEST, tmp_path, ReplacedStore(store.root))
+    assert round == num_replacements + 1
     assert {float(value) for tensor in weights.values() for value in tensor.flatten()} == {float(round)}
 
 
-def test_a_missing_copy_is_reported(store: BlobStore, tmp_path: Path) -> None:
-    records = [publish(store, stage, round=4) for stage in range(3)]
-    archive(store, tmp_path, records)
-    store.remove(BlobId(records[1].snapshots[0].root))
+def test_a_home_without_an_approved_checkpoint_is_reported(store: BlobStore, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="no approved model of tiny; use the home of the bootstrap node"):
+        assemble(MANIFEST, tmp_path, store)
+
+
+def test_a_missing_stage_is_reported(store: BlobStore, tmp_path: Path) -> None:
+    parts = [publish(store, stage, round=4).snapshots[0] for stage in range(3)]
+    approve(tmp_path, parts)
+    store.remove(BlobId(parts[1].root))
     with pytest.raises(UserError, match=r"is not in .*; fetch it first"):
         assemble(MANIFEST, tmp_path, store)

@@ -13,15 +13,15 @@ import torch
 from safetensors.torch import load_file
 
 from model.tokenizer import Tokenizer
-from node.machine.home import Home, keep_manifest
-from node.results.trained_model import load_run, load_trained
+from node.machine.home import Home, keep_manifest, load_run
+from node.results.trained_model import load_trained
 from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.signed_manifest import SignedManifest
 from tests.node.homes import left_home
-from tests.node.runs import ORGANISER, Run
-from tests.protocol.samples import flip_bit
+from tests.node.runs import Run
+from tests.protocol.samples import ORGANISER, flip_bit
 
 
 @pytest.fixture

@@ -1,24 +1,27 @@
-"""Snapshots of the stages of a small model, and archives that collect them."""
+"""Snapshots of the stages of a small model, and the copies of them that stage peers and the organiser keep."""
 
-import asyncio
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import cast
 
-from node.events.log import EventLog
 from node.pipeline.trainer import StageTrainer
+from node.state.approved import KeptCheckpoint, write_approved
 from node.state.archive import Archive
 from node.swarm.service import Resources
+from protocol.blob_transfer import serve_blobs
 from protocol.blobs import BlobStore
+from protocol.control import Approved, Control
 from protocol.directory import Directory
 from protocol.identity import BlobId
 from protocol.records import PeerRecord, SnapshotRef
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.pipeline.records import FixedView, identity, peer_id, record
 from tests.node.pipeline.stages import staged_manifest
+from tests.node.virtual_swarm import recording
 
 MANIFEST = staged_manifest(3)
+CONTROL = Control.initial(MANIFEST)
 
 
 def publish(store: BlobStore, stage: int, *, round: int, value: float | None = None, data: bytes = b"") -> PeerRecord:
@@ -37,20 +40,45 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
 
 
 def archive(
-    store: BlobStore, folder: Path, records: Sequence[PeerRecord], *, stages: Sequence[int] | None = None
-) -> tuple[Archive, list[tuple[str, int | None]]]:
-    """Create an archive and let it collect the snapshots in these records.
+    store: BlobStore,
+    folder: Path,
+    records: Sequence[PeerRecord],
+    *,
+    donor: BlobStore,
+    stage: int = 1,
+    in_use: Collection[str] = (),
+) -> list[str]:
+    """Start an archive, and let it poll once for each of these records of the stage's peer.
+
+    Args:
+        records: of any stages. Those of other stages are in the directory all the time.
+        donor: the store of the stage's peer.
 
     Returns:
-        The archive, and its events with the stage of each.
+        The names of the archive's events.
     """
-    events, emitted = EventLog(), list[tuple[str, int | None]]()
-    events.listen(lambda event: emitted.append((event.NAME, asdict(event).get("stage"))))
-    transport = MemoryTransport(MemoryNetwork(), peer_id(9))
-    resources = Resources(identity=identity(9), transport=transport, store=store, events=events, folder=folder)
-    made = Archive(MANIFEST, resources, cast(Directory, FixedView(*records)), stages=stages)
-    asyncio.run(made.poll())
-    return made, emitted
+    events, recorded = recording()
+
+    async def poll() -> None:
+        network, view = MemoryNetwork(), FixedView(*records)
+        async with MemoryTransport(network, peer_id(9)) as own, MemoryTransport(network, peer_id(stage + 1)) as other:
+            serve_blobs(other, donor)
+            resources = Resources(identity=identity(9), transport=own, store=store, events=events, folder=folder)
+            made = Archive(MANIFEST, resources, cast(Directory, view), stage=stage, control=lambda: CONTROL)
+            for newest in [each for each in records if each.stage == stage]:
+                view.records[other.peer_id] = newest
+                await made.poll(in_use=in_use)
+
+    run_virtual(poll())
+    return [name for name, _ in recorded]
+
+
+def approve(folder: Path, parts: Sequence[SnapshotRef]) -> None:
+    """Make these snapshots, one for each stage, the only approved checkpoint in the folder of a run."""
+    approved = Approved(parts=list(parts), loss=None)
+    write_approved(
+        folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
+    )
 
 
 def kept(store: BlobStore, *records: PeerRecord) -> list[bool]:

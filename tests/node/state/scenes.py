@@ -1,7 +1,7 @@
 """A tested peer among nodes that offer snapshots."""
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +12,12 @@ from node.state.joining import Joining
 from node.state.sharing import Sharing
 from node.state.snapshots import Snapshots
 from node.training.trainer import Trainer
+from protocol.control import Approved, pack_control
 from protocol.directory import Directory
 from protocol.records import SnapshotRef
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import Node, neighbourhood, recording, session_of
-from tests.protocol.samples import record
+from tests.protocol.samples import ORGANISER, record, ticket
 
 
 class SyncScene:
@@ -34,15 +35,24 @@ class SyncScene:
         self._sequence = 0
 
     async def publish(
-        self, offers: dict[int, list[SnapshotRef]], *, round: int = 8, level: int = 0, **changes: str
+        self,
+        offers: dict[int, list[SnapshotRef]],
+        *,
+        round: int = 8,
+        level: int = 0,
+        public: Collection[int] = (),
+        **changes: Any,
     ) -> None:
-        """Publish new records of other trainers. `offers` holds the snapshots that each lists, by its node number."""
+        """Publish new records of other trainers. `offers` holds the snapshots that each lists, by its node number. The
+        nodes in `public` have a public invitation."""
         self._sequence += 1
         for number, refs in offers.items():
             node = self.nodes[number]
             directory = Directory(dht=node.transport.dht, identity=node.identity, run=self.manifest.run_id)
             directory.level = level
             fields = {"sequence": self._sequence, "sent_at_s": node.transport.network.now_s()} | changes
+            if number in public:
+                fields["certificate"] = ticket("anyone", kind="public", run=self.manifest.run_id).certify(node.peer)
             own = record(node.identity, run=self.manifest.run_id, round=round, snapshots=refs, **fields)
             assert await directory.publish(own)
 
@@ -51,6 +61,12 @@ class SyncScene:
         await self.publish(offers, **options)
         await self.session.service.directory.refresh()
         await self.sharing.keep_copies()
+
+    def approve(self, ref: SnapshotRef) -> None:
+        """Give the tested peer a control record that approves this snapshot."""
+        old = self.session.control
+        new = old.model_copy(update={"number": old.number + 1, "approved": Approved(parts=[ref], loss=None)})
+        assert self.session.service.membership.update(pack_control(new, ORGANISER))
 
     async def start(self) -> int | None:
         """Start the tested peer."""

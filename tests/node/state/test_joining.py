@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import random
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,23 +13,22 @@ from node.training.trainer import Trainer
 from protocol.blobs import LEAF_BYTES, LeafList
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId
-from protocol.signed_manifest import SignedManifest
 from protocol.simulated.links import LinkSpec
-from tests.node.runs import ORGANISER, Run
+from tests.node.runs import Run
 from tests.node.state.scenes import SyncScene, among
 from tests.node.virtual_swarm import neighbourhood, reference
 from tests.protocol.samples import set_link, virtual
 
 
 @virtual
-async def test_a_new_peer_takes_the_newest_snapshot_with_enough_votes_and_a_good_loss(
+async def test_a_new_peer_takes_the_newest_snapshot_of_a_trusted_peer_that_has_a_good_loss(
     run: Run, trainer: Trainer, tmp_path: Path
 ) -> None:
     async with among(run, trainer, tmp_path, 5) as scene:
         bad = reference(9, scene.weights(30.0), *scene.nodes[1:4])
         good = reference(8, scene.weights(1.01), *scene.nodes[1:4])
-        lie = reference(10**9, scene.weights(0.99), scene.nodes[4])
-        await scene.publish({1: [good, bad], 2: [good, bad], 3: [good, bad], 4: [lie]}, round=9)
+        lie = reference(9, scene.weights(0.99), scene.nodes[4])
+        await scene.publish({1: [good, bad], 2: [good, bad], 3: [good, bad], 4: [lie]}, round=9, public=[4])
         expected = trainer.replica.base * 1.01
         assert await scene.start() is None
         assert torch.equal(trainer.replica.base, expected)
@@ -123,9 +121,9 @@ async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
     run: Run, trainer: Trainer, tmp_path: Path, round: int
 ) -> None:
     assert run[0].manifest.sync.total_rounds == 6
-    async with neighbourhood(tmp_path, 2) as nodes:
+    async with neighbourhood(tmp_path, 2, with_organiser=True) as nodes:
         scene = SyncScene(run, trainer, nodes, tmp_path)
-        nodes[1] = replace(nodes[1], identity=ORGANISER)
+        scene.approve(reference(round, scene.weights(1.01), nodes[1]))
         await scene.publish({1: []}, round=round, level=3, role="bootstrap", state="serving")  # in another bucket
         with pytest.raises(UserError, match="ended after 6 rounds") if round == 6 else contextlib.nullcontext():
             await scene.start()
@@ -135,17 +133,17 @@ async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
 async def test_if_nobody_trains_a_new_peer_waits_until_it_can_copy_the_weights_from_the_organiser(
     run: Run, trainer: Trainer, tmp_path: Path
 ) -> None:
-    async with neighbourhood(tmp_path, 2) as nodes:
-        manifest = run[0].manifest.model_copy(update={"organiser": nodes[1].peer})
-        scene = SyncScene((SignedManifest.sign(manifest, nodes[1].identity), run[1]), trainer, nodes, tmp_path)
+    async with neighbourhood(tmp_path, 2, with_organiser=True) as nodes:
+        scene = SyncScene(run, trainer, nodes, tmp_path)
         copy = reference(4, scene.weights(1.01), nodes[1])
+        scene.approve(copy)
         data = nodes[1].store.read(BlobId(copy.root))
         nodes[1].store.remove(BlobId(copy.root))
-        await scene.publish({1: [copy]}, round=4, role="bootstrap", state="serving")
+        await scene.publish({1: []}, round=4, role="bootstrap", state="serving")
         starting = asyncio.create_task(scene.start())
         await asyncio.sleep(13.0)
         nodes[1].store.put(data)
-        await scene.publish({1: [copy]}, round=4, role="bootstrap", state="serving")
+        await scene.publish({1: []}, round=4, role="bootstrap", state="serving")
         await starting
         assert scene.snapshots.held == [copy]
 

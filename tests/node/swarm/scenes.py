@@ -40,8 +40,13 @@ class ServiceScene:
 
 
 @contextlib.asynccontextmanager
-async def scene(run: Run, tmp_path: Path, num_nodes: int, *, folder: Path | None = None) -> AsyncIterator[ServiceScene]:
-    async with neighbourhood(tmp_path, num_nodes) as nodes, contextlib.AsyncExitStack() as stack:
+async def scene(
+    run: Run, tmp_path: Path, num_nodes: int, *, folder: Path | None = None, with_organiser: bool = False
+) -> AsyncIterator[ServiceScene]:
+    async with (
+        neighbourhood(tmp_path, num_nodes, with_organiser=with_organiser) as nodes,
+        contextlib.AsyncExitStack() as stack,
+    ):
         made = ServiceScene(run, nodes, folder)
         for service in made.services:
             await stack.enter_async_context(service.running())

@@ -13,9 +13,9 @@ from node.events.logged import LogToEvents
 from node.swarm.contact import PATIENCE_S
 from node.swarm.service import HEARTBEAT_S
 from protocol.errors import TransportError
-from tests.node.runs import ORGANISER, Run
+from tests.node.runs import Run
 from tests.node.swarm.scenes import scene
-from tests.protocol.samples import virtual
+from tests.protocol.samples import ORGANISER, virtual
 
 
 @virtual

@@ -6,10 +6,12 @@ from unittest.mock import patch
 
 from node.swarm.service import HEARTBEAT_S
 from protocol.directory import Directory
-from protocol.signed_manifest import SignedManifest
 from tests.node.runs import Run
 from tests.node.swarm.scenes import scene
 from tests.protocol.samples import identity, record, virtual
+
+FAR = 3
+"""The number of an identity whose bucket at level 1 is not that of the organiser."""
 
 
 @virtual
@@ -22,11 +24,12 @@ async def test_the_status_is_renewed_after_the_clock_was_set_back(run: Run, tmp_
 
 @virtual
 async def test_the_status_of_the_organisers_node_includes_peers_in_other_buckets(run: Run, tmp_path: Path) -> None:
-    manifest = run[0].manifest.model_copy(update={"organiser": identity(0).peer_id})
-    async with scene((SignedManifest.sign(manifest, identity(0)), run[1]), tmp_path, 2) as here:
-        far = Directory(dht=here.nodes[1].transport.dht, identity=identity(2), run=here.run)
+    async with scene(run, tmp_path, 2, with_organiser=True) as here:
+        volunteer, organiser = here.nodes[0].transport, here.services[1]
+        far = Directory(dht=volunteer.dht, identity=identity(FAR), run=here.run)
         far.level = 1
-        await far.publish(record(identity(2), run=here.run, sent_at_s=here.nodes[1].transport.network.now_s()))
+        await far.publish(record(identity(FAR), run=here.run, sent_at_s=volunteer.network.now_s()))
         await asyncio.sleep(3.5 * HEARTBEAT_S)
-        assert {peer["peer"] for peer in here.services[0].status()["peers"]} == {identity(n).peer_id for n in range(3)}
-        assert identity(2).peer_id not in here.services[0].directory.peers
+        expected = {identity(FAR).peer_id, *(node.peer for node in here.nodes)}
+        assert {peer["peer"] for peer in organiser.status()["peers"]} == expected
+        assert identity(FAR).peer_id not in organiser.directory.peers

@@ -1,16 +1,18 @@
 """Where training batches come from, also when data is missing or damaged."""
 
 import asyncio
+import json
 import os
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
 import torch
 
 from model.data.shards import ShardIndex, token_dtype
-from node.training.batches import RETRY_S, LocalSource, ShardSource, open_source
+from node.training.batches import MAX_DOWNLOADS, RETRY_S, LocalSource, ShardSource, open_source
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, TransportError, UserError
 from protocol.identity import BlobId
@@ -18,7 +20,7 @@ from protocol.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run, write_corpus
 from tests.node.virtual_swarm import neighbourhood, recording, session_of
-from tests.protocol.samples import flip_bit, identity, manifest, virtual
+from tests.protocol.samples import flip_bit, identity, manifest, stall, virtual
 
 PEER = identity(0).peer_id
 NUM_SHARDS = 6
@@ -135,20 +137,47 @@ async def test_while_the_assigned_shard_is_missing_another_one_is_used(shelf: Sh
 
 
 @pytest.mark.parametrize("is_organiser", [False, True])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_SHARDS", 2), ("MAX_STORED_BYTES", 2500)])
 @virtual
 async def test_only_the_newest_shards_stay_on_disk(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, is_organiser: bool
+    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, is_organiser: bool, limit: str, value: int
 ) -> None:
     """But the organiser's shards may be the only ones."""
-    monkeypatch.setattr("node.training.batches.MAX_SHARDS", 2)
+    monkeypatch.setattr(f"node.training.batches.{limit}", value)
     monkeypatch.setattr(shelf.source, "_peer", manifest().organiser if is_organiser else identity(1).peer_id)
     shelf.have(3, 0, 4, 1)
     for age, number in enumerate([1, 4, 0, 3]):
         os.utime(shelf.store.path(shelf.blobs[number]), (0, 100 - age))
+    unfinished = shelf.store.path(shelf.blobs[3]).rename(shelf.store.partial_path(shelf.blobs[3]))
     shelf.failing = TransportError("no peer has it")
-    await shelf.source.prefetch(0)
+    # A round can last a day, so the limits must also hold between its parts.
+    await shelf.source.prefetch(
+        0, next(part for part in range(1, 50) if shelf.source.shard_of(0, part) == shelf.blobs[2])
+    )
     kept = {number for number in range(NUM_SHARDS) if shelf.store.has(shelf.blobs[number])}
-    assert kept == ({0, 1, 3, 4} if is_organiser else {1, 4})
+    assert kept == ({0, 1, 4} if is_organiser else {1, 4})
+    assert unfinished.exists() == is_organiser
+
+
+@virtual
+async def test_a_peer_stores_no_more_data_than_the_manifest_announces(shelf: Shelf) -> None:
+    understated = manifest(data=manifest().data.model_dump() | {"train_tokens": 1000})
+    options: Any = {"store": shelf.store, "fetch": shelf._fetch, "events": shelf.events}
+    index = ShardIndex(tuple((blob, 500) for blob in shelf.blobs))
+    source = ShardSource(index, manifest=understated, peer=identity(1).peer_id, **options)
+    for round in range(30):
+        await source.prefetch(round)
+    assert len(shelf.store.blobs()) == 3, "two shards, and the last download"
+
+
+@virtual
+async def test_stalled_downloads_do_not_pile_up(shelf: Shelf) -> None:
+    fetch = AsyncMock(side_effect=stall)
+    index = ShardIndex(tuple((f"{number:064x}", 500) for number in range(1000)))
+    source = ShardSource(index, manifest=manifest(), peer=PEER, store=shelf.store, fetch=fetch, events=shelf.events)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(*(source.prefetch(0, part) for part in range(50))), 100.0)
+    assert fetch.call_count == MAX_DOWNLOADS
 
 
 @virtual
@@ -226,6 +255,18 @@ def test_data_that_no_peer_has_is_a_network_error(run: Run, tmp_path: Path) -> N
 def test_a_local_run_trains_on_the_files_of_the_volunteer(run: Run, tmp_path: Path) -> None:
     batch = first_batch(local(run), tmp_path, local_data=write_corpus(tmp_path / "mine"))
     assert batch.shape == (2, run[0].manifest.inner.sequence_tokens + 1)
+
+
+def test_a_tokenizer_cannot_repeat_the_local_data(run: Run, store: BlobStore, tmp_path: Path) -> None:
+    private = local(run)[0].manifest
+    document = json.loads(run[1].read(private.tokenizer_blob))
+    text = {"Sequence": {"id": "A", "type_id": 0}}
+    document["post_processor"] = {"type": "TemplateProcessing", "single": [text] * 20, "pair": [], "special_tokens": {}}
+    store.put(run[1].read(BlobId(private.data.heldout)))
+    tokenizer = private.tokenizer.model_copy(update={"blob": store.put(json.dumps(document).encode())})
+    hostile = SignedManifest(private.model_copy(update={"tokenizer": tokenizer}), b""), store
+    with pytest.raises(DataError, match="it may repeat the text; join another run"):
+        first_batch(hostile, tmp_path, local_data=write_corpus(tmp_path / "mine"))
 
 
 def test_local_data_is_refused_in_a_run_on_public_text(run: Run, tmp_path: Path) -> None:

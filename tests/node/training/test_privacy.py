@@ -5,17 +5,20 @@ import math
 from pathlib import Path
 from statistics import NormalDist
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from model.data.batches import RoundBatches
 from node.organiser.new_run import RunRequest, make_run
 from node.training.privacy import MAX_NORM, NoisyGradient, check_noise, epsilon
 from protocol.blobs import BlobStore
 from protocol.errors import UserError, first_leaf
 from protocol.signed_manifest import SignedManifest
-from tests.node.runs import ORGANISER, TINY, tiny_run, write_corpus
+from tests.node.runs import TINY, tiny_run, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import ORGANISER
 
 
 def mean_gradient(sequences: list[list[float]], *, noise: float) -> torch.Tensor:
@@ -51,6 +54,19 @@ def test_the_noisy_sum_can_also_be_the_momentum() -> None:
 def test_the_noise_has_the_stated_strength() -> None:
     nothing = [0.0] * 40_000
     assert float(mean_gradient([nothing] * 4, noise=2.0).std()) == pytest.approx(2.0 * MAX_NORM / 4, rel=0.05)
+
+
+@pytest.mark.parametrize("bit", [32, 62, 255])
+def test_noise_and_drawn_sequences_depend_on_a_key_of_256_bits(monkeypatch: pytest.MonkeyPatch, bit: int) -> None:
+    """torch's generator for CPUs uses only 32 bits of its seed, so all seeds could be tried."""
+    batches = RoundBatches(np.arange(10_000, dtype=np.uint16), seed=0, sequence_tokens=10)
+
+    def outcome(key: int) -> tuple[torch.Tensor, torch.Tensor]:
+        monkeypatch.setattr("secrets.randbits", lambda bits: key % (1 << bits))
+        return mean_gradient([[0.0] * 100], noise=1.0), batches.draw_secretly(100)
+
+    assert all(map(torch.equal, outcome(12345), outcome(12345)))
+    assert not any(map(torch.equal, outcome(12345), outcome(12345 + (1 << bit))))
 
 
 def test_epsilon_is_an_upper_bound_and_close_to_the_exact_value() -> None:

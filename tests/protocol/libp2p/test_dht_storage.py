@@ -6,13 +6,16 @@ import time
 import pytest
 
 from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
-from protocol.libp2p.hivemind import (
-    DHTID,
-)
+from protocol.libp2p.hivemind import DHTID
+from protocol.slots import Member
+
+
+def trusted_author(subkey: str, value: bytes) -> Member:
+    return Member(invitation="friends", is_trusted=True)
 
 
 def test_storage_keeps_the_newest_record_and_refuses_impossible_ones() -> None:
-    storage, now_s = BoundedStorage(), time.time()
+    storage, now_s = BoundedStorage(trusted_author), time.time()
     for expiry_s in (math.inf, -math.inf, math.nan, 0.0, 1e300):
         assert not storage.store_subkey(DHTID(1), "s", b"v", expiry_s)
     assert not storage.store(DHTID(1), b"a value without a subkey", now_s + 60)
@@ -25,7 +28,7 @@ def test_storage_keeps_the_newest_record_and_refuses_impossible_ones() -> None:
 
 
 def test_after_a_wrong_clock_was_set_back_new_records_replace_the_old_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage, now_s = BoundedStorage(), time.time()
+    storage, now_s = BoundedStorage(trusted_author), time.time()
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: now_s + 3600)
         assert storage.store_subkey(DHTID(1), "s", b"old", now_s + 3660)
@@ -34,7 +37,7 @@ def test_after_a_wrong_clock_was_set_back_new_records_replace_the_old_ones(monke
 
 
 def test_when_the_storage_is_full_existing_records_can_still_be_updated() -> None:
-    storage, now_s = BoundedStorage(), time.time()
+    storage, now_s = BoundedStorage(trusted_author), time.time()
     honest = DHTID(7)
     assert storage.store_subkey(honest, "me", b"1", now_s + 60)
     kept = sum(storage.store_subkey(honest, f"sybil {n}", bytes(8), now_s + 60) for n in range(2000))

@@ -38,6 +38,7 @@ async def test_a_transport_that_cannot_start_names_the_reason_and_leaves_no_proc
             (tmp_path, "/ip4/127.0.0.1/tcp/0", "another node runs"),
             (tmp_path / "second", f"/ip4/127.0.0.1/tcp/{port}", port),
             (tmp_path / ("long" * 30), "/ip4/127.0.0.1/tcp/0", "shorter"),
+            (tmp_path / "malformed", "rubbish", "is not an address"),
         ]:
             with pytest.raises(UserError, match=reason):
                 await transport_in(folder, listen=[listen]).__aenter__()

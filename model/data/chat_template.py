@@ -1,0 +1,107 @@
+"""Turns conversations into text with a model's chat template, within limits of time, memory and length.
+
+The template is a Jinja program from the organiser, and it runs on a volunteer's local data. Jinja's sandbox keeps it away
+from files and the network, but limits neither loops nor the size of strings. Many operators and filters can use any amount
+of time or memory, so checking each of them would not be reliable. Instead, the template runs in a process that the system
+limits (chat_template_worker.py).
+
+The length of the text is limited, because a template that repeats a private line defeats `--noise` (docs/PRIVACY.md).
+"""
+
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from protocol.errors import DataError
+
+EXTRA_CHARS = 8000
+EXTRA_CHARS_PER_MESSAGE = 100
+"""A text may be this much longer than its conversation in JSON: for a system prompt, and for the markers of each message."""
+MAX_MEMORY_BYTES = 512 << 20
+CPU_S_PER_MESSAGE = 0.005
+CPU_S_PER_CHAR = 1e-6
+CPU_RESERVE_S = 20.0
+"""A conversation may take longer than its size allows, as long as the reserve lasts. Quick ones refill the reserve."""
+_JSON_BYTES_PER_CHAR = 12
+"""The longest escape, as for an emoji."""
+
+
+class ChatTemplate:
+    """A chat template that gives the same text as in `transformers`. Its process starts with the first conversation, and
+    runs until `close` is called.
+
+    Args:
+        source: see `model.formats.huggingface.read_chat_template`.
+    """
+
+    def __init__(self, source: str) -> None:
+        self._source = source
+        self._worker: subprocess.Popen[bytes] | None = None
+
+    def render(self, messages: object) -> str | None:
+        """The text of a conversation; None if the template refuses it or has an error.
+
+        Args:
+            messages: any value that JSON can hold.
+
+        Raises:
+            DataError: the template has exceeded a limit, or its process cannot be started.
+        """
+        num_messages = len(messages) if isinstance(messages, list) else 1
+        num_chars = len(json.dumps(messages, ensure_ascii=False))
+        max_chars = num_chars + EXTRA_CHARS + EXTRA_CHARS_PER_MESSAGE * num_messages
+        cpu_s = CPU_S_PER_MESSAGE * num_messages + CPU_S_PER_CHAR * num_chars
+        if self._worker is None:
+            self._worker = _start_worker()
+            self._send({"source": self._source, "memory_bytes": MAX_MEMORY_BYTES, "reserve_s": CPU_RESERVE_S})
+        self._send({"messages": messages, "cpu_s": cpu_s, "cut_at": max_chars + 1})
+        assert self._worker.stdout is not None
+        line = self._worker.stdout.readline(_JSON_BYTES_PER_CHAR * (max_chars + 2))
+        if not line.endswith(b"\n"):
+            is_too_slow = self.close() == -signal.SIGPROF
+            raise _error("takes too long" if is_too_slow else "needs too much memory or has crashed")
+        text: str | None = json.loads(line)
+        if text is not None and len(text) > max_chars:
+            raise _error(f"makes more than {max_chars:,} characters from a conversation of {num_chars:,}")
+        return text
+
+    def close(self) -> int | None:
+        """End the process and return its exit status; None if there is no process."""
+        worker = self._worker
+        self._worker = None
+        if worker is None:
+            return None
+        with contextlib.suppress(BrokenPipeError), worker:  # leaving this block closes the pipes
+            worker.kill()
+        return worker.wait()
+
+    def _send(self, request: dict[str, object]) -> None:
+        assert self._worker is not None
+        assert self._worker.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # the process has ended, which the missing answer shows
+            self._worker.stdin.write(json.dumps(request).encode() + b"\n")
+            self._worker.stdin.flush()
+
+
+def _start_worker() -> subprocess.Popen[bytes]:
+    try:
+        return subprocess.Popen(
+            [sys.executable, "-P", str(Path(__file__).with_name("chat_template_worker.py"))],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,  # otherwise Ctrl-C would look like a crash of the template
+        )
+    except OSError as error:
+        raise DataError(
+            f"cannot start a process for the chat template: {error.strerror}; close other programs"
+        ) from None
+
+
+def _error(problem: str) -> DataError:
+    return DataError(
+        f'the model\'s chat template {problem}; use another model or run, or give the conversations as {{"text": "…"}}'
+    )

@@ -1,0 +1,59 @@
+"""The tables of `llm-node invite --list` and `llm-node checkpoints`. Names are `Text` objects, so rich ignores markup in them."""
+
+from collections.abc import Sequence
+
+from rich.table import Table
+from rich.text import Text
+
+from bootstrap.document import printable
+from bootstrap.store import SeenRecord
+from node.organiser.invitation_book import InvitationBook
+from node.state.approved import KeptCheckpoint, current
+from node.units import duration, loss_text, size
+from protocol.directory import GONE_AFTER_S
+
+_MAX_PEERS = 10
+"""Peers that are listed per invitation."""
+
+
+def invitation_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: str, now_s: float) -> Table:
+    """Each invitation of the run, with the peers that have used it."""
+    table = _table("key", "for", "kind", "state", "peers")
+    for ticket in book.for_run(run):
+        invitation, state = ticket.invitation, book.state_of(ticket, now_s=now_s)
+        if state == "valid" and invitation.expires_at_s:
+            state = f"{duration(invitation.expires_at_s - now_s)} left"
+        own = [seen for seen in peers if seen.record.invitation == invitation.key]
+        lines = [_peer_line(seen, book, now_s) for seen in own[:_MAX_PEERS]]
+        lines += [f"and {len(own) - _MAX_PEERS} more"] * (len(own) > _MAX_PEERS)
+        table.add_row(
+            *map(Text, [invitation.key[-8:], invitation.name, invitation.kind, state, "\n".join(lines) or "none"])
+        )
+    return table
+
+
+def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> Table:
+    """The kept checkpoints, oldest first."""
+    table = _table("round", "loss", "approved", "size", "from", "")
+    for each in checkpoints:
+        note = "current" if each is current(checkpoints) else "rolled back" if each.is_discarded else ""
+        source = printable(each.source) + ("" if each.is_from_trusted else " (public)")
+        age = f"{duration(now_s - each.approved_at_s)} ago"
+        cells = [str(each.approved.round), loss_text(each.approved.loss), age, size(each.size_bytes), source, note]
+        table.add_row(*map(Text, cells))
+    return table
+
+
+def _peer_line(seen: SeenRecord, book: InvitationBook, now_s: float) -> str:
+    record = seen.record
+    if record.peer in book.revoked or record.invitation in book.revoked:
+        state = "excluded"
+    elif record.state == "leaving" or now_s - seen.seen_at_s > GONE_AFTER_S:
+        state = f"seen {duration(now_s - seen.seen_at_s)} ago"
+    else:
+        state = record.state
+    return " ".join(filter(None, [record.peer[-8:], printable(record.name).strip(), f"({state})"]))
+
+
+def _table(*columns: str) -> Table:
+    return Table(*columns, box=None, pad_edge=False, header_style="dim")

@@ -1,0 +1,88 @@
+"""Events about the organiser's controls, on the organiser's node and on the peers."""
+
+from dataclasses import dataclass
+
+from node.events.event import NodeEvent
+
+
+@dataclass(frozen=True, kw_only=True)
+class KeyNeedsBackup(NodeEvent):
+    """The first run of this home has been published."""
+
+    NAME = "back_up_key"
+
+    def sentence(self) -> str:
+        return (
+            "Only the key in this home can control the run. Copy it to a safe place with `llm-node identity backup FILE`, "
+            "or name another node with `llm-node successor`"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointApproved(NodeEvent):
+    """The organiser's node has checked and stored the whole model."""
+
+    NAME = "approved"
+
+    round: int
+    loss: float | None
+
+    def sentence(self) -> str:
+        if self.loss is None:
+            return f"Approved the model of round {self.round}; there is too little memory to measure its loss"
+        return f"Approved the model of round {self.round}; loss {self.loss:.3f} on the organiser's text"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointNotApproved(NodeEvent):
+    """Weights that a peer of the invitation `source` offers are invalid or too bad."""
+
+    NAME = "not_approved"
+    LEVEL = "warning"
+
+    round: int
+    source: str
+    reason: str
+
+    def sentence(self) -> str:
+        return f"Did not approve the model of round {self.round} from {self.source}: {self.reason}. The last good one is kept"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RollingBack(NodeEvent):
+    """The organiser has discarded the training after `round`."""
+
+    NAME = "rollback"
+
+    round: int
+
+    def sentence(self) -> str:
+        return f"The organiser has rolled the run back; continuing from the model of round {self.round}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class EndAnnounced(NodeEvent):
+    """The organiser has used `llm-node finish`."""
+
+    NAME = "end_announced"
+
+    total_rounds: int
+
+    def sentence(self) -> str:
+        return f"The organiser ends the run after {self.total_rounds} rounds; the learning rate falls until then"
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewRunNotJoined(NodeEvent):
+    """The organiser has replaced this run, but the peer may not follow."""
+
+    NAME = "new_run_not_joined"
+    LEVEL = "warning"
+
+    name: str
+
+    def sentence(self) -> str:
+        return (
+            f"The organiser has started a new run: {self.name}. This peer stays in the old one. To change, join with "
+            "the new run's link, or with --follow if you do not use --data"
+        )

@@ -1,0 +1,69 @@
+"""Measures the loss of a whole model from the snapshots of its stages, on a node that does not train.
+
+The stages run one after the other, and their files are mapped into memory instead of being read. So the model may be larger
+than the machine's memory.
+"""
+
+import mmap
+from collections.abc import Sequence
+
+import torch
+
+from model.data.batches import heldout_batches
+from model.data.shards import Tokens
+from model.transformer import Stage
+from node.machine.memory import free_memory_bytes
+from node.state.archive import decode_stage
+from node.training.initial_model import initial_model, model_shapes
+from protocol.blobs import BlobStore
+from protocol.errors import CheckpointError
+from protocol.identity import BlobId
+from protocol.manifest import Manifest
+from protocol.records import SnapshotRef
+
+MAX_TOKENS = 16_384
+"""The check uses at most this many tokens, because it keeps the activations of all of them."""
+_BATCH_TOKENS = 1024
+
+
+@torch.no_grad()
+def whole_model_loss(
+    manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], tokens: Tokens
+) -> float | None:
+    """The loss on `tokens` [T] in nats per token; None if the frozen weights under the adapters do not fit into memory.
+
+    Raises:
+        CheckpointError: a snapshot does not fit the model, or has values that are not finite.
+    """
+    frozen_bytes = 2 * manifest.model.num_parameters * min(1.0, 2 / len(parts)) if manifest.inner.lora_rank else 0
+    if frozen_bytes > free_memory_bytes():
+        for number, part in enumerate(parts):
+            _weights(manifest, store, number, part)
+        return None
+    length = manifest.inner.sequence_tokens
+    tokens = tokens[: max(MAX_TOKENS, length) + 1]
+    batches = list(heldout_batches(tokens, sequence_tokens=length, num_sequences=max(1, _BATCH_TOKENS // length)))
+    first = _stage(manifest, store, 0, parts[0])
+    hidden = [first(first.embed(batch[:, :-1])) for batch in batches]
+    for number, part in enumerate(parts[1:], start=1):
+        hidden = list(map(_stage(manifest, store, number, part), hidden))
+    losses = [
+        len(batch) * float(first.final_loss(each, batch[:, 1:])) for each, batch in zip(hidden, batches, strict=True)
+    ]
+    return sum(losses) / sum(map(len, batches))
+
+
+def _stage(manifest: Manifest, store: BlobStore, number: int, part: SnapshotRef) -> Stage:
+    weights = _weights(manifest, store, number, part)
+    stage = initial_model(manifest, number, store) if manifest.inner.lora_rank else model_shapes(manifest, number)
+    stage.load_state_dict(weights, strict=False, assign=True)
+    return stage
+
+
+def _weights(manifest: Manifest, store: BlobStore, number: int, part: SnapshotRef) -> dict[str, torch.Tensor]:
+    try:
+        with store.path(BlobId(part.root)).open("rb") as file:
+            data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    except (OSError, ValueError):  # an empty file cannot be mapped
+        raise CheckpointError("weights: the file is empty or cannot be read") from None
+    return decode_stage(manifest, number, memoryview(data))

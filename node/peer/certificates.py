@@ -1,0 +1,33 @@
+"""Chooses the certificate with which a peer joins a run."""
+
+from collections.abc import Iterable
+
+from protocol.errors import UserError
+from protocol.identity import PeerId
+from protocol.invitations import Certificate
+from protocol.membership import Membership
+
+
+def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certificate | None]) -> Certificate | None:
+    """The first of this peer's `own` certificates that is valid, or else one from the invitation of an open run.
+
+    Returns:
+        None if this is the organiser's key, which needs no certificate.
+
+    Raises:
+        UserError: no certificate is valid.
+    """
+    if not membership.problem(peer, None):
+        return None
+    candidates = [certificate for certificate in own if certificate is not None]
+    if (ticket := membership.control.open_ticket) is not None:
+        candidates.append(ticket.certify(peer))
+    for certificate in candidates:
+        if not membership.problem(peer, certificate):
+            return certificate
+    raise not_invited(membership.problem(peer, candidates[0] if candidates else None))
+
+
+def not_invited(problem: str) -> UserError:
+    """The error for a result of `Membership.problem`."""
+    return UserError(f"{problem}; ask the organiser for a link, and join with --peer LINK")

@@ -1,0 +1,176 @@
+"""Finds the run that the owner wants to join, through a link or the address of any of its nodes.
+
+That node sends the signed manifest, which describes everything else. The addresses of all peers of the run are cached, so
+that joining again works even if the first address does not. The same command always leads into the same run, whatever the
+nodes send, unless the owner allows this peer to follow the organiser to a new one.
+"""
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+
+from node.events.control import NewRunNotJoined
+from node.events.log import EventLog
+from node.machine.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
+from node.peer.certificates import choose_certificate
+from node.peer.options import PeerOptions
+from node.peer.peer import newer_run
+from node.swarm.control_file import ControlFile
+from node.swarm.control_gossip import exchange_control
+from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
+from protocol.identity import PeerId
+from protocol.invitations import Certificate
+from protocol.libp2p.addresses import split_address
+from protocol.link import Link
+from protocol.manifest_transfer import fetch_manifest
+from protocol.membership import Membership
+from protocol.signed_manifest import SignedManifest
+from protocol.transport import Transport
+
+ORGANISER_S = 3.0
+"""How long to wait for the organiser's node, which may be offline, to ask whether there is a new run."""
+
+
+class Wanted:
+    """What the owner has asked for, and what this home remembers about it.
+
+    Args:
+        given: the addresses on the command line, including those in `link`.
+    """
+
+    def __init__(self, home: Home, given: tuple[str, ...], link: Link | None, options: PeerOptions) -> None:
+        self.home = home
+        self.given = given
+        self.link = link
+        self.options = options
+        self.folder = self._find_folder()
+        """The folder of the run, if this home has joined it before."""
+        self.run = self.folder.name if self.folder is not None else None if link is None else link.run
+        """The id of the run; None if any run at the given addresses will do."""
+
+    @property
+    def remembered(self) -> SignedManifest | None:
+        """The manifest in `folder`; None if there is none, or if it is damaged. Joining then repairs it."""
+        with contextlib.suppress(UserError):
+            return None if self.folder is None else kept_manifest(self.folder)
+        return None
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The given addresses, then the cached ones of the run."""
+        folder = self.folder
+        cached = [] if folder is None else [*read_list(folder / "peers.json"), *read_list(folder / "via.json")]
+        return tuple(dict.fromkeys([*self.given, *filter(_is_address, cached)]))
+
+    def certificates(self, peer: PeerId) -> list[Certificate]:
+        """The certificate from the link, then the stored one."""
+        from_link = None if self.link is None else self.link.ticket.certify(peer)
+        stored = None if self.folder is None else read_certificate(self.folder)
+        return [certificate for certificate in (from_link, stored) if certificate is not None]
+
+    def has_organiser(self, organiser: str) -> bool:
+        """Whether the wanted run is one of this organiser."""
+        if (remembered := self.remembered) is not None:
+            return remembered.manifest.organiser == organiser
+        return self.link is not None and self.link.ticket.invitation.is_signed_by(organiser)
+
+    def _find_folder(self) -> Path | None:
+        """The run of the link. Without one, the latest run that was joined through a given address, or the latest of all."""
+        folders = self.home.runs()[::-1]
+        if self.link is None:
+            return next(
+                (f for f in folders if not self.given or set(read_list(f / "via.json")) & set(self.given)), None
+            )
+        if self.options.follows:  # this peer may have followed the organiser since, with the same invitation
+            invitation = self.link.ticket.invitation
+            used = [f for f in folders if (each := read_certificate(f)) is not None and each.invitation == invitation]
+            if used:
+                return used[0]
+        return next((folder for folder in folders if folder.name == self.link.run), None)
+
+
+async def enter_run(
+    transport: Transport, wanted: Wanted, *, events: EventLog
+) -> tuple[SignedManifest, Certificate | None]:
+    """Find the run and this peer's certificate for it. The certificate and the control record are stored in its folder.
+
+    Raises:
+        UserError: no node of the run answers, or this peer is not invited.
+    """
+    signed, source = await find_manifest(transport, wanted)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(ORGANISER_S):
+            if (newer := await newer_run(transport, signed.manifest)) is not None:
+                if wanted.options.may_follow(newer.manifest):
+                    signed, source = newer, PeerId(newer.manifest.organiser)
+                else:
+                    events.emit(NewRunNotJoined(name=newer.manifest.name))
+    membership = Membership(signed.manifest, unix_time=time.time)
+    file = ControlFile(wanted.home.root / "runs" / signed.manifest.run_id, signed.manifest)
+    with contextlib.suppress(ProtocolError):
+        membership.update(file.read_signed())
+    if source is not None:
+        await exchange_control(transport, source, membership)
+    certificate = choose_certificate(membership, transport.peer_id, wanted.certificates(transport.peer_id))
+    folder = wanted.home.run(signed.manifest.run_id)
+    if certificate is not None:
+        keep_certificate(folder, certificate)
+    if membership.signed_control:
+        with contextlib.suppress(UserError):  # on a full disk, the peer fetches it again
+            file.keep(membership.signed_control)
+    return signed, certificate
+
+
+async def find_manifest(transport: Transport, wanted: Wanted) -> tuple[SignedManifest, PeerId | None]:
+    """The manifest of the wanted run, and the node that has sent it; None if it is the stored one."""
+    failures: list[str] = []
+    wrong_clock: UserError | None = None
+    # Without a certificate, a volunteer behind a router cannot be reached. The relay in its address has the manifest too.
+    relays = [address.partition("/p2p-circuit/")[0] for address in wanted.given]
+    for address in dict.fromkeys([*wanted.addresses, *relays]):
+        try:
+            peer = await transport.connect(address)
+            signed = await fetch_manifest(transport, peer)
+        except UserError as error:
+            wrong_clock = error  # the clock of that node may be the wrong one, so try the next
+        except TransportError as error:
+            failures += [f"{address} ({error})"] * (address in wanted.given)
+        except LlmNodeError as error:
+            if wanted.run is None:
+                raise UserError(
+                    f"{address} sent an unacceptable manifest: {error}; ask the organiser for another address"
+                ) from None
+            failures += [f"{address} (it sent an unacceptable manifest)"] * (address in wanted.given)
+        else:
+            if wanted.run in (None, signed.manifest.run_id):
+                return signed, peer
+            if wanted.remembered is None and peer == signed.manifest.organiser and wanted.has_organiser(peer):
+                if wanted.options.may_follow(signed.manifest):
+                    return signed, peer
+                raise UserError("the organiser has replaced the run of this link by a new one; ask for a new link")
+            failures += [f"{address} (it is in another run)"] * (address in wanted.given)
+    if wrong_clock is not None:
+        raise wrong_clock
+    if wanted.folder is not None:  # continue alone until others come back
+        return kept_manifest(wanted.folder), None
+    if wanted.link is not None:
+        raise UserError(
+            f"no node of the run answers at {', '.join(failures)}; try later, or add the address of a volunteer who is "
+            "online with another --peer"
+        )
+    if wanted.given:
+        raise UserError(
+            f"no peer answers at {', '.join(failures)}; check the address, and whether that node is running and its "
+            "port is open"
+        )
+    raise UserError(f"{wanted.home.root} holds no run to continue; name one with --peer LINK")
+
+
+def _is_address(text: str) -> bool:
+    """Whether `text` is an address. A cache file may be damaged or come from another version."""
+    try:
+        split_address(text)
+    except UserError:
+        return False
+    return True

@@ -1,0 +1,64 @@
+"""The newest control record of a run (protocol/control.py) in this node's folder.
+
+The organiser's commands run beside the organiser's node. Both change the record through this file, under a lock, and the
+node notices the changes at its next heartbeat.
+"""
+
+import contextlib
+import fcntl
+from collections.abc import Iterator
+from pathlib import Path
+
+from protocol.control import Control, pack_control, unpack_control
+from protocol.errors import ProtocolError, UserError
+from protocol.files import write_atomically
+from protocol.identity import Identity
+from protocol.manifest import Manifest
+
+
+class ControlFile:
+    """The file `control.bin` in the folder of a run."""
+
+    def __init__(self, folder: Path, manifest: Manifest) -> None:
+        self.path = folder / "control.bin"
+        self._manifest = manifest
+
+    def read_signed(self) -> bytes:
+        """The unchecked content; empty if the file cannot be read."""
+        with contextlib.suppress(OSError):
+            return self.path.read_bytes()
+        return b""
+
+    def read(self) -> Control:
+        """The record; the initial one if the file is missing or damaged. Other nodes then send theirs."""
+        with contextlib.suppress(ProtocolError):
+            return unpack_control(self.read_signed(), self._manifest)
+        return Control.initial(self._manifest)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[Control]:
+        """Keep other processes from changing the record inside the block; yields the current record.
+
+        Raises:
+            UserError: a file in the run's folder cannot be written, also inside the block.
+        """
+        try:
+            with self.path.with_suffix(".lock").open("a") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                yield self.read()
+        except OSError as error:
+            raise UserError(f"cannot write in {self.path.parent}: {error.strerror}; free some space there") from None
+
+    def keep(self, signed: bytes) -> None:
+        """Store a valid record that another node has sent, unless the file has a newer one. Raises like `locked`."""
+        with self.locked() as stored:
+            if unpack_control(signed, self._manifest).version > stored.version:
+                write_atomically(self.path, [signed])
+
+    def sign(self, changed: Control, leader: Identity) -> None:
+        """Give a changed record the next number, sign it and store it. Call this inside `locked`."""
+        signed = pack_control(
+            changed.model_copy(update={"number": changed.number + 1, "leader": leader.peer_id}), leader
+        )
+        unpack_control(signed, self._manifest)  # a record that peers would refuse must not replace a valid one
+        write_atomically(self.path, [signed])

@@ -1,0 +1,124 @@
+"""Spreads the newest control record among the nodes of a run, on streams `/llm-node/control/1`.
+
+Each node announces the version that it has. A node that sees a higher version fetches the record. The stream needs no
+certificate, so that newcomers get the invitation of an open run, and revoked peers learn why they are alone.
+"""
+
+import asyncio
+import contextlib
+import math
+import random
+from pathlib import Path
+
+from node.events.log import EventLog
+from node.swarm.control_file import ControlFile
+from protocol.control import MAX_CONTROL_BYTES
+from protocol.directory import Directory
+from protocol.errors import LlmNodeError, ProtocolError, UserError
+from protocol.identity import PeerId
+from protocol.membership import Membership
+from protocol.transport import Stream, Transport
+from protocol.wire import read_frame, write_frame
+
+CONTROL_PROTOCOL = "/llm-node/control/1"
+TIMEOUT_S = 5.0
+NUM_ASKED = 3
+"""Nodes that are asked after one heartbeat."""
+ASK_WHEN_ALONE_S = 15.0
+
+
+async def exchange_control(transport: Transport, peer: PeerId, membership: Membership, *, offer: bytes = b"") -> None:
+    """Fetch the record of `peer`, and use it if it is valid and newer. Failures are ignored.
+
+    Args:
+        offer: a record for `peer`, which may not have it yet.
+    """
+    with contextlib.suppress(LlmNodeError, TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S), await transport.open(peer, CONTROL_PROTOCOL) as stream:
+            await write_frame(stream, offer)
+            if signed := await read_frame(stream, max_bytes=MAX_CONTROL_BYTES):
+                membership.update(signed)
+
+
+class ControlGossip:
+    """Keeps the control record in `membership` and on the disk up to date.
+
+    Args:
+        folder: the run's folder; None stores nothing.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        *,
+        transport: Transport,
+        directory: Directory,
+        events: EventLog,
+        folder: Path | None,
+    ) -> None:
+        self._membership = membership
+        self._transport = transport
+        self._directory = directory
+        self._events = events
+        self._file = None if folder is None else ControlFile(folder, membership.manifest)
+        self._stored = b""
+        self._asked_alone_at_s = -math.inf
+        self._vanished: set[PeerId] = set()
+        self._random = random.Random(transport.peer_id)
+        self.read_file()
+        transport.handle(CONTROL_PROTOCOL, self._serve, is_open=True)
+
+    def read_file(self) -> None:
+        """Use the record on the disk if it has changed, as it does after a command of the organiser."""
+        if self._file is not None and (signed := self._file.read_signed()) != self._stored:
+            self._stored = signed
+            with contextlib.suppress(ProtocolError):
+                self._membership.update(signed)
+
+    async def poll(self) -> None:
+        """Exchange records with a few nodes that have another version."""
+        membership = self._membership
+        # A successor is not accepted in the directory before the peers have its record. So the leader also sends it.
+        is_leader = membership.leader == self._transport.peer_id
+        offer = membership.signed_control if is_leader else b""
+        peers = dict.fromkeys([*self._choose_peers(is_leader=is_leader), *self._newly_vanished()])
+        await asyncio.gather(*(exchange_control(self._transport, peer, membership, offer=offer) for peer in peers))
+        self._transport.incoming.close_former_members()
+        self.read_file()
+        if self._file is not None and membership.signed_control not in (b"", self._stored):
+            try:
+                await asyncio.to_thread(self._file.keep, membership.signed_control)
+            except UserError:
+                self._events.note_disk(self._file.path, "the disk is full or read-only")
+            else:
+                self._events.note_disk(self._file.path, None)
+
+    def _choose_peers(self, *, is_leader: bool) -> list[PeerId]:
+        version, now_s = self._membership.control.version, asyncio.get_running_loop().time()
+        records = {peer: r for peer, r in self._directory.all_records.items() if peer != self._transport.peer_id}
+        if not records and now_s >= self._asked_alone_at_s + ASK_WHEN_ALONE_S:
+            self._asked_alone_at_s = now_s
+            return [*list(self._directory.departed)[:NUM_ASKED], *([] if is_leader else [self._membership.leader])]
+        peers = [
+            peer
+            for peer, record in records.items()
+            if record.state != "leaving"
+            and (record.control_version > version or (is_leader and record.control_version < version))
+        ]
+        self._random.shuffle(peers)
+        return sorted(peers, key=lambda peer: not records[peer].is_trusted)[:NUM_ASKED]  # public peers may lie
+
+    def _newly_vanished(self) -> list[PeerId]:
+        """A few nodes whose records have just stopped without a last one that says so, trusted ones first.
+
+        If our invitation is revoked, all other nodes seem to vanish, and we see only peers that were revoked with us.
+        """
+        departed = self._directory.departed
+        known, self._vanished = self._vanished, {peer for peer, record in departed.items() if record.state != "leaving"}
+        return sorted(self._vanished - known, key=lambda peer: (not departed[peer].is_trusted, peer))[:NUM_ASKED]
+
+    async def _serve(self, stream: Stream) -> None:
+        async with asyncio.timeout(TIMEOUT_S):
+            if offer := await read_frame(stream, max_bytes=MAX_CONTROL_BYTES):
+                self._membership.update(offer)
+            await write_frame(stream, self._membership.signed_control)

@@ -1,0 +1,227 @@
+"""Attackers outnumber the honest peers, and lie in their records about snapshots and the time."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from node.state.archive import decode_stage
+from protocol.blobs import BlobStore
+from protocol.identity import BlobId
+from protocol.records import MAX_ROUND, SnapshotRef
+from tests.attacks.sybils import WAYS, Sybils, Way
+from tests.node.organiser.stories import (
+    ROUND_S,
+    STEP_S,
+    approved_round,
+    exported,
+    has_weights,
+    kept,
+    public_ticket,
+    story,
+    swarm_of,
+    until,
+)
+from tests.node.peer.outcomes import assert_one_model
+from tests.node.runs import Run
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import flip_bit, ticket, virtual
+
+TOTAL = 7
+
+
+def planted(swarm: VirtualSwarm) -> dict[str, torch.Tensor]:
+    """The weights of peer a with a small change, so that they pass every loss check."""
+    trainer = swarm.peers["a"].trainer
+    assert trainer is not None
+    return trainer.flat.views(trainer.result + 1e-4)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@virtual
+async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path, way: Way) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=TOTAL)
+    sybils = Sybils(swarm, way)
+    offered: list[SnapshotRef] = []
+
+    def claims() -> dict[str, Any]:
+        offered.append(sybils.snapshot(TOTAL, planted(swarm)))
+        return {"round": TOTAL, "val_loss": 0.1, "snapshots": offered[-2:]}
+
+    async with swarm.organiser(), story() as tasks:
+        await sybils.revoke()
+        peers = [tasks.create_task(swarm.live(name, step_s=STEP_S)) for name in "ab"]
+        await until(lambda: approved_round(swarm) >= 1)
+        async with sybils.claiming(claims):
+            await asyncio.wait(peers)
+    assert_one_model(swarm, "a", "b")
+    assert approved_round(swarm) == TOTAL
+    assert has_weights(swarm, "a", exported(swarm))
+    assert not {each.approved.parts[0].root for each in kept(swarm)} & {ref.root for ref in offered}
+
+
+@virtual
+async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers_are_public(
+    run: Run, tmp_path: Path
+) -> None:
+    """They list the first approved weights under the newest possible round, so that they always come first."""
+    swarm = swarm_of(run, tmp_path, total_rounds=TOTAL)
+    sybils = Sybils(swarm, "public")
+    sybils.publish_every_s = 5.0
+    sybils.keys = sybils.keys[:20]  # more would split the directory, and can hide the honest peers from the organiser
+
+    def claims() -> dict[str, Any]:
+        round = min(swarm.peers["a"].progress.round + 1, TOTAL - 1)
+        return {"round": round, "val_loss": 9.0, "snapshots": [sybils.snapshot(each, old) for each in (round, TOTAL)]}
+
+    async with swarm.organiser(), story() as tasks:
+        peers = [tasks.create_task(swarm.live(name, step_s=STEP_S, invited=public_ticket(swarm))) for name in "ab"]
+        await until(lambda: kept(swarm))
+        old = decode_stage(
+            swarm.signed.manifest, 0, swarm.store("organiser").read(BlobId(kept(swarm)[0].approved.parts[0].root))
+        )
+        async with sybils.claiming(claims):
+            await asyncio.wait(peers)
+    assert approved_round(swarm) == TOTAL
+    assert has_weights(swarm, "a", exported(swarm))
+    assert_one_model(swarm, "a", "b")
+
+
+@virtual
+async def test_the_last_record_of_a_revoked_peer_vouches_for_nothing(run: Run, tmp_path: Path) -> None:
+    """The attackers have a trusted invitation at first. They announce that they have left with the final model, and serve
+    it with a public invitation."""
+    swarm = swarm_of(run, tmp_path, total_rounds=TOTAL)
+    trusted, public = Sybils(swarm, "revoked"), Sybils(swarm, "public")
+    public.keys, public.ticket = public.keys[-1:], public_ticket(swarm)
+    async with story() as tasks:
+        async with swarm.organiser():
+            peers = [tasks.create_task(swarm.live(name, step_s=STEP_S)) for name in "ab"]
+            await until(lambda: approved_round(swarm) >= 3)
+            weights = planted(swarm)
+            claims = {"round": TOTAL, "snapshots": [trusted.snapshot(TOTAL, weights)]}
+            async with trusted.claiming(lambda: claims | {"state": "leaving"}):
+                await asyncio.sleep(4.0)
+            swarm.controls().revoke(trusted.ticket.invitation.key)
+            await asyncio.sleep(ROUND_S)
+        async with public.claiming(lambda: claims):
+            await asyncio.wait(peers)
+    assert_one_model(swarm, "a", "b")
+    assert not has_weights(swarm, "a", weights)
+    assert not swarm.events("a", "state_refused")  # it has not even tried them
+
+
+@pytest.mark.parametrize("way", WAYS)
+@virtual
+async def test_attackers_cannot_replace_the_organisers_copy_while_no_volunteer_is_online(
+    run: Run, tmp_path: Path, way: Way
+) -> None:
+    """They offer weights of NaN, as the final model and as that of the current round."""
+    swarm = swarm_of(run, tmp_path, total_rounds=10)
+    sybils = Sybils(swarm, way)
+    async with swarm.organiser(), story():
+        await sybils.revoke()
+        await swarm.live("a", step_s=STEP_S, max_rounds=4)
+        await asyncio.sleep(15.0)
+        good = kept(swarm)
+        refs = [sybils.snapshot(10), sybils.snapshot(good[-1].approved.round + 1)]
+        async with sybils.claiming(lambda: {"round": 10, "snapshots": refs}):
+            await asyncio.sleep(8 * ROUND_S)
+        assert kept(swarm) == good
+        await asyncio.sleep(65.0)
+        await swarm.live("b", step_s=STEP_S)
+    assert swarm.summaries["b"].rounds >= 5
+    assert approved_round(swarm) == 10
+    assert has_weights(swarm, "b", exported(swarm))
+
+
+@virtual
+async def test_bad_and_unfinished_snapshots_of_public_peers_do_not_stay_on_the_organisers_disk(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_of(run, tmp_path)
+    sybils = Sybils(swarm, "public")
+    store = swarm.store("organiser")
+    offered: list[SnapshotRef] = []
+
+    def claims() -> dict[str, Any]:
+        whole, cut = (sybils.store.put(bytes([len(offered) + n]) * 70_000) for n in range(2))
+        flip_bit(sybils.store.path(cut))  # so that its download never ends
+        offered.extend(SnapshotRef(round=1, root=root) for root in (whole, cut))
+        return {"round": 1, "snapshots": offered[-2:]}
+
+    async with swarm.organiser(), story():
+        before = files_in(store)
+        async with sybils.claiming(claims):
+            for _ in range(15):
+                await asyncio.sleep(3.0)
+                assert len(files_in(store) - before) <= 2
+        await asyncio.sleep(60.0)
+    assert swarm.events("organiser", "not_approved")
+    assert files_in(store) == before
+
+
+def files_in(store: BlobStore) -> set[Path]:
+    return {path for path in store.root.rglob("*") if path.is_file() and path.stat().st_size}
+
+
+@pytest.mark.parametrize(
+    ("way", "honest", "total"),
+    [
+        ("uninvited", "trusted", 1000),
+        ("revoked", "trusted", 0),
+        ("public", "trusted", 1000),
+        ("public", "trusted", 0),
+        ("public", "public", 1000),
+    ],
+)
+@virtual
+async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way, honest: str, total: int) -> None:
+    """They claim that the run is over, or that it has reached the largest possible round."""
+    swarm = swarm_of(run, tmp_path, total_rounds=total)
+    sybils = Sybils(swarm, way)
+    options: dict[str, Any] = {"step_s": STEP_S, "invited": ticket() if honest == "trusted" else public_ticket(swarm)}
+
+    def claims() -> dict[str, Any]:
+        if total:
+            return {"round": total, "run_started_at_s": swarm.network.now_s() - total * ROUND_S}
+        return {"round": MAX_ROUND, "run_started_at_s": 0.0, "sent_at_s": MAX_ROUND * ROUND_S}
+
+    async with swarm.organiser(), story() as tasks:
+        await sybils.revoke()
+        started_s = swarm.network.now_s()
+        swarm.start(tasks, "a", **options)
+        await until(lambda: approved_round(swarm) >= 1)
+        async with sybils.claiming(claims):
+            await asyncio.sleep(ROUND_S)
+            swarm.start(tasks, "late", **options)
+            await swarm.until("late", "step")
+            await asyncio.sleep(2 * ROUND_S)
+        rounds = (swarm.network.now_s() - started_s) / ROUND_S
+        assert all(abs(peer.progress.round - rounds) <= 2 for peer in swarm.peers.values())
+        assert abs((swarm.controls().file.read().started_at_s or 0.0) - started_s) <= 2 * ROUND_S
+        swarm.stop()
+
+
+@virtual
+async def test_a_rollback_gives_back_the_rounds_that_public_peers_have_used_up(run: Run, tmp_path: Path) -> None:
+    """While no trusted peer is online, they pretend to train until the time of the run is over. This is not prevented."""
+    swarm = swarm_of(run, tmp_path, total_rounds=10)
+    sybils = Sybils(swarm, "public")
+    sybils.keys = sybils.keys[:3]
+
+    def claims() -> dict[str, Any]:
+        started_at_s = swarm.controls().file.read().started_at_s or 0.0
+        return {"round": int((swarm.network.now_s() - started_at_s) / ROUND_S), "run_started_at_s": started_at_s}
+
+    async with swarm.organiser(), story():
+        await swarm.live("a", step_s=STEP_S, max_rounds=4)
+        async with sybils.claiming(claims):
+            await asyncio.sleep(15 * ROUND_S)
+            swarm.controls().revoke("attacker")
+            swarm.controls().roll_back(approved_round(swarm))
+            await asyncio.sleep(ROUND_S)
+            await swarm.live("a", step_s=STEP_S)
+    assert swarm.summaries["a"].rounds >= 6

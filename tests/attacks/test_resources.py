@@ -1,0 +1,157 @@
+"""Attackers try to use up a node's stream slots, DHT storage and relay, and to choose their victim as a partner."""
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+
+import pytest
+
+from averaging.pairing import priority
+from protocol.control import Control, pack_control
+from protocol.directory import validate_entry
+from protocol.errors import StreamClosedError
+from protocol.gate import Gate
+from protocol.identity import PeerId
+from protocol.invitations import Ticket
+from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
+from protocol.libp2p.hivemind import DHTID
+from protocol.libp2p.relay import HOP
+from protocol.membership import Membership
+from protocol.records import pack_record
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.slots import Member
+from protocol.transport import MAX_STREAMS, Stream, Transport
+from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
+from tests.averaging.swarm import RUN, make_update, open_swarm
+from tests.protocol.nodes import echo, transport_in
+from tests.protocol.samples import ORGANISER, identity, manifest, record, ticket, virtual
+
+MANIFEST = manifest(ORGANISER)
+SERVICE = "/test/service"
+
+
+def ticket_for(way: Way) -> Ticket:
+    if way == "uninvited":
+        return forged_ticket(MANIFEST.run_id)
+    return ticket(way, kind="public" if way == "public" else "trusted", run=MANIFEST.run_id)
+
+
+def guarded(transport: Transport, invited: Ticket) -> Membership:
+    membership = Membership(MANIFEST, unix_time=time.time)
+    Gate(transport, membership).present(invited.certify(transport.peer_id))
+    return membership
+
+
+def revoke(membership: Membership) -> None:
+    revoked = [ticket_for("revoked").invitation.key]
+    control = Control(run=MANIFEST.run_id, number=1, leader=ORGANISER.peer_id, revoked=revoked)
+    membership.update(pack_control(control, ORGANISER))
+
+
+@pytest.mark.parametrize("way", WAYS)
+@virtual
+async def test_silent_streams_leave_slots_for_honest_peers(way: Way) -> None:
+    network, served = MemoryNetwork(), list[PeerId]()
+
+    async def serve(stream: Stream) -> None:
+        served.append(stream.peer)
+        try:
+            await echo(stream)
+        finally:
+            served.remove(stream.peer)
+
+    async with contextlib.AsyncExitStack() as stack:
+        victim, newcomer, *sybils = [
+            await stack.enter_async_context(MemoryTransport(network, identity(number).peer_id))
+            for number in range(2 + NUM_SYBILS)
+        ]
+        membership = guarded(victim, ticket())
+        guarded(newcomer, ticket())
+        victim.handle(SERVICE, serve)
+        for sybil in sybils:
+            guarded(sybil, ticket_for(way))
+            for _ in range(8):
+                await stack.enter_async_context(await sybil.open(victim.peer_id, SERVICE))
+        await asyncio.sleep(1.0)
+        revoke(membership)
+        victim.incoming.close_former_members()
+        await asyncio.sleep(1.0)
+        assert len(served) == (MAX_STREAMS // 4 if way == "public" else 0)
+        async with asyncio.timeout(1.0), await newcomer.open(victim.peer_id, SERVICE) as stream:
+            await stream.write(b"x")
+            assert await stream.read_exactly(1) == b"x"
+
+
+@pytest.mark.parametrize("way", WAYS)
+@virtual
+async def test_attackers_cannot_fill_the_keys_or_a_bucket_of_the_dht(way: Way) -> None:
+    transport = MemoryTransport(MemoryNetwork(), identity(0).peer_id, validator=validate_entry)
+    membership = Membership(MANIFEST, unix_time=time.time)
+    revoke(membership)
+    gate = Gate(transport, membership)
+    storage = BoundedStorage(lambda subkey, value: gate.author_of(value))
+
+    def store(key: int, number: int, invited: Ticket) -> bool:
+        own = identity(number)
+        value = pack_record(record(own, run=MANIFEST.run_id, certificate=invited.certify(own.peer_id)), own)
+        return storage.store_subkey(DHTID(key), own.peer_id, value, time.time() + 60)
+
+    num_entries = sum(store(1, 100 + number, ticket_for(way)) for number in range(MAX_ENTRIES_PER_KEY // 2))
+    num_keys = sum(store(2 + key, 100, ticket_for(way)) for key in range(MAX_KEYS // 2))
+    assert (num_entries, num_keys) == ((MAX_ENTRIES_PER_KEY // 4, MAX_KEYS // 4 - 1) if way == "public" else (0, 0))
+    assert store(1, 1, ticket())
+    assert store(10**6, 1, ticket())
+
+
+@virtual
+async def test_a_key_that_was_searched_for_a_high_priority_does_not_become_the_partner() -> None:
+    """In each round, the attacker uses the best of its 12 keys. Its invitation has the same chance as the 3 honest ones."""
+    num_honest, num_rounds, num_won = 4, 24, 0
+    async with open_swarm(num_honest + 12) as swarm:
+        victim, sybils = swarm.ids[0], swarm.ids[num_honest:]
+        members = {peer: Member(invitation=f"friend {n}", is_trusted=True) for n, peer in enumerate(swarm.ids)}
+        members |= dict.fromkeys(sybils, Member(invitation="forum", is_trusted=False))
+        for round in range(num_rounds):
+            ground = max(sybils, key=lambda peer: priority(RUN.encode(), round, victim, peer))
+            present = [*swarm.ids[:num_honest], ground]
+            (first,), *_ = await asyncio.gather(
+                *(
+                    swarm.averagers[swarm.ids.index(peer)].exchange(
+                        make_update(peer, round=round),
+                        candidates=present if peer != ground else [victim],
+                        members=members,
+                        deadline_s=asyncio.get_running_loop().time() + 30.0,
+                    )
+                    for peer in present
+                )
+            )
+            num_won += first.partner == ground
+    assert 0 < num_won <= num_rounds // 2
+
+
+@pytest.mark.net
+async def test_the_relay_and_the_dht_serve_only_members(tmp_path: Path) -> None:
+    async def reserves(transport: Transport, relay: PeerId) -> bool:
+        async with await transport.open(relay, HOP) as request:
+            with contextlib.suppress(StreamClosedError):
+                await request.write(b"\x02\x08\x00")
+                return bool(await request.read_exactly(1))
+        return False
+
+    async with (
+        transport_in(tmp_path / "relay", relay_service=True) as relay,
+        transport_in(tmp_path / "stranger") as stranger,
+        transport_in(tmp_path / "member") as member,
+    ):
+        membership = guarded(relay, ticket())
+        guarded(stranger, ticket_for("uninvited"))
+        guarded(member, ticket_for("revoked"))
+        for transport in (stranger, member):
+            await transport.connect((await relay.addresses())[0])
+            await transport.join_dht()
+        assert not await reserves(stranger, relay.peer_id)
+        assert await reserves(member, relay.peer_id)
+        assert not relay.dht.knows(stranger.peer_id)
+        revoke(membership)
+        assert not await reserves(member, relay.peer_id)

@@ -1,0 +1,1 @@
+"""The attackers and the swarm of the benchmark `attack`."""

@@ -1,0 +1,88 @@
+"""A chat template is the organiser's program. It cannot use unlimited time or memory, or repeat a text without limit."""
+
+import json
+from collections.abc import Generator
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+
+from model.data.chat_template import EXTRA_CHARS, ChatTemplate
+from model.data.corpus import iter_files
+from protocol.errors import DataError
+
+SECRET = "my PIN is 4711"
+CHAT_ML = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+
+
+def chat(*texts: str) -> list[dict[str, str]]:
+    return [{"role": "user", "content": text} for text in texts]
+
+
+def write_chats(folder: Path, *texts: str) -> Path:
+    (folder / "chats.jsonl").write_text("\n".join(json.dumps({"messages": chat(text)}) for text in texts))
+    return folder
+
+
+def workers() -> list[psutil.Process]:
+    running = [child for child in psutil.Process().children() if child.status() != psutil.STATUS_ZOMBIE]
+    return [child for child in running if "chat_template_worker.py" in " ".join(child.cmdline())]
+
+
+@pytest.mark.parametrize(
+    ("template", "problem"),
+    [
+        ("{% for m in messages if 'PIN' in m.content %}{{ m.content * 1000000 }}{% endfor %}", "makes more than 8,1"),
+        ("{{ messages[0].content | center(100000) }}", "makes more than"),
+        ("{{ '🙂' * 100000 }}", "makes more than"),
+        ("{{ (messages[0].content * 10**9) | length }}", "needs too much memory"),
+        (
+            "{% set n = namespace(s='x') %}{% for _ in range(31) %}{% set n.s = n.s ~ n.s %}{% endfor %}",
+            "(memory|long)",
+        ),
+        ("{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}", "takes too long"),
+        ("{{ (messages | length + 8) ** (9 ** 9) > 0 }}", "takes too long"),
+        ("{{ 9 ** (9 ** 9) > 0 }}", "takes too long"),  # computed while the template is compiled
+    ],
+)
+def test_a_template_that_exceeds_a_limit_ends_reading_with_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, template: str, problem: str
+) -> None:
+    if problem == "takes too long":
+        monkeypatch.setattr("model.data.chat_template.CPU_RESERVE_S", 0.2)
+    with pytest.raises(DataError, match=f"chat template.* {problem}.*; use another") as caught:
+        list(iter_files(write_chats(tmp_path, "hello", SECRET, "bye"), chat_template=template))
+    assert "\n" not in str(caught.value)
+    assert not workers()
+
+
+def test_a_template_cannot_be_slow_for_every_conversation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("model.data.chat_template.CPU_RESERVE_S", 0.5)
+    template = "{% for a in range(50) %}{% for b in range(99999) %}{% endfor %}{% endfor %}text"
+    with pytest.raises(DataError, match="takes too long"):
+        list(iter_files(write_chats(tmp_path, *["hello"] * 1000), chat_template=template))
+
+
+def test_a_system_prompt_and_markers_fit_into_short_and_long_conversations() -> None:
+    prompt = "p" * (EXTRA_CHARS - 100)
+    with closing(ChatTemplate(prompt + CHAT_ML)) as template:
+        for texts in ([""], ["yes"] * 3000, ["naïve 🙂\n\ud83d" * 200_000]):
+            expected = prompt + "".join(f"<|im_start|>user\n{text}<|im_end|>\n" for text in texts)
+            assert template.render(chat(*texts)) == expected
+
+
+def test_a_refused_conversation_does_not_affect_the_next_one() -> None:
+    with closing(ChatTemplate("{{ messages[0].content or raise_exception('empty') }}")) as template:
+        assert [template.render(each) for each in (chat(""), 7, chat("good"))] == [None, None, "good"]
+    with closing(ChatTemplate("{% broken")) as template:
+        assert template.render(chat("good")) is None
+
+
+def test_the_process_ends_when_reading_stops_early(tmp_path: Path) -> None:
+    documents = iter_files(write_chats(tmp_path, "one", "two"), chat_template=CHAT_ML)
+    assert isinstance(documents, Generator)
+    next(documents)
+    assert len(workers()) == 1
+    documents.close()
+    assert not workers()

@@ -1,0 +1,263 @@
+"""Finding a run: the addresses that are tried, the manifests that are accepted, and the certificate."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.machine.home import Home
+from node.peer.find_run import Wanted, enter_run
+from node.peer.join import _remember_run
+from node.peer.options import PeerOptions
+from node.peer.peer import newer_run
+from node.swarm.control_gossip import ControlGossip
+from protocol.control import Control, pack_control
+from protocol.directory import Directory
+from protocol.errors import UserError
+from protocol.gate import Gate
+from protocol.identity import Identity
+from protocol.invitations import Certificate, Ticket
+from protocol.link import Link
+from protocol.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
+from protocol.membership import Membership
+from protocol.signed_manifest import SignedManifest
+from protocol.transport import Stream
+from protocol.wire import write_frame
+from tests.node.homes import remember
+from tests.node.runs import Run
+from tests.node.virtual_swarm import Node, neighbourhood, recording
+from tests.protocol.samples import ORGANISER, identity, ticket, virtual
+
+FIRST, CACHED, ANOTHER = (f"/ip4/192.0.2.{number}/tcp/4001/p2p/{ORGANISER.peer_id}" for number in (1, 2, 3))
+
+
+def tried(home: Home, *given: str) -> tuple[str, ...]:
+    """The addresses that are tried if the owner gives these."""
+    return Wanted(home, given, None, PeerOptions()).addresses
+
+
+def test_without_an_address_the_peers_of_the_latest_run_are_tried(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    assert tried(home) == ()
+    remember(home, run[0], (FIRST,), CACHED, ANOTHER)
+    assert tried(home) == (CACHED, ANOTHER, FIRST)
+
+
+def test_cached_peers_are_tried_only_if_the_run_was_joined_through_the_same_address(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    remember(home, run[0], (FIRST,), CACHED)
+    assert tried(home, FIRST) == (FIRST, CACHED)
+    assert tried(home, ANOTHER) == (ANOTHER,)
+
+
+@pytest.mark.parametrize("garbage", ["", "{", "7", '{"a": 1}', "[1, null, {}]", "\0"])
+def test_damaged_cache_files_are_ignored(tmp_path: Path, run: Run, garbage: str) -> None:
+    home = Home.at(tmp_path)
+    folder = remember(home, run[0], (FIRST,))
+    for name in ("peers.json", "via.json"):
+        (folder / name).write_text(garbage)
+    assert tried(home) == ()
+    assert tried(home, FIRST) == (FIRST,)
+
+
+def test_malformed_addresses_in_a_cache_are_skipped(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    remember(home, run[0], (FIRST,), "!", CACHED, CACHED.replace("/tcp/", "/udp/"))
+    assert tried(home) == (CACHED, FIRST)
+
+
+def variant(run: Run, organiser: Identity = ORGANISER, **changes: Any) -> SignedManifest:
+    """Another run, in which these fields of the manifest differ."""
+    return SignedManifest.sign(run[0].manifest.model_copy(update={"organiser": organiser.peer_id} | changes), organiser)
+
+
+class JoinScene:
+    """The tested peer with its home, a volunteer's node, and the organiser's node."""
+
+    def __init__(self, nodes: list[Node], addresses: list[str], home: Home) -> None:
+        self.own, self.volunteer, self.organiser = nodes
+        _, self.at_volunteer, self.at_organiser = addresses
+        self.home = home
+        self.events, self.recorded = recording()
+        self.certificate: Certificate | None = None
+        """The one with which the tested peer has entered a run last."""
+
+    def serve(self, node: Node, signed: SignedManifest, *, open_ticket: Ticket | None = None) -> None:
+        """Let a node be part of this run, and refuse strangers as a real node does."""
+        transport = node.transport
+        membership = Membership(signed.manifest, unix_time=transport.network.now_s)
+        if open_ticket is not None:
+            control = Control(run=membership.run, number=1, leader=ORGANISER.peer_id, open_ticket=open_ticket)
+            membership.update(pack_control(control, ORGANISER))
+        Gate(transport, membership)
+        publish_manifest(transport, signed)
+        directory = Directory(dht=transport.dht, identity=node.identity, run=membership.run)
+        ControlGossip(membership, transport=transport, directory=directory, events=self.events, folder=None)
+
+    def crash(self, node: Node) -> None:
+        node.transport.network.crash(node.peer)
+
+    async def join(self, *addresses: str, link: Link | None = None, **options: Any) -> SignedManifest:
+        """The run that `llm-node join` enters. `options` are those of PeerOptions."""
+        given = (*addresses, *(() if link is None else link.addresses))
+        wanted = Wanted(self.home, given, link, PeerOptions(**options))
+        signed, self.certificate = await enter_run(self.own.transport, wanted, events=self.events)
+        _remember_run(self.home, signed, given)
+        return signed
+
+
+@contextlib.asynccontextmanager
+async def joining(folder: Path) -> AsyncIterator[JoinScene]:
+    async with neighbourhood(folder, 3, with_organiser=True) as nodes:
+        yield JoinScene(nodes, [(await node.transport.addresses())[0] for node in nodes], Home.at(folder / "home"))
+
+
+def link_to(signed: SignedManifest, *addresses: str) -> Link:
+    """A link with a trusted invitation."""
+    return Link(run=signed.manifest.run_id, addresses=addresses, ticket=ticket())
+
+
+@virtual
+async def test_the_manifest_comes_from_the_first_node_that_answers(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        scene.crash(scene.organiser)
+        scene.serve(scene.volunteer, run[0])
+        assert await scene.join(link=link_to(run[0], scene.at_organiser, scene.at_volunteer)) == run[0]
+        assert scene.certificate == ticket().certify(scene.own.peer)
+
+
+@virtual
+async def test_if_no_node_answers_only_a_known_run_can_continue(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        scene.crash(scene.organiser)
+        given = (scene.at_organiser, scene.at_organiser.replace("/memory/", "/memory/9"))
+        with pytest.raises(UserError, match="no peer answers") as caught:
+            await scene.join(*given)
+        assert all(f"{each} ({scene.organiser.peer} is not reachable)" in str(caught.value) for each in given)
+        with pytest.raises(UserError, match="--peer LINK"):
+            await scene.join()
+        link = link_to(run[0], scene.at_organiser)
+        with pytest.raises(UserError, match="add the address of a volunteer"):
+            await scene.join(link=link)
+        scene.serve(scene.volunteer, run[0])
+        assert await scene.join(scene.at_volunteer, link=link) == run[0]
+        scene.crash(scene.volunteer)
+        assert await scene.join() == await scene.join(scene.at_volunteer) == await scene.join(link=link) == run[0]
+        assert scene.certificate is not None
+
+
+@virtual
+async def test_an_address_without_an_invitation_is_refused_in_one_line(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.organiser, run[0])
+        with pytest.raises(UserError) as caught:
+            await scene.join(scene.at_organiser)
+        line = "this run needs an invitation; ask the organiser for a link, and join with --peer LINK"
+        assert str(caught.value) == line
+        assert scene.home.runs() == []
+
+
+@virtual
+async def test_an_open_run_can_be_joined_with_the_address_of_any_node(tmp_path: Path, run: Run) -> None:
+    signed = variant(run, is_open=True)
+    public = ticket("anyone", kind="public", run=signed.manifest.run_id)
+    async with joining(tmp_path) as scene:
+        scene.crash(scene.organiser)
+        scene.serve(scene.volunteer, signed, open_ticket=public)
+        assert await scene.join(scene.at_volunteer) == signed
+        assert scene.certificate == public.certify(scene.own.peer)
+
+
+@virtual
+async def test_an_invalid_manifest_is_skipped_if_the_run_is_known(tmp_path: Path, run: Run) -> None:
+    async def send_garbage(stream: Stream) -> None:
+        await write_frame(stream, b"no manifest")
+
+    async with joining(tmp_path) as scene:
+        scene.volunteer.transport.handle(MANIFEST_PROTOCOL, send_garbage)
+        scene.serve(scene.organiser, run[0])
+        with pytest.raises(UserError, match="unacceptable manifest") as caught:
+            await scene.join(scene.at_volunteer)
+        assert "\n" not in str(caught.value)
+        with pytest.raises(UserError, match=f"{scene.at_volunteer} .*unacceptable manifest"):
+            await scene.join(link=link_to(run[0], scene.at_volunteer))
+        assert await scene.join(scene.at_volunteer, link=link_to(run[0], scene.at_organiser)) == run[0]
+        assert await scene.join() == run[0]
+
+
+@pytest.mark.parametrize("options", [{}, {"follows": True}, {"local_data": Path("diary")}], ids=str)
+@virtual
+async def test_a_restart_never_leads_into_the_run_of_another_organiser(
+    tmp_path: Path, run: Run, options: dict[str, Any]
+) -> None:
+    """The volunteer's node, through which the peer has joined, now offers a run of its own. Even the node of the
+    first organiser passes it on."""
+    async with joining(tmp_path) as scene:
+        link = link_to(run[0], scene.at_volunteer)
+        scene.serve(scene.volunteer, run[0])
+        assert await scene.join(link=link, **options) == run[0]
+        for node in (scene.volunteer, scene.organiser):
+            scene.serve(node, variant(run, scene.volunteer.identity, is_open=True))
+        assert await scene.join(**options) == run[0]
+        assert await scene.join(scene.at_volunteer, **options) == run[0]
+        assert await scene.join(link=link, **options) == run[0]
+        assert [folder.name for folder in scene.home.runs()] == [run[0].manifest.run_id]
+
+
+@virtual
+async def test_a_link_never_leads_into_the_run_of_another_organiser(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.volunteer, variant(run, scene.volunteer.identity))
+        with pytest.raises(UserError, match="it is in another run"):
+            await scene.join(link=link_to(run[0], scene.at_volunteer), follows=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "data", "does_follow"),
+    [
+        ({}, {}, False),
+        ({"follows": True}, {}, True),
+        ({"follows": True, "local_data": Path("diary")}, {}, False),
+        ({"follows": True}, {"kind": "local", "index": None}, False),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("has_joined", [False, True])
+@virtual
+async def test_a_peer_follows_the_organiser_to_a_new_run_only_if_allowed_and_never_with_local_data(
+    tmp_path: Path, run: Run, options: dict[str, Any], data: dict[str, Any], does_follow: bool, has_joined: bool
+) -> None:
+    new = variant(run, name="new", data=run[0].manifest.data.model_copy(update=data))
+    async with joining(tmp_path) as scene:
+        link = link_to(run[0], scene.at_organiser)
+        if has_joined:
+            scene.serve(scene.organiser, run[0])
+            await scene.join(link=link, **options)
+        scene.serve(scene.organiser, new)
+        if does_follow:
+            assert await scene.join(link=link, **options) == new
+            scene.crash(scene.organiser)
+            assert await scene.join(link=link, **options) == new, "a restart must not go back"
+        elif has_joined:
+            assert await scene.join(link=link, **options) == run[0]
+            assert scene.recorded == [("new_run_not_joined", {"name": "new"})]
+        else:
+            with pytest.raises(UserError, match="replaced the run of this link"):
+                await scene.join(link=link, **options)
+
+
+@virtual
+async def test_only_the_organisers_node_can_announce_a_new_run(tmp_path: Path, run: Run) -> None:
+    """Any other node could send an older run of the same organiser."""
+    old, new = run[0], variant(run, name="new")
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.volunteer, new)
+        for signed, expected in ((old, None), (new, new), (variant(run, identity(7)), None)):
+            scene.serve(scene.organiser, signed)
+            assert await newer_run(scene.own.transport, old.manifest) == expected
+        scene.crash(scene.organiser)
+        assert await newer_run(scene.own.transport, old.manifest) is None
+        with pytest.raises(UserError, match="it is in another run"):
+            await scene.join(link=link_to(old, scene.at_volunteer), follows=True)

@@ -1,0 +1,34 @@
+"""A node gets the newest control record even if it no longer sees the records of the nodes that have it."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from protocol.directory import GONE_AFTER_S
+from protocol.identity import PeerId
+from protocol.simulated.dht import MemoryDht
+from tests.node.organiser.stories import error_of, key_of, seen_by, story, swarm_of, until
+from tests.node.runs import Run
+from tests.protocol.samples import virtual
+
+
+@virtual
+async def test_revoked_peers_that_see_only_each_other_learn_why(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the real DHT, the other nodes stop answering them, and stop storing records on them."""
+    swarm = swarm_of(run, tmp_path)
+    revoked = {key_of(name).peer_id for name in "xy"}
+
+    def nearest(key: str, asker: PeerId, *, trusted_only: bool) -> list[MemoryDht]:
+        return swarm.network.keyspace.nearest_among(key, lambda peer: (peer in revoked) == (asker in revoked))
+
+    async with story() as tasks, swarm.organiser():
+        invited = swarm.controls().invite(kind="trusted", name="neighbours")
+        errors = [tasks.create_task(error_of(swarm, name, invited=invited)) for name in "xy"]
+        await until(lambda: seen_by(swarm, "x") and seen_by(swarm, "y"))
+        monkeypatch.setattr(swarm.network, "nearest", nearest)
+        swarm.controls().revoke("neighbours")
+        async with asyncio.timeout(GONE_AFTER_S + 25.0):
+            assert all("revoked" in line for line in await asyncio.gather(*errors))
