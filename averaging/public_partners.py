@@ -2,7 +2,7 @@
 
     probation   for the first rounds after it appears, a partner only receives our weights
     checks      after n passed checks in a row, a share max(MIN_CHECK_SHARE, 1 / n) of its updates is checked (BOINC's rule)
-    ban         a partner that fails repeatedly is not chosen for a while
+    ban         a partner that fails repeatedly is not chosen for a while, unless there is no other
 
 A banned peer can come back with a new identity. So each recent ban doubles the probation of that invitation's new peers.
 Bans are never passed on to other peers, because false identities could then vote honest peers out.
@@ -65,7 +65,7 @@ class PublicPartners:
         return peer not in self._peers or self._round < self._peers[peer].counts_from_round
 
     def is_banned(self, peer: PeerId) -> bool:
-        """Whether this peer must not be a partner now."""
+        """Whether this peer should not be a partner now."""
         return peer in self._peers and self._round < self._peers[peer].banned_until_round
 
     def check_share(self, peer: PeerId) -> float:

@@ -6,7 +6,7 @@ reached. The validation curve leaves out rounds far ahead of it, and losses far 
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from statistics import median_low
 from typing import Any
 
@@ -42,17 +42,21 @@ MIN_PASS_S = 1e-6
 _LIVE_STATES = ("joining", "training")
 
 
-def swarm_status(store: StatusStore, manifest: Manifest, *, now_s: float, total_rounds: int = 0) -> dict[str, Any]:
+def swarm_status(
+    store: StatusStore, manifest: Manifest, *, now_s: float, total_rounds: int = 0, revoked: Collection[str] = ()
+) -> dict[str, Any]:
     """Build the status document from the records that the collector has stored. `now_s` is in Unix time.
 
     Args:
         total_rounds: replaces the number in the manifest, after the organiser has set another end.
+        revoked: invitations and peers that are left out of the list of peers. They would otherwise look like broken ones.
 
     Returns:
         A dictionary with the schema `StatusDocument`, in types that JSON can represent.
     """
     now_s = max(now_s, 0.0)
-    peers = _peers(store.latest, now_s)
+    gone = set(revoked)
+    peers = _peers({p: seen for p, seen in store.latest.items() if not {p, seen.record.invitation} & gone}, now_s)
     live = [peer for peer in peers if peer.role == "trainer" and peer.state in _LIVE_STATES]
     swarm_round = _swarm_round(live, store.latest.values())
     credible = store.val_rounds(max_round=swarm_round + 2, max_loss=_credible_loss(manifest))

@@ -51,7 +51,11 @@ class StatusService(Service):
         fresh = self._status is not None and abs(now_s - self._status["generated_at_s"]) <= STATUS_AGE_S
         if self._status is None or not (fresh or self._closed):  # requests may arrive after closing
             self._status = swarm_status(
-                self._history, self._signed.manifest, now_s=now_s, total_rounds=self.membership.total_rounds
+                self._history,
+                self._signed.manifest,
+                now_s=now_s,
+                total_rounds=self.membership.total_rounds,
+                revoked=self.membership.control.revoked,
             )
         return self._status
 

@@ -32,7 +32,7 @@ class Partners:
     async def exchange(
         self, update: Update, trainers: Mapping[PeerId, PeerRecord], *, deadline_s: float, by_speed: bool = True
     ) -> list[ExchangeResult]:
-        """Exchange weights with some of these trainers, except those that this peer has banned.
+        """Exchange weights with some of these trainers, preferring those that this peer has not banned.
 
         Args:
             deadline_s: loop time at which this returns the results so far.
@@ -41,6 +41,8 @@ class Partners:
         own, history = self._session.identity.peer_id, self._trainer.replica.public_partners
         history.begin_round({peer: record.invitation for peer, record in trainers.items() if not record.is_trusted})
         candidates = {peer: r for peer, r in trainers.items() if r.is_trusted or not history.is_banned(peer)}
+        # A ban only frees a slot for others. A banned peer may be honest, and all its updates are checked anyway.
+        candidates = candidates or dict(trainers)
         members = {peer: member_of(peer, record.certificate) for peer, record in candidates.items()}
         speeds = {peer: record.tokens_per_s for peer, record in candidates.items()}
         return await self.averager.exchange(

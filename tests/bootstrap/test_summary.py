@@ -166,3 +166,12 @@ def test_each_stage_of_a_pipeline_is_listed_and_a_stage_without_peers_causes_a_w
         store.observe([record(1, stage=0, run=long.run_id)], now_s=NOW_S)
         (warning,) = swarm_status(store, long, now_s=NOW_S)["warnings"]
     assert "stage 1, 2, 3, 4, 5, 6, 7, 8, 9, 10 and others of the pipeline" in warning
+
+
+def test_a_revoked_peer_is_not_reported_as_silent() -> None:
+    with StatusStore(":memory:") as store:
+        store.observe([record(1)], now_s=NOW_S)
+        later_s = NOW_S + 2 * GONE_AFTER_S
+        assert swarm_status(store, manifest(), now_s=later_s)["warnings"]
+        document = swarm_status(store, manifest(), now_s=later_s, revoked=[peer_id(1)])
+    assert document["peers"] == document["warnings"] == []
