@@ -39,7 +39,7 @@ class BootstrapView:
         message = event.describe()
         match event:
             case RunPublished():
-                self._say(f"Run {event.name} ({event.run[:12]}) is published. People whom you trust join it with:")
+                self._say(f"Run {event.name} ({event.run[:12]}) is published. Trusted volunteers join it with:")
                 self._say(f"  llm-node join --peer {event.link}")
                 if event.is_open:
                     self._say("Anyone can join with fewer rights, and watch with `llm-node status`, at:")

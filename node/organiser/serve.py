@@ -149,7 +149,11 @@ async def serve(
             await _store_link_addresses(service, controls)
             events.emit(
                 RunPublished(
-                    run=manifest.run_id, name=manifest.name, addresses=addresses, link=link, is_open=manifest.is_open
+                    run=manifest.run_id,
+                    name=manifest.name,
+                    addresses=addresses,
+                    link=link,
+                    is_open=_admits_strangers(service.membership.control),
                 )
             )
             if is_first:
@@ -187,6 +191,11 @@ def _announce_approved(announcement: Announcement, control: Control, manifest: M
     """Show the round of the approved checkpoint in this node's record. If there is none yet, ask the peers for a snapshot."""
     announcement.progress.round = 0 if control.approved is None else control.approved.round
     announcement.wants_state = control.approved is None and manifest.pipeline.stages == 1
+
+
+def _admits_strangers(control: Control) -> bool:
+    """Whether the run is open, and its open invitation has not been revoked."""
+    return control.open_ticket is not None and control.open_ticket.invitation.key not in control.revoked
 
 
 def _for_links(own: list[str]) -> list[str]:

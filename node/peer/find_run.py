@@ -156,8 +156,8 @@ async def find_manifest(transport: Transport, wanted: Wanted) -> tuple[SignedMan
         return kept_manifest(wanted.folder), None
     if wanted.link is not None:
         raise UserError(
-            f"no node of the run answers at {', '.join(failures)}; try later, or add the address of a volunteer who is "
-            "online with another --peer"
+            f"no node of the run answers at {', '.join(failures)}; try later, or add a running peer's address "
+            "with another --peer"
         )
     if wanted.given:
         raise UserError(

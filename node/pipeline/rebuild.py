@@ -99,7 +99,8 @@ class StageRebuilder:
         for peer, answer in zip(asked, answers, strict=True):
             if answer is not None:
                 holders.setdefault(answer, []).append(peer)
-        copies = [(ref, peers) for ref, peers in holders.items() if (newer_than or -1) < ref.round <= newest]
+        oldest = -1 if newer_than is None else newer_than
+        copies = [(ref, peers) for ref, peers in holders.items() if oldest < ref.round <= newest]
         return sorted(copies, key=lambda each: -each[0].round)
 
     async def _fetch_newest(self, stage: int) -> dict[str, Tensor] | None:

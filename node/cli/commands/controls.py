@@ -49,7 +49,7 @@ def invite(
     ticket = controls.invite(kind="public" if public else "trusted", name=name, days=days)
     use = "Anyone may have this link. Its peers are checked, and vouch for nothing:"
     if not public:
-        use = "Send this link only to people whom you trust. Its peers can change the model:"
+        use = "Send this link only to people you trust. Its peers can change the model:"
     say(
         use,
         f"  llm-node join --peer {controls.link(ticket)}",

@@ -36,7 +36,9 @@ class FullDisk(io.StringIO):
 
 
 def test_a_full_disk_does_not_end_the_node() -> None:
-    Console(file=safe_stream(FullDisk())).print("farewell")
+    disk = FullDisk()
+    Console(file=safe_stream(disk)).print("farewell")
+    assert disk.getvalue() == "farewell\n"
 
 
 def test_a_broken_pipe_sends_one_sigterm_so_that_the_process_leaves_the_run(signals: list[int]) -> None:

@@ -19,6 +19,7 @@ from node.swarm.service import Resources
 from protocol.directory import validate_entry
 from protocol.errors import UserError
 from protocol.link import PREFIX
+from protocol.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from protocol.wire import read_frame
 from tests.node.organiser.stories import (
@@ -321,3 +322,22 @@ async def test_the_status_document_has_no_link_and_no_secret(run: Run, tmp_path:
     for text in texts:
         assert key_of("a").peer_id[-8:] in text
         assert not any(secret in text for secret in (PREFIX, invited.secret.hex(), "secret"))
+
+
+@virtual
+async def test_an_open_run_is_no_longer_called_open_after_its_invitation_is_revoked(run: Run, tmp_path: Path) -> None:
+    signed = SignedManifest.sign(run[0].manifest.model_copy(update={"is_open": True}), ORGANISER)
+    swarm = VirtualSwarm((signed, run[1]), tmp_path)
+    for is_open in (True, False):
+        async with asyncio.timeout(60.0), swarm.organiser():
+            await swarm.until("organiser", "serving")
+            assert swarm.events("organiser", "serving")[0]["is_open"] == is_open
+            swarm.controls().revoke("open")
+
+
+def test_revoking_the_successor_says_how_to_withdraw_the_succession(run: Run, tmp_path: Path) -> None:
+    controls = VirtualSwarm(run, tmp_path).controls()
+    successor = key_of("heir").peer_id
+    controls.name_successor(successor)
+    with pytest.raises(UserError, match="successor --none"):
+        controls.revoke(successor)

@@ -139,7 +139,7 @@ async def test_if_no_node_answers_only_a_known_run_can_continue(tmp_path: Path, 
         with pytest.raises(UserError, match="--peer LINK"):
             await scene.join()
         link = link_to(run[0], scene.at_organiser)
-        with pytest.raises(UserError, match="add the address of a volunteer"):
+        with pytest.raises(UserError, match="add a running peer's address"):
             await scene.join(link=link)
         scene.serve(scene.volunteer, run[0])
         assert await scene.join(scene.at_volunteer, link=link) == run[0]
