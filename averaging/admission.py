@@ -2,7 +2,8 @@
 
 With so few partners per round there is no majority to compare with, so the limits come from this peer's own history. Let d
 be the distance to a partner (L2 norm of its weights minus ours), and s the distance that our own training moves our
-weights in a round. s includes the outer momentum step, so the limits grow with the steps of a larger swarm.
+weights between two exchanges. s includes the outer momentum step, so the limits grow with the steps of a larger swarm.
+Each slice of the weights has its own history and limits.
 
     limit     HEADROOM · median of the last accepted distances, but at least s and at most CLIP_FACTOR · s
     accepted  if d > limit, the update is scaled down to the limit; updates of new partners have a lower weight
@@ -12,7 +13,7 @@ So one exchange moves our weights by at most CLIP_FACTOR · s, and partners that
 partners are far away, none is refused for its distance: after a partition, the two halves are far from each other.
 
 A slow peer trains little, so the updates of faster trusted peers exceed its limit. They are accepted fully if they do not raise
-our loss on a short text (`Replica.apply`). Stages of a pipeline cannot measure a loss, so the limits always apply.
+our loss on a short text (`Slice.apply`). Stages of a pipeline cannot measure a loss, so the limits always apply.
 
 All this also holds for partners with a public invitation, but a loss check never lifts their limits. They must pass it
 in addition (averaging/public_partners.py).
@@ -75,7 +76,7 @@ class Verdict:
 
 
 class Admission:
-    """The history of one peer's exchanges."""
+    """The history of one peer's exchanges of one slice."""
 
     def __init__(self) -> None:
         self._distances = _recent()
@@ -100,7 +101,7 @@ class Admission:
         """The distance up to which an update is not scaled down.
 
         Args:
-            own: distance that our own training moved our weights in this round.
+            own: distance that our own training moved our weights since the last exchange.
         """
         motion = max(own, _median(self._motions))
         return min(max(HEADROOM * _median(self._distances), motion), CLIP_FACTOR * motion)
@@ -111,7 +112,7 @@ class Admission:
         Args:
             peer: the partner.
             distance: L2 norm of its weights minus ours; infinite if the payload is unreadable.
-            own: distance that our own training moved our weights in this round.
+            own: distance that our own training moved our weights since the last exchange.
             proven: the distance by which the partner may move our weights if it passed the loss check, else 0.
         """
         if not distance < math.inf:
@@ -155,7 +156,7 @@ class Admission:
         tokens cannot be checked. So a partner that is not proven counts at most as much as we do.
 
         Args:
-            own: our tokens in this round.
+            own: our tokens since the last exchange.
             claims: the numbers of tokens that the partners report.
             proven: the partners that passed the loss check.
         """

@@ -42,7 +42,7 @@ class RoundClock:
 
     Args:
         round_s: length of a round.
-        has_end: whether the manifest ends the run after some round.
+        has_end: whether the manifest gives the run a length.
         unix_time: returns the time of the machine's clock.
         own: this peer's membership; by default it has a trusted invitation of its own.
         control: returns the newest control record.

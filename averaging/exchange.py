@@ -30,7 +30,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import Identity, PeerId, RunId, verify
 from protocol.wire import Count, Hash, Message, PeerIdText, pack
 
-PROTOCOL = "/llm-node/exchange/3"
+PROTOCOL = "/llm-node/exchange/4"
 NONCE_BYTES = 16
 _OFFER_DOMAIN = "exchange-offer"
 _ACK_DOMAIN = "exchange-ack"
@@ -39,12 +39,15 @@ Nonce = Annotated[bytes, Field(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Digest = Annotated[bytes, Field(min_length=32, max_length=32)]
 Signature = Annotated[bytes, Field(min_length=64, max_length=64)]
 
+Distance = Annotated[float, Field(ge=0.0, le=1e30)]
+"""The distance to a partner's weights for which a peer has encoded its payload (see `Update`)."""
+
 RejectReason = Literal["matched", "busy", "other-turn", "passed", "too-far", "unknown", "wrong-run"]
 """Why a peer rejects a proposal:
 matched: the peer has a partner for this turn. busy: its search is over, or it holds too many proposals. other-turn: it
 is in another turn than expected, and the proposer may propose again. passed: it has finished the proposer's turn.
-too-far: the two turns differ too much. unknown: the proposer is not one of its candidates. wrong-run: it trains another
-run."""
+too-far: the two turns differ too much, or are for different slices. unknown: the proposer is not one of its
+candidates. wrong-run: it trains another run."""
 
 
 # ---- messages
@@ -64,6 +67,7 @@ class Propose(Message):
     """The turn in which the proposer expects the other peer to be (see averaging/pairing.py)."""
     speed_gap: Count
     """How much the speeds of the two peers differ, as far as the proposer knows (see `pairing.speed_gap`)."""
+    distance: Distance = 0.0
     nonce: Nonce
 
 
@@ -76,6 +80,7 @@ class Answer(Message):
     """None exactly if accepted."""
     turn: Count
     """The earliest turn in which the answering peer can accept a proposal."""
+    distance: Distance = 0.0
     nonce: Nonce
 
 
@@ -178,25 +183,31 @@ TRANSITIONS: dict[tuple[State, Event], State] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """Settings that both sides know from the run's manifest.
-
-    Args:
-        payload_bytes: exact length of a payload.
-        max_lag: largest allowed difference between the turns of two partners.
-    """
+    """Settings that both sides know from the run's manifest."""
 
     run: RunId
-    payload_bytes: int
-    max_lag: int
+    turns_per_round: int
+    num_slices: int = 1
+
+    def round_of(self, turn: int) -> int:
+        """The round that a turn belongs to."""
+        return turn // self.turns_per_round
+
+    def can_pair(self, turn: int, other_turn: int) -> bool:
+        """Whether peers in these turns send the same slice, and are at most a round apart."""
+        is_same_slice = (self.round_of(turn) - self.round_of(other_turn)) % self.num_slices == 0
+        return is_same_slice and abs(turn - other_turn) <= self.turns_per_round
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contribution:
-    """What the Offer says about our update. `digest` is the BLAKE3 of the payload."""
+    """What our messages say about our update. `digest` is the BLAKE3 of the payload. The partner's must have as many bytes."""
 
     turn: int
     tokens: int
+    num_bytes: int
     digest: bytes
+    distance: float = 0.0
 
 
 class Exchange:
@@ -211,6 +222,7 @@ class Exchange:
         self.partner = partner
         self.partner_turn = 0
         """The partner's turn; 0 until it is known."""
+        self.partner_distance = 0.0
         self._terms = terms
         self._identity = identity
         self._nonce = os.urandom(NONCE_BYTES)
@@ -232,6 +244,7 @@ class Exchange:
             turn=contribution.turn,
             expected_turn=expected_turn,
             speed_gap=speed_gap,
+            distance=contribution.distance,
             nonce=self._nonce,
         )
 
@@ -244,14 +257,17 @@ class Exchange:
         self._allow(Event.RECEIVE_PROPOSE)
         self._partner_nonce = message.nonce
         self.partner_turn = message.turn
+        self.partner_distance = message.distance
         self._step(Event.RECEIVE_PROPOSE)
 
     def accept(self, contribution: Contribution) -> Answer:
         """Accept the proposal."""
-        assert abs(contribution.turn - self.partner_turn) <= self._terms.max_lag
+        assert self._terms.can_pair(contribution.turn, self.partner_turn)
         self._step(Event.SEND_ACCEPT)
         self._contribution = contribution
-        return Answer(accepted=True, reason=None, turn=contribution.turn, nonce=self._nonce)
+        return Answer(
+            accepted=True, reason=None, turn=contribution.turn, distance=contribution.distance, nonce=self._nonce
+        )
 
     def reject(self, reason: RejectReason, turn: int) -> Answer:
         """Reject the proposal. `turn` is the earliest turn in which we can accept a proposal."""
@@ -274,13 +290,14 @@ class Exchange:
             self._require(message.turn == self._expected_turn, "acceptance for another turn than proposed")
             self._partner_nonce = message.nonce
             self.partner_turn = message.turn
+            self.partner_distance = message.distance
         self._step(event)
         return message.accepted
 
     # ---- Offer, payload, Ack
 
-    def offer(self) -> Offer:
-        """Describe and sign the payload that we send next."""
+    def offer(self, digest: bytes | None = None) -> Offer:
+        """Describe and sign the payload that we send next. `digest` replaces the contribution's."""
         self._step(Event.SEND_OFFER)
         assert self._contribution is not None
         unsigned = Offer(
@@ -291,8 +308,8 @@ class Exchange:
             sender_nonce=self._nonce,
             receiver_nonce=self._partner_nonce,
             tokens=self._contribution.tokens,
-            num_bytes=self._terms.payload_bytes,
-            digest=self._contribution.digest,
+            num_bytes=self._contribution.num_bytes,
+            digest=digest or self._contribution.digest,
             signature=bytes(64),
         )
         signature = self._identity.sign(_OFFER_DOMAIN, unsigned.statement())
@@ -307,15 +324,14 @@ class Exchange:
         """
         self._allow(Event.RECEIVE_OFFER)
         assert self._contribution is not None
-        lag = abs(message.turn - self._contribution.turn)
         self._require(message.run == self._terms.run, "offer of another run")
         self._require(message.sender == self.partner, "offer in another peer's name")
         self._require(message.receiver == self._identity.peer_id, "offer for another peer")
         self._require(message.sender_nonce == self._partner_nonce, "offer from another exchange")
         self._require(message.receiver_nonce == self._nonce, "replayed offer")
         self._require(message.turn == self.partner_turn, "offer of another turn than agreed")
-        self._require(lag <= self._terms.max_lag, "offer outside the window of turns")
-        self._require(message.num_bytes == self._terms.payload_bytes, "offer of a wrong length")
+        self._require(self._terms.can_pair(message.turn, self._contribution.turn), "offer outside the window of turns")
+        self._require(message.num_bytes == self._contribution.num_bytes, "offer of a wrong length")
         signed = verify(self.partner, _OFFER_DOMAIN, message.statement(), message.signature)
         self._require(signed, "offer with a bad signature")
         self._their_offer = message

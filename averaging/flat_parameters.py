@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import torch
 from torch import Tensor, nn
 
@@ -45,3 +47,10 @@ class FlatParameters:
         """
         pieces = torch.split(flat, [shape.numel() for shape in self._shapes.values()])
         return {name: piece.view(shape) for (name, shape), piece in zip(self._shapes.items(), pieces, strict=True)}
+
+    def names_in(self, span: slice) -> list[str]:
+        """The names of the parameters that have values in θ[span]."""
+        begin, end, _ = span.indices(self.theta.numel())
+        ends = itertools.accumulate(shape.numel() for shape in self._shapes.values())
+        places = zip(self._shapes, itertools.pairwise([0, *ends]), strict=True)
+        return [name for name, (first, last) in places if first < end and begin < last]

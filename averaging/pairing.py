@@ -7,8 +7,9 @@ proposals, so that their senders can try the next candidate. Among the peers wit
 priority always find each other. So the search always ends. If the number of peers is odd, one stays alone.
 
 A peer can have one partner per turn (averaging/averager.py). Peers are not exactly synchronised, so a candidate may be
-in another turn than we are. Candidates in our own round are preferred, in any of its turns, so that a peer that is one
-turn behind still finds partners. If two peers are in different turns, both compute their priority for the later turn.
+in another turn than we are. Candidates in our own round are possible in any of its turns, so that a peer that is one
+turn behind still finds partners. Those in a neighbouring round come later, and only if the run has a single slice.
+If two peers are in different turns, both compute their priority for the later turn.
 So a proposal contains our turn and the supposed turn of the candidate. If this is wrong, the candidate rejects the
 proposal and names its turn. Between two rounds, a peer holds proposals for its next turn. So faster peers wait for
 slower ones.
@@ -32,7 +33,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from averaging.exchange import RejectReason
+from averaging.exchange import RejectReason, Terms
 from protocol.identity import PeerId
 
 _MAX_FAILURES = 2
@@ -132,8 +133,7 @@ class Matcher:
     Args:
         candidates: the peers that we may pair with, each with its `speed_gap` to us. Proposals from others are rejected.
         invitations: the invitation of this peer and of each candidate; by default all have the same.
-        seed: determines the priorities; the same for all peers of a run.
-        max_lag: the number of turns in a round. The turns of two partners may differ by at most this.
+        terms: its run id determines the priorities.
     """
 
     def __init__(
@@ -142,8 +142,7 @@ class Matcher:
         me: PeerId,
         turn: int,
         candidates: Mapping[PeerId, int],
-        seed: bytes,
-        max_lag: int,
+        terms: Terms,
         invitations: Mapping[PeerId, str] | None = None,
     ) -> None:
         self.me = me
@@ -151,9 +150,9 @@ class Matcher:
         self.phase = Phase.COLLECTING
         self.partner: PeerId | None = None
         """None until a proposal is accepted, and again if the pairing fails."""
-        self._seed = seed
+        self._seed = terms.run.encode()
         self._invitations = invitations or {}
-        self._max_lag = max_lag
+        self._terms = terms
         self._candidates = {peer: _Candidate(turn, gap) for peer, gap in candidates.items() if peer != me}
         self._proposers: set[PeerId] = set()
         """Candidates whose proposals we hold."""
@@ -181,8 +180,8 @@ class Matcher:
         sent = self._take_sent()
         candidate = self._candidates[sent.peer]
         is_possible = reason == "other-turn" or (reason in ("matched", "busy") and turn <= self.turn)
-        is_inconsistent = turn == sent.expected_turn or candidate.num_proposals >= 2 * self._max_lag + 4
-        candidate.is_out = not is_possible or is_inconsistent or abs(turn - self.turn) > self._max_lag
+        is_inconsistent = turn == sent.expected_turn or candidate.num_proposals >= 2 * self._terms.turns_per_round + 4
+        candidate.is_out = not is_possible or is_inconsistent or not self._terms.can_pair(turn, self.turn)
         candidate.turn = turn
         candidate.is_last_resort = reason != "other-turn"
         return self._decide()
@@ -210,7 +209,7 @@ class Matcher:
         candidate = self._candidates.get(peer)
         if candidate is None:
             return [Reject(peer, "unknown", self.turn)]
-        if abs(turn - self.turn) > self._max_lag:
+        if not self._terms.can_pair(turn, self.turn):
             return [Reject(peer, "too-far", self.turn)]
         candidate.turn = turn
         candidate.is_last_resort = False
@@ -302,7 +301,7 @@ class Matcher:
         similarity = -candidate.speed_gap if later % 2 else 0
         ours, theirs = (self._invitations.get(each, "") for each in (self.me, peer))
         drawn = priority(self._seed, later, ours, theirs), priority(self._seed, later, self.me, peer)
-        is_same_round = candidate.turn // self._max_lag == self.turn // self._max_lag
+        is_same_round = self._terms.round_of(candidate.turn) == self._terms.round_of(self.turn)
         return not candidate.is_last_resort, is_same_round, similarity, drawn
 
     def _reject_all(self, reason: RejectReason) -> list[Action]:

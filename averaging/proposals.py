@@ -95,7 +95,7 @@ class Proposals:
 
     Each incoming stream carries one `Proposal`. While this peer searches for a partner, the search decides about the
     proposals. Between two searches, this class holds the proposals for our next turn, so that faster peers wait for
-    slower ones, and rejects all others.
+    slower ones, and rejects all others. A proposal for the slice of our next round is held until we are in that round.
 
     Any peer may open a stream, but it can only make us read one small message and keep the stream open. If MAX_HELD
     proposals are held, further ones are held only if they come from candidates of the last search. Each of these
@@ -107,26 +107,27 @@ class Proposals:
         self._identity = identity
         self._held: dict[PeerId, Proposal] = {}
         self._search: ProposalListener | None = None
-        self._next_turn: int | None = None
-        """The turn of the next search; None before the first one."""
+        self._turn: int | None = None
+        """The turn of the present search, or else of the next one; None before the first one."""
         self._candidates: frozenset[PeerId] = frozenset()
         """The candidates of the last search."""
         self._is_closed = False
 
     # ---- called by the search
 
-    def attach(self, search: ProposalListener, *, candidates: Iterable[PeerId]) -> None:
+    def attach(self, search: ProposalListener, *, turn: int, candidates: Iterable[PeerId]) -> None:
         """Start a search: pass the waiting proposals to `search`, and from now on each new one."""
         assert self._search is None, "another search is still running"
         self._search = search
+        self._turn = turn
         self._candidates = frozenset(candidates)
         for proposal in self._waiting():
-            search.arrived(proposal)
+            self._pass_on(proposal)
 
     def detach(self, *, next_turn: int) -> None:
         """End the search. The next one will be for `next_turn` or a later turn."""
         self._search = None
-        self._next_turn = next_turn
+        self._turn = next_turn
         for proposal in self._waiting():
             self._pass_on(proposal)
 
@@ -134,7 +135,7 @@ class Proposals:
         """Reject all proposals, now and later."""
         self._is_closed = True
         for proposal in self._waiting():
-            proposal.reject("busy", self._next_turn or 0)
+            proposal.reject("busy", self._turn or 0)
 
     # ---- called by the network
 
@@ -214,16 +215,19 @@ class Proposals:
 
     def _pass_on(self, proposal: Proposal) -> None:
         """Let the search decide about a proposal. Between two searches, reject it unless it is for our next turn."""
+        if (turn := self._turn) is None:
+            return
+        can_pair = self._terms.can_pair(proposal.turn, turn)
+        if not can_pair and self._terms.round_of(proposal.turn) == self._terms.round_of(turn) + 1:
+            return
         if self._search is not None:
             self._search.arrived(proposal)
-        elif self._next_turn is not None:
-            lag = proposal.turn - self._next_turn
-            if lag < 0:
-                proposal.reject("passed", self._next_turn)
-            elif lag > self._terms.max_lag:
-                proposal.reject("too-far", self._next_turn)
-            elif proposal.expected_turn != self._next_turn:
-                proposal.reject("other-turn", self._next_turn)
+        elif proposal.turn < turn:
+            proposal.reject("passed", turn)
+        elif not can_pair:
+            proposal.reject("too-far", turn)
+        elif proposal.expected_turn != turn:
+            proposal.reject("other-turn", turn)
 
     def _waiting(self) -> list[Proposal]:
         return [proposal for proposal in self._held.values() if proposal.is_waiting]

@@ -4,6 +4,8 @@
     checks      after n passed checks in a row, a share max(MIN_CHECK_SHARE, 1 / n) of its updates is checked (BOINC's rule)
     ban         a partner that fails repeatedly is not chosen for a while, unless there is no other
 
+Each slice of the weights has such a history, and counts only its own rounds.
+
 A banned peer can come back with a new identity. So each recent ban doubles the probation of that invitation's new peers.
 Bans are never passed on to other peers, because false identities could then vote honest peers out.
 """

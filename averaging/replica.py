@@ -1,403 +1,172 @@
-"""The averaging rule, and the state that one peer keeps for it.
+"""One peer's copy of the weights, cut into slices that take turns in the exchanges.
 
-    at the end of a round:      v ← μ·v + (θ − base)     (outer momentum, of this peer's own progress)
-                                θ ← θ + b·v              (b follows the size of the swarm, see swarm_size.py)
-                                base ← θ                 (the training of θ continues during the exchange)
-    when the exchange is done:  m ← mean of the partners' weights and `base`, weighted by tokens
-                                θ ← θ + (m − base)       (so the steps taken during the exchange are kept)
-                                base ← m
+A home link cannot send a large model in one round. So the weights are cut into consecutive slices of equal size, and round
+r exchanges slice r mod their number (as Streaming DiLoCo, arXiv 2501.18512, but with gossip). A *period* is the time in
+which each slice has one turn. Longer rounds with all weights would send the same bytes, but the mean would arrive later,
+and each peer would meet fewer partners. A small model has one slice.
 
-With a few partners per round, this is gossip with outer momentum, as in NoLoCo (arXiv 2506.10911). With all peers as
-partners and equal b, it is DiLoCo (arXiv 2311.08105), because the mean of all v is the momentum of the mean progress.
-
-The pull towards the partners, m − base, is left out of v. It is large between peers of unequal speed, and momentum would
-make them overshoot. `base` (fp32) and v (bf16) are in main memory.
+averaging/slice.py has the averaging rule, which works on one slice. Only the swarm's size is shared between slices.
+Each has its own history of partners, so that good updates of other slices do not hide an attack on one.
 """
 
 from __future__ import annotations
 
 import functools
-import hashlib
+import itertools
 import math
-import random
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from averaging.admission import Admission, Verdict
-from averaging.public_partners import PublicPartners
+from averaging.admission import Admission
+from averaging.slice import Slice, Update
 from averaging.swarm_size import SwarmSize
-from kernels import lattice, outer_step
+from kernels import lattice
 from kernels.huge_pages import in_huge_pages
-from protocol.identity import PeerId
 
-OUTER_MOMENTUM = 0.85
-"""μ: the share of the outer momentum that is kept from one round to the next."""
-
-_LAG_WEIGHT = 0.5
-"""Weight of a partner whose round is one before or after ours."""
-
-_MANY_TOKENS = 2.0
-"""A partner that reports more than this many times our tokens must pass a loss check (see `Replica._proven`)."""
-
-_NOISE = 0.03
-"""In the loss check, the loss may rise by this share, because the loss on a short text is noisy. It is multiplied by
-the swarm's factor for the learning rate, because larger steps make the weights of honest partners noisier, too."""
-
-MAX_PUBLIC_SHARE = 0.5
-"""All public partners of a round together have at most this share of the mean."""
-
-_PUBLIC_NOISE = 0.005
-"""The loss of the mean with a public partner may be higher than our own by this share."""
-
-_MAX_DISTANCE = 8.0
-"""Partners that are farther away than this many times the norm of our weights get no loss check. In the first rounds, the
-weights of a fast peer become several times as large as those of a slow one."""
-
-# The 4-bit format needs the expected distance to a partner.
-_HEADROOM = 1.7
-"""Expected distance to the next partner, divided by the distance to the last one."""
-_MAX_FALL, _MAX_RISE = 0.8, 2.0
-"""Limits of the factor by which one exchange changes the expected distance. If a malicious partner doubles it, three
-honest ones undo that."""
-
-_PIECE = 1 << 20
-"""Number of weights that are processed at a time. All at once would need memory for copies of the model."""
+BEHIND_PERIODS = 2
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Update:
-    """What a peer sends for one round.
-
-    Args:
-        round: the round just finished, counted from 0.
-        tokens: training tokens of this round; they determine the weight in the mean.
-        payload: the encoded weights; valid until the next `pack`.
-    """
-
-    round: int
-    tokens: int
-    payload: memoryview
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RemoteUpdate:
-    """The update of a partner. Its payload has the right length and is writable, but may contain any bytes. `tokens`
-    cannot be checked. `is_trusted` is false if the partner has a public invitation."""
-
-    peer: PeerId
-    round: int
-    tokens: int
-    payload: memoryview
-    is_trusted: bool = True
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
-    """What one `apply` did.
-
-    Args:
-        kind: alone: there was no partner; averaged; clipped: every accepted update was scaled down; refused: no
-            update was used.
-        verdicts: one per partner.
-        unreadable_share: share of the blocks in the partners' payloads that were unreadable.
-    """
-
-    kind: Literal["alone", "averaged", "clipped", "refused"]
-    verdicts: Mapping[PeerId, Verdict]
-    unreadable_share: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class _Measured:
-    """A partner's update and its distance to ours.
-
-    Args:
-        squares: squared distance of each block, from `outer_step.measure`.
-        distance: L2 norm of its weights minus ours; infinite if it is unreadable.
-    """
-
-    update: RemoteUpdate
-    payload: Tensor
-    squares: Tensor
-    distance: float
-
-    @property
-    def peer(self) -> PeerId:
-        return self.update.peer
+def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
+    """The place of each slice in the weights. Slices consist of whole blocks of the 4-bit format, so very few weights
+    give fewer slices."""
+    num_blocks = lattice.num_blocks(num_weights)
+    num_slices = min(num_slices, num_blocks)
+    ends = [min(number * num_blocks // num_slices * lattice.BLOCK, num_weights) for number in range(num_slices + 1)]
+    return [slice(begin, end) for begin, end in itertools.pairwise(ends)]
 
 
 class Replica:
     """Averaging state of one model. Not thread-safe: call it from the thread that trains, between two inner steps.
 
     Args:
-        theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
-        admission: limits how far a partner can move θ.
-        loss: returns the loss of a weight vector like θ on a short text, or None if it cannot be measured. It decides
-            whether partners beyond the limits of `admission` are accepted.
+        theta: θ, fp32 or bf16 [N], contiguous, on any device; changed in place.
+        loss: returns the loss on a short text if θ[span] were replaced by the given values; None if it cannot be measured.
     """
 
     def __init__(
-        self, theta: Tensor, *, admission: Admission, loss: Callable[[Tensor], float | None] = lambda weights: None
+        self,
+        theta: Tensor,
+        *,
+        num_slices: int = 1,
+        loss: Callable[[slice, Tensor], float | None] = lambda span, values: None,
     ) -> None:
         self.theta = theta
-        self.admission = admission
-        self._loss = loss
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
-        """θ at the end of the last round, until `apply` replaces it by the mean; fp32 [N], in main memory."""
+        """Each slice as it was after its last turn; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize()
-        self.public_partners = PublicPartners()
-        self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
-        """The outer momentum v, bf16 [N], in main memory."""
-        self._distance = torch.zeros(lattice.num_blocks(theta.numel()))
-        """Expected distance to a partner's weights in each block, fp32 [B] (see kernels/outer_step.py)."""
-        self._payload = in_huge_pages(torch.empty(lattice.payload_bytes(theta.numel()), dtype=torch.uint8)).zero_()
-        self._drift = torch.zeros(1)
-        """1 after a round without a partner, else 0."""
-        self._packed: Update | None = None
-        self._motion = 0.0
+        self._spans = slice_spans(theta.numel(), num_slices)
+        self.slices = [
+            Slice(
+                theta[span],
+                base=self.base[span],
+                admission=Admission(),
+                loss=functools.partial(loss, span),
+                swarm_size=self.swarm_size,
+                num_slices=len(self._spans),
+            )
+            for span in self._spans
+        ]
+        self._tokens = [0] * len(self.slices)
+        """For each slice, the training tokens since its last turn."""
 
-    @property
-    def payload_bytes(self) -> int:
-        """Exact number of bytes that a peer sends to each partner."""
-        return self._payload.numel()
+    def slice_of(self, round: int) -> Slice:
+        """The slice that is exchanged after `round`."""
+        return self.slices[round % len(self.slices)]
 
-    def take_momentum_step(self) -> None:
-        """Add the progress of this round to the outer momentum, and move θ along it. Call this before `pack`.
+    def span_of(self, round: int) -> slice:
+        """The place of that slice in θ."""
+        return self._spans[round % len(self.slices)]
 
-        A peer that trains alone takes no such step, and keeps no momentum.
-        """
-        step = self.swarm_size.gains.momentum_step
-        if not step:
-            self._momentum.zero_()
-            return
-        vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, self._momentum))
-        for theta, base, momentum in zip(*vectors, strict=True):
-            weights = theta.cpu().float()
-            velocity = (weights - base).add_(momentum, alpha=OUTER_MOMENTUM)
-            momentum.copy_(velocity)
-            outer_step.write_rounded(theta, velocity.mul_(step).add_(weights))
+    def count_tokens(self, num_tokens: int) -> None:
+        """Count the tokens of an inner step."""
+        self._tokens = [each + num_tokens for each in self._tokens]
 
-    def undo_round(self) -> None:
-        """Set θ back to `base`, and discard the outer momentum. Call this if θ is no longer finite."""
-        self.theta.copy_(self.base)
-        self._momentum.zero_()
-
-    def pack(self, *, round: int, tokens: int) -> Update:
-        """Copy θ to `base`, and encode it for the partners.
-
-        Args:
-            round: the round just finished.
-            tokens: training tokens of this round.
+    def end_round(self, round: int) -> Update:
+        """Take the outer momentum step of this round's slice, and pack it.
 
         Raises:
-            FloatingPointError: θ is not finite. `base` is unchanged, and the caller should call `undo_round`.
+            FloatingPointError: the slice is not finite. The caller should call `undo_training`.
         """
-        if not math.isfinite(float(torch.linalg.vector_norm(self.theta))):
-            raise FloatingPointError("the weights are not finite after this round")
-        theta = self.theta.cpu().float()
-        self._motion = outer_step.pack(theta, self.base, self._distance, self._payload, drift=float(self._drift))
-        self._packed = Update(round=round, tokens=tokens, payload=self._payload.numpy().data)
-        return self._packed
+        number = round % len(self.slices)
+        current = self.slices[number]
+        current.take_momentum_step()
+        update = current.pack(round=round, tokens=0 if current.is_behind else self._tokens[number])
+        self._tokens[number] = 0
+        return update
 
-    def apply(self, partners: Sequence[RemoteUpdate]) -> Outcome:
-        """Average the weights that were packed last with those of the partners.
+    def undo_training(self) -> None:
+        """Set each slice back to its last turn. Call this if θ is no longer finite."""
+        for each in self.slices:
+            each.undo_training()
+        self._tokens = [0] * len(self.slices)
 
-        Args:
-            partners: the updates of committed exchanges; none if there was no partner.
+    def start_from(self, weights: Tensor) -> None:
+        """Replace our weights by those of another peer, fp32 [N]. Exchanges in progress are discarded."""
+        for span, each in zip(self._spans, self.slices, strict=True):
+            each.start_from(weights[span])
+        self._tokens = [0] * len(self.slices)
+
+    def fall_behind(self, num_rounds: int) -> None:
+        """Note that the swarm has trained for this many rounds since our weights were current.
+
+        If that is several periods, each slice reports no tokens until it has averaged once. So it takes over its partners'
+        values if they pass the loss check, instead of pulling them back.
         """
-        assert self._packed is not None, "apply needs a pack before it"
-        own, self._packed = self._packed, None
-        waiting = {p.peer for p in partners if not p.is_trusted and self.public_partners.is_on_probation(p.peer)}
-        measured = [self._measure(p) for p in sorted(partners, key=lambda each: each.peer) if p.peer not in waiting]
-        own_loss = functools.cache(lambda: self._loss(self.base))
-        trusted = [each for each in measured if each.update.is_trusted and each.distance < math.inf]
-        proven = self._proven(own, trusted, own_loss)
-        verdicts = dict.fromkeys(waiting, Verdict(kind="probation", weight=0.0))
-        for each in measured:
-            verdicts[each.peer] = Verdict(kind="refused", weight=0.0)
-            if each.update.is_trusted or self._passes_as_public(each, own_loss):
-                lifted = proven.get(each.peer, 0.0)
-                verdicts[each.peer] = self.admission.judge(each.peer, each.distance, own=self._motion, proven=lifted)
-        accepted = [each for each in measured if verdicts[each.peer].kind != "refused"]
-        self._coarsen_for([each for each in measured if each.distance == math.inf], has_partner=bool(accepted))
-        shares = self._shares(own, accepted, proven=proven)
-        public_scale = _public_scale(accepted, shares)
-        shares = {peer: share * verdicts[peer].weight for peer, share in shares.items()}
-        if accepted:
-            scales = {each.peer: 1.0 if each.update.is_trusted else public_scale for each in accepted}
-            self._average([(each.payload, scales[each.peer] * shares[each.peer]) for each in accepted])
-        if own.tokens:  # if no step has ended in this round, the shares say nothing about the speeds
-            own_share = 1.0 - sum(shares.values())
-            self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
-        for each in accepted:
-            self._adapt_distance(each, is_proven=proven.get(each.peer, 0.0) >= each.distance > 0.0)
-        self._drift.fill_(float(not accepted))
-        num_unreadable = sum(int((each.squares < 0.0).sum()) for each in measured)
-        return Outcome(
-            kind=_kind({verdict.kind for verdict in verdicts.values()}),
-            verdicts=verdicts,
-            unreadable_share=num_unreadable / max(sum(each.squares.numel() for each in measured), 1),
-        )
+        for each in self.slices:
+            each.is_behind = num_rounds > BEHIND_PERIODS * len(self.slices)
 
-    def state_dict(self) -> dict[str, Tensor]:
-        """The tensors of the averaging state themselves, not copies, without θ and the histories of partners."""
-        return {"base": self.base, "momentum": self._momentum, "distance": self._distance, "drift": self._drift}
+    @property
+    def has_diverged(self) -> bool:
+        """Whether some slice is so far from all recent partners that this peer should fetch other weights."""
+        return any(each.admission.has_diverged for each in self.slices)
 
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Restore a state from `state_dict`. The last `pack` is forgotten.
+    @property
+    def usual_distance(self) -> float:
+        """The distance (L2 norm over all weights) up to which the update of a partner is not scaled down."""
+        return math.hypot(*(each.admission.limit(0.0) for each in self.slices))
+
+    def trust_ourselves(self) -> None:
+        """See `Admission.trust_ourselves`."""
+        for each in self.slices:
+            each.admission.trust_ourselves()
+
+    def forget_meetings(self) -> None:
+        """See `Admission.forget_meetings`."""
+        for each in self.slices:
+            each.admission.forget_meetings()
+
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """The state without θ: the tensors themselves, not copies, and the histories in types that JSON can represent."""
+        tensors = {"base": self.base}
+        for number, each in enumerate(self.slices):
+            tensors |= {f"{number}.{name}": tensor for name, tensor in each.state_dict().items()}
+        histories = {
+            "tokens": self._tokens,
+            "admission": [each.admission.state_dict() for each in self.slices],
+            "swarm_size": self.swarm_size.state_dict(),
+            "public_partners": [each.public_partners.state_dict() for each in self.slices],
+        }
+        return tensors, histories
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
+        """Restore a state from `state_dict`. Call this before the first round ends.
 
         Raises:
             ValueError: a tensor is missing or has another shape; nothing is changed.
         """
-        own = self.state_dict()
+        own, _ = self.state_dict()
         for name, tensor in own.items():
-            if name not in state or state[name].shape != tensor.shape:
+            if name not in tensors or tensors[name].shape != tensor.shape:
                 raise ValueError(f"averaging state lacks {name!r} of shape {tuple(tensor.shape)}")
         for name, tensor in own.items():
-            tensor.copy_(state[name])
-        self._packed = None
-
-    def start_from(self, weights: Tensor) -> None:
-        """Replace our weights by those of another peer, fp32 [N], and forget the momentum and all distances."""
-        self.base.copy_(weights)
-        self.theta.copy_(weights)
-        self._momentum.zero_()
-        self._distance.zero_()
-        self._drift.zero_()
-        self.admission.forget_distances()
-        self._packed = None
-
-    def _measure(self, partner: RemoteUpdate) -> _Measured:
-        assert partner.payload.nbytes == self.payload_bytes
-        payload = torch.frombuffer(partner.payload, dtype=torch.uint8)
-        squares = outer_step.measure(self.base, self._payload, payload)
-        if 2 * int((squares < 0.0).sum()) > len(squares):
-            return _Measured(partner, payload, squares, math.inf)
-        return _Measured(partner, payload, squares, math.sqrt(float(squares.clamp(min=0.0).double().sum())))
-
-    def _coarsen_for(self, unreadable: Sequence[_Measured], *, has_partner: bool) -> None:
-        """The rounding steps of these partners are too small for our distance. Where ours are no larger, they cannot read
-        our weights either, so enlarge them.
-
-        Public partners could make our payloads useless in this way. So only one counts, and only if we had no other partner.
-        """
-        public = [] if has_partner else [each for each in unreadable if not each.update.is_trusted]
-        for each in [*(each for each in unreadable if each.update.is_trusted), *public[:1]]:
-            self._distance.mul_(torch.where(self._expected_by(each.payload) >= self._distance, _MAX_RISE, 1.0))
-
-    def _passes_as_public(self, partner: _Measured, own_loss: Callable[[], float | None]) -> bool:
-        """Run the loss check for a public partner, if it is due or the partner is far away; returns False if it fails.
-
-        The check uses the largest share that a public partner can have, because damage is then easiest to see.
-        """
-        limit = self.admission.limit(self._motion)
-        if partner.distance == math.inf or not partner.distance * limit:
-            return True  # `Admission` gives it no influence
-        # The partner knows our weights only rounded, so it cannot predict this number.
-        secret = hashlib.sha256(self.base[:1024].numpy().tobytes() + partner.peer.encode()).digest()
-        is_due = random.Random(secret).random() < self.public_partners.check_share(partner.peer)
-        if not is_due and partner.distance <= limit:
-            return True
-        share = MAX_PUBLIC_SHARE * min(1.0, limit / partner.distance)
-        if (before := own_loss()) is None or (after := self._loss(self._mean_with([(partner.payload, share)]))) is None:
-            return False
-        has_passed = after < (1.0 + _PUBLIC_NOISE) * before
-        self.public_partners.count_check(partner.peer, has_passed=has_passed)
-        return has_passed
-
-    def _proven(
-        self, own: Update, partners: Sequence[_Measured], own_loss: Callable[[], float | None]
-    ) -> dict[PeerId, float]:
-        """Run the loss check for the trusted partners that are beyond the limit or report many more tokens than we do.
-
-        Partners pass if the mean of their weights and ours does not have a higher loss on a short text than ours. They
-        are checked together first, because that is quicker and less noisy. If that fails, each is checked alone.
-
-        Returns:
-            For each partner that has passed, the distance by which it may move our weights.
-        """
-        limit = self.admission.limit(self._motion)
-        many = _MANY_TOKENS * max(own.tokens, 1)
-        checked = [each for each in partners if each.distance > limit or each.update.tokens > many]
-        norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
-        checked = [each for each in checked if 0.0 < each.distance <= _MAX_DISTANCE * norm]
-        if not checked:
-            return {}
-        # A pipeline stage has no loss. If it has never trained, it accepts any distance.
-        if (before := own_loss()) is None:
-            return {} if limit else {each.peer: each.distance for each in checked}
-        most = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
-        highest_loss = (1.0 + _NOISE * self.swarm_size.gains.learning_rate) * before
-
-        def pass_together(group: Sequence[_Measured]) -> bool:
-            shares = self._shares(own, group, proven={each.peer for each in group})
-            mean = self._mean_with(
-                [(each.payload, shares[each.peer] * min(1.0, most / each.distance)) for each in group]
-            )
-            after = self._loss(mean)
-            return after is not None and after < highest_loss
-
-        if not pass_together(checked):
-            checked = [each for each in checked if len(checked) > 1 and pass_together([each])]
-        return {each.peer: min(each.distance, most) for each in checked}
-
-    def _shares(self, own: Update, partners: Sequence[_Measured], *, proven: Collection[PeerId]) -> dict[PeerId, float]:
-        """Each partner's share of the mean: in proportion to its tokens, and less if it is in another round."""
-        claims = {each.peer: each.update.tokens for each in partners}
-        shares = self.admission.token_shares(own.tokens, claims, proven=proven)
-        return {each.peer: shares[each.peer] * _LAG_WEIGHT ** abs(each.update.round - own.round) for each in partners}
-
-    def _average(self, partners: Sequence[tuple[Tensor, float]]) -> None:
-        """Average with the partners' payloads, each with its share of the mean."""
-        if self.theta.device.type == "cpu" and self.theta.dtype == torch.float32:
-            outer_step.step(self.theta, self.base, self._payload, partners)
-        else:
-            self._move_to(self._mean_with(partners))
-
-    def _mean_with(self, partners: Sequence[tuple[Tensor, float]]) -> Tensor:
-        mean = self.base.clone()
-        outer_step.step(mean, mean, self._payload, partners)
-        return mean
-
-    def _move_to(self, mean: Tensor) -> None:
-        """Like `outer_step.step`, for any θ. In pieces, because a GPU may have no room for a second copy of the model."""
-        vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, mean))
-        for theta, base, new in zip(*vectors, strict=True):
-            outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
-        self.base.copy_(mean)
-
-    def _adapt_distance(self, partner: _Measured, *, is_proven: bool) -> None:
-        """Update each block's expected distance: 1.7 times the measured distance, or, if the block is unreadable, twice
-        the distance that the partner expected.
-
-        The change per exchange is limited. A rise is not limited if the partner has passed the loss check and its update
-        is not scaled down. Otherwise fast peers could not read the payloads of a slow peer until it has averaged with
-        several of them.
-        """
-        distance = self._distance
-        found = _HEADROOM * (partner.squares / lattice.block_sizes(self.theta.numel())).sqrt()
-        found = torch.where(partner.squares < 0.0, _MAX_RISE * self._expected_by(partner.payload), found)
-        most = torch.where((partner.squares >= 0.0) & is_proven, math.inf, _MAX_RISE * distance)
-        distance.copy_(torch.minimum(torch.maximum(found, _MAX_FALL * distance), most))
-
-    def _expected_by(self, payload: Tensor) -> Tensor:
-        """The distance that the sender of a payload expected in each block, fp32 [B]."""
-        return lattice.steps_of(payload, self.theta.numel()).nan_to_num(0.0) / lattice.STEP_PER_DISTANCE
-
-
-def _public_scale(accepted: Sequence[_Measured], shares: Mapping[PeerId, float]) -> float:
-    """The factor for the shares of public partners, so that they add up to at most MAX_PUBLIC_SHARE before clipping."""
-    total = sum(shares[each.peer] for each in accepted if not each.update.is_trusted)
-    return MAX_PUBLIC_SHARE / max(total, MAX_PUBLIC_SHARE)
-
-
-def _kind(verdicts: set[str]) -> Literal["alone", "averaged", "clipped", "refused"]:
-    if not verdicts:
-        return "alone"
-    if "averaged" in verdicts:
-        return "averaged"
-    return "clipped" if "clipped" in verdicts else "refused"
+            tensor.copy_(tensors[name])
+        for each, admission, public in zip(
+            self.slices, histories["admission"], histories["public_partners"], strict=True
+        ):
+            each.admission.load_state_dict(admission)
+            each.public_partners.load_state_dict(public)
+        self._tokens = list(histories["tokens"])
+        self.swarm_size.load_state_dict(histories["swarm_size"])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from averaging.exchange import (
@@ -61,6 +61,7 @@ class PartnerSearch:
     Args:
         candidates, invitations: see `Matcher`.
         deadline_s: loop time at which the caller cancels `run`.
+        payload_for: returns our payload and its digest for a partner that expects this distance.
     """
 
     def __init__(
@@ -73,7 +74,9 @@ class PartnerSearch:
         candidates: Mapping[PeerId, int],
         invitations: Mapping[PeerId, str],
         deadline_s: float,
+        payload_for: Callable[[float], Awaitable[tuple[memoryview, bytes]]],
     ) -> None:
+        self._payload_for = payload_for
         self.contribution = contribution
         self.unreachable: set[PeerId] = set()
         """Candidates to which no stream could be opened."""
@@ -84,8 +87,7 @@ class PartnerSearch:
             me=identity.peer_id,
             turn=contribution.turn,
             candidates=candidates,
-            seed=terms.run.encode(),
-            max_lag=terms.max_lag,
+            terms=terms,
             invitations=invitations,
         )
         self._pairings: asyncio.Queue[Pairing | None] = asyncio.Queue()
@@ -103,15 +105,15 @@ class PartnerSearch:
         """See `Matcher.partner`."""
         return self._matcher.partner
 
-    async def run(self, on_partner: Callable[[Pairing, float], None]) -> None:
+    async def run(self, on_partner: Callable[[Pairing, memoryview, float], None]) -> None:
         """Find a partner, if one is free.
 
         Afterwards all our other streams are closed, and all proposals that we held are rejected, also if this was
         cancelled.
 
         Args:
-            on_partner: called with the partner's pairing and the seconds that the search took. The caller must close
-                the pairing later.
+            on_partner: called with the partner's pairing, the payload for it, and the seconds that the search took. The
+                caller must close the pairing later.
         """
         loop = asyncio.get_running_loop()
         started_s = loop.time()
@@ -119,14 +121,14 @@ class PartnerSearch:
             self._perform(self._matcher.start())
             try:
                 while (pairing := await self._pairings.get()) is not None:
-                    is_final = False
+                    payload = None
                     try:
-                        is_final = await self._exchange_offers(pairing)
+                        payload = await self._exchange_offers(pairing)
                     finally:
-                        if not is_final:
+                        if payload is None:
                             await pairing.close()
-                    if is_final:
-                        on_partner(pairing, loop.time() - started_s)
+                    if payload is not None:
+                        on_partner(pairing, payload, loop.time() - started_s)
                         return
             finally:
                 self._perform(self._matcher.close())
@@ -213,11 +215,11 @@ class PartnerSearch:
 
     # ---- with a partner
 
-    async def _exchange_offers(self, pairing: Pairing) -> bool:
+    async def _exchange_offers(self, pairing: Pairing) -> memoryview | None:
         """Exchange Offers. After that the partner is final, and all other proposals are rejected.
 
         Returns:
-            False if this failed; the search then continues.
+            The payload that we have offered. None if this failed; the search then continues.
         """
         stream = pairing.stream
         exchange = pairing.exchange
@@ -225,15 +227,16 @@ class PartnerSearch:
             async with asyncio.timeout(OFFER_TIMEOUT_S):
                 if pairing.proposal is not None:
                     await write_message(stream, exchange.accept(self.contribution))
-                await write_message(stream, exchange.offer())
+                payload, digest = await self._payload_for(exchange.partner_distance)
+                await write_message(stream, exchange.offer(digest))
                 exchange.receive_offer(await pairing.read_offer())
         except (LlmNodeError, TimeoutError) as error:
             log_violation(error, exchange.partner, PROTOCOL)
             await pairing.close()
             self._perform(self._matcher.failed())
-            return False
+            return None
         crossed = self._received.get(exchange.partner)
         if crossed is not None and crossed is not pairing.proposal:
             crossed.finish()  # both peers have proposed, and the pair uses the other stream
         self._perform(self._matcher.confirmed())
-        return True
+        return payload

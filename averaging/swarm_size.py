@@ -7,8 +7,8 @@ A peer estimates the size from the partners that it has averaged with in the las
 had in the mean: size = (Σ w)² / Σ w², including the peer itself. So slow partners count as a fraction of a peer. The
 directory is not used, because it also lists peers that cannot be reached, and its records are easy to fake.
 
-A slow peer takes few steps and also counts little in the mean, so it would contribute almost nothing. Therefore it
-raises its learning rate further (`SwarmSize.slow_peer_factor`).
+A slow peer takes smaller or fewer steps, and also counts little in the mean, so it would contribute almost nothing.
+Therefore it raises its learning rate further (`SwarmSize.slow_peer_factor`).
 
 False partners can raise all these values only slowly and only up to their limits. A single peer at these limits
 learns more slowly than with its own settings, but does not diverge (docs/decisions.md).
@@ -76,8 +76,9 @@ class SwarmSize:
     def slow_peer_factor(self) -> float:
         """A further factor for the learning rate: √n if our fastest partner is n times as fast, from 1 to 2.8.
 
-        Random steps add up to a distance that grows with the square root of their number. So with this factor, a slow
-        peer moves about as far in a round as a fast one. The weight decay does not depend on this factor.
+        If its steps are n times as small, a slow peer then has the rate of a fast one. If it takes fewer steps instead, it
+        moves about as far, because random steps add up with the square root of their number.
+        The weight decay does not depend on this factor.
         """
         return math.sqrt(self._slowness)
 

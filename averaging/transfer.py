@@ -11,8 +11,8 @@ from averaging.exchange import (
     Ack,
     payload_hash,
 )
-from averaging.replica import RemoteUpdate
 from averaging.search import Pairing
+from averaging.slice import RemoteUpdate
 from protocol.errors import DeadlineError, LlmNodeError
 from protocol.identity import PeerId
 from protocol.transport import log_violation
@@ -29,8 +29,7 @@ class ExchangeResult:
     """The result of one exchange, or of a search that found no partner.
 
     Args:
-        remote: the partner's update if averaged, else None. Its payload is valid until the next
-            `Averager.exchange`.
+        remote: the partner's update if averaged, else None.
         seconds: time since the search for this partner began.
     """
 

@@ -1,4 +1,4 @@
-"""The status document. The page, `/api/v1/status`, `/metrics` and the stream `/llm-node/status/3` all show its content.
+"""The status document. The page, `/api/v1/status`, `/metrics` and the stream `/llm-node/status/4` all show its content.
 
 bootstrap/summary.py builds the document, and `parse_document` checks a document from another peer. Both use the same
 strict schema. An example of a program that reads it is node/swarm/light_client.py. All lists have a maximum length, so
@@ -21,7 +21,7 @@ from protocol.records import ExchangeOutcome, Loss, PauseReason
 from protocol.transport import Stream, Transport
 from protocol.wire import Hash, PeerIdText, read_frame, write_frame
 
-STATUS_PROTOCOL = "/llm-node/status/3"
+STATUS_PROTOCOL = "/llm-node/status/4"
 MAX_DOCUMENT_BYTES = 2 << 20
 MAX_PEERS = 500
 """Largest number of peers in the list. The totals include all peers."""
@@ -81,7 +81,9 @@ class RunStatus(_Strict):
     data: Text
     parameters: Count
     total_rounds: Count
-    """0: a run without end."""
+    """0 if the run has no end, or its last round is not known yet."""
+    epochs: Rate | None
+    """The length of the run in epochs, if it has one."""
     round_s: Seconds
     is_open: bool
     """Whether strangers can join."""
@@ -111,7 +113,11 @@ class SwarmStatus(_Strict):
     round_left_s: Seconds | None
     """Seconds until the exchange at the end of the round; None if no peer is training."""
     run_left_s: Annotated[float, Field(ge=0.0, le=1e15)] | None
-    """Seconds of training until the run ends; None for a run without end."""
+    """Seconds of training until the run ends; None for a run without end, or if no trusted peer trains its tokens."""
+    done_share: Annotated[float, Field(ge=0.0, le=1.0)] | None
+    """How much of the run is done; None for a run without end."""
+    epochs: Rate | None
+    """How often the trusted peers have used the data; None with local data."""
     tokens_per_s: Rate
     tokens: Count
     train_loss: Loss | None
@@ -256,6 +262,8 @@ class StatusDocument(_Strict):
     """Newest first."""
     val_loss: Annotated[list[ValRound], Field(max_length=MAX_POINTS)]
     """By round, oldest first."""
+    notices: Annotated[list[Text], Field(max_length=MAX_WARNINGS)] = []
+    """About the whole run (bootstrap/notices.py)."""
     warnings: Annotated[list[Text], Field(max_length=MAX_WARNINGS)]
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)]
     """Most tokens first."""

@@ -14,6 +14,7 @@ _SWARM_GAUGES = {
     "peers": "Trainers with a recent record",
     "training": "Trainers that are training",
     "paused": "Trainers that their owners' limits have paused",
+    "epochs": "How often the trusted peers have used the data",
     "run_left_s": "Seconds of training until the run ends",
     "train_loss": "Median training loss in nats per token",
     "round": "Round that half of the trainers have reached",

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
+from bootstrap.notices import RoundLoss
 from protocol.directory import GONE_AFTER_S
 from protocol.errors import UserError
 from protocol.identity import PeerId
@@ -33,6 +34,7 @@ CREATE INDEX IF NOT EXISTS val_losses_by_round ON val_losses (round, loss);
 CREATE TABLE IF NOT EXISTS val_rounds (  -- finished rounds
     id INTEGER PRIMARY KEY, round INTEGER NOT NULL UNIQUE, mean REAL NOT NULL, smallest REAL NOT NULL,
     largest REAL NOT NULL, num_peers INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS trusted_losses (round INTEGER PRIMARY KEY, loss REAL NOT NULL);  -- the lowest of each round
 CREATE TABLE IF NOT EXISTS exchanges (
     id INTEGER PRIMARY KEY, peer TEXT NOT NULL, round INTEGER NOT NULL, partner TEXT NOT NULL, outcome TEXT NOT NULL,
     seconds REAL NOT NULL,
@@ -40,6 +42,9 @@ CREATE TABLE IF NOT EXISTS exchanges (
 """
 
 _SUMMARY = "SELECT round, AVG(loss), MIN(loss), MAX(loss), COUNT(*) FROM val_losses WHERE round <= ? AND loss <= ?"
+_ADD_TRUSTED_LOSS = (
+    "INSERT INTO trusted_losses VALUES (?, ?) ON CONFLICT (round) DO UPDATE SET loss = MIN(loss, excluded.loss)"
+)
 
 NUM_VAL_LOSSES, NUM_EXCHANGES = 200_000, 100_000
 """How many rows are kept. The first number also limits the finished rounds."""
@@ -138,6 +143,8 @@ class StatusStore:
             with self._noting_errors():
                 for record in fresh:
                     self._insert(record, now_s, with_loss=record.is_trusted or not needs_trust)
+                    if record.is_trusted and None not in (record.val_round, record.val_loss):
+                        self._db.execute(_ADD_TRUSTED_LOSS, (record.val_round, record.val_loss))
         self._num_calls += 1
         if self._num_calls % PRUNE_EVERY == 0:
             self._prune()
@@ -145,7 +152,7 @@ class StatusStore:
     def forget_rounds_after(self, round: int) -> None:
         """Delete the losses and exchanges of later rounds, because the run has been rolled back."""
         with self._noting_errors():
-            for table in ("val_losses", "val_rounds", "exchanges"):
+            for table in ("val_losses", "val_rounds", "trusted_losses", "exchanges"):
                 self._db.execute(f"DELETE FROM {table} WHERE round > ?", (round,))
 
     def val_rounds(self, *, max_round: int, max_loss: float) -> list[ValRound]:
@@ -162,6 +169,13 @@ class StatusStore:
             (max_round, max_round, max_loss),
         )
         return [ValRound(*row) for row in rows]
+
+    def trusted_losses(self, *, max_round: int) -> list[RoundLoss]:
+        """The lowest loss of a trusted peer in each round up to `max_round`, oldest first. Of a long run, only every
+        second, fourth, … round is listed, because slow peers measure in these rounds."""
+        stride = 1 << (max_round // MAX_FINISHED).bit_length()
+        query = "SELECT round, loss FROM trusted_losses WHERE round <= ? AND round % ? = 0 ORDER BY round"
+        return [RoundLoss(*row) for row in self._read(query, (max_round, stride))]
 
     def exchanges(self, *, limit: int) -> list[StoredExchange]:
         """The exchanges reported last, newest first. Empty if the file cannot be read; then `problem` is set."""
@@ -184,6 +198,8 @@ class StatusStore:
         with self._noting_errors():
             newest = "SELECT peer FROM peers ORDER BY seen_at_s DESC LIMIT ?"
             self._db.execute(f"DELETE FROM peers WHERE peer NOT IN ({newest})", (NUM_PEERS,))
+            oldest = "SELECT round FROM trusted_losses ORDER BY round DESC LIMIT 1 OFFSET ?"
+            self._db.execute(f"DELETE FROM trusted_losses WHERE round <= ({oldest})", (NUM_VAL_LOSSES,))
             limits = {"val_losses": NUM_VAL_LOSSES, "val_rounds": NUM_VAL_LOSSES, "exchanges": NUM_EXCHANGES}
             for table, limit in limits.items():
                 self._db.execute(f"DELETE FROM {table} WHERE id <= (SELECT MAX(id) FROM {table}) - ?", (limit,))

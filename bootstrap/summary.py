@@ -27,12 +27,15 @@ from bootstrap.document import (
     SwarmStatus,
     display_name,
 )
+from bootstrap.notices import notices
 from bootstrap.reasons import with_reasons
 from bootstrap.store import SeenRecord, StatusStore, StoredExchange, ValRound
 from protocol.directory import GONE_AFTER_S
 from protocol.identity import PeerId
+from protocol.ledger import Ledger
+from protocol.lots import Lots
 from protocol.manifest import Manifest
-from protocol.records import PeerRecord
+from protocol.records import PeerRecord, reads_data
 
 _NAMED_STAGES = 10
 """A warning lists at most this many stages."""
@@ -44,6 +47,7 @@ CLOCK_SKEW_S = 30.0
 """A larger difference between a peer's clock and ours causes a warning. Records take some seconds to arrive."""
 MIN_PASS_S = 1e-6
 """Lower bound for the time of a forward pass. A shorter time must be false, and dividing by it could give infinity."""
+_MAX_LEFT_S = 1e15
 _LIVE_STATES = ("joining", "training")
 _PUBLISHED = [name for name in PeerStatus.model_fields if name in PeerRecord.model_fields]
 _get_published = attrgetter(*_PUBLISHED)
@@ -60,12 +64,19 @@ class _Listed(NamedTuple):
 
 
 def swarm_status(
-    store: StatusStore, manifest: Manifest, *, now_s: float, total_rounds: int = 0, revoked: Collection[str] = ()
+    store: StatusStore,
+    manifest: Manifest,
+    *,
+    now_s: float,
+    total_rounds: int = 0,
+    ledger: Ledger | None = None,
+    revoked: Collection[str] = (),
 ) -> dict[str, Any]:
     """Build the status document from the records that the collector has stored. `now_s` is in Unix time.
 
     Args:
         total_rounds: replaces the number in the manifest, after the organiser has set another end.
+        ledger: the data that has been used; by default none.
         revoked: invitations and peers that are left out. They would otherwise look like broken ones, and their
             claims would stay in the totals.
 
@@ -82,6 +93,8 @@ def swarm_status(
     credible = store.val_rounds(max_round=swarm_round + 2, max_loss=_credible_loss(manifest))
     run = _run(manifest, total_rounds or manifest.sync.total_rounds)
     clock = _clock(run, swarm_round, _round_left_s(training, manifest, now_s))
+    clock = _with_tokens(clock, ledger or Ledger(Lots.of_run(manifest)), manifest, training)
+    losses = store.trusted_losses(max_round=swarm_round + 2)
     document = StatusDocument(
         generated_at_s=now_s,
         run=run,
@@ -90,6 +103,7 @@ def swarm_status(
         peers=with_reasons(list(map(_peer, peers[:MAX_PEERS])), members, swarm_round=swarm_round),
         exchanges=_exchanges(store.exchanges(limit=2 * MAX_EXCHANGES), store.latest),
         val_loss=_thinned(credible),
+        notices=[] if clock.run_left_s == 0.0 else notices(manifest, training=training, losses=losses),
         warnings=_warnings(store, peers, manifest, swarm_round)[:MAX_WARNINGS],
         contributors=contributors(records, path_length=manifest.pipeline.path_length),
     )
@@ -105,6 +119,7 @@ def _run(manifest: Manifest, total_rounds: int) -> RunStatus:
         data=manifest.data.kind,
         parameters=manifest.model.num_parameters,
         total_rounds=total_rounds,
+        epochs=manifest.num_epochs,
         round_s=manifest.sync.round_s,
         is_open=manifest.is_open,
     )
@@ -153,13 +168,30 @@ class _SwarmTime(NamedTuple):
 
     round: int
     round_left_s: float | None
-    run_left_s: float | None
+    run_left_s: float | None = None
+    done_share: float | None = None
+    epochs: float | None = None
 
 
 def _clock(run: RunStatus, swarm_round: int, round_left_s: float | None) -> _SwarmTime:
+    if not run.total_rounds:
+        return _SwarmTime(swarm_round, round_left_s)
     passed_s = 0.0 if round_left_s is None else run.round_s - round_left_s
     run_left_s = max(0.0, (run.total_rounds - swarm_round) * run.round_s - passed_s)
-    return _SwarmTime(swarm_round, round_left_s, run_left_s if run.total_rounds else None)
+    return _SwarmTime(swarm_round, round_left_s, run_left_s, min(swarm_round / run.total_rounds, 1.0))
+
+
+def _with_tokens(clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord]) -> _SwarmTime:
+    """Add the epochs. If the run has a length in tokens, the speed of the trusted peers gives the time left."""
+    clock = clock._replace(epochs=ledger.epochs if manifest.data.train_tokens else None)
+    if not manifest.sync.total_tokens:
+        return clock
+    clock = clock._replace(done_share=max(ledger.used_share, clock.done_share or 0.0))
+    speed = math.fsum(record.tokens_per_s for record in training if record.is_trusted and reads_data(record.stage))
+    if ledger.last_round or not speed:
+        return clock
+    left_s = ledger.tokens_left / speed + manifest.sync.round_s / 2  # the run ends with a round
+    return clock._replace(run_left_s=min(left_s, _MAX_LEFT_S if clock.run_left_s is None else clock.run_left_s))
 
 
 def _swarm(

@@ -1,29 +1,25 @@
-"""The learning-rate schedule.
+"""The learning-rate schedule: a linear rise, a plateau, and in the last two fifths of a run a linear fall to a tenth.
 
-It follows the time since the run began, not the number of steps, because peers take different numbers of steps per round.
+All results are shares of the peak learning rate. node/training/schedule.py measures the progress of a run.
 """
 
-from __future__ import annotations
-
+_MAX_RISE_SHARE = 0.1
 _FALL_SHARE = 0.4
 _FINAL_SHARE = 0.1
 
 
-def learning_rate(
-    position: float, peak: float, *, warmup: float, total: float = 0.0, fall_from: float | None = None
-) -> float:
-    """The learning rate: a linear rise, a plateau, and in the last two fifths of a finite run a linear fall to a tenth.
+def lr_share(done: float, *, num_steps: int, warmup_steps: int) -> float:
+    """The share for the next step.
 
     Args:
-        position: rounds since the run began, including the fraction of the present one.
-        peak: learning rate of the plateau.
-        warmup: number of rounds of the rise.
-        total: number of rounds of the run; 0 for a run without end.
-        fall_from: the position at which the fall begins, if the organiser has ended the run early.
+        done: the share of the run that is done; 0 in a run without end.
+        num_steps: steps taken so far.
+        warmup_steps: steps of the rise. It ends earlier if a tenth of the run is done.
     """
-    rise = min(1.0, max(position, 0.01) / warmup) if warmup else 1.0
-    if not total:
-        return peak * rise
-    fall_rounds = _FALL_SHARE * total if fall_from is None else max(total - fall_from, 1.0)
-    left = min(1.0, max(0.0, total - position) / fall_rounds)
-    return peak * rise * (_FINAL_SHARE + (1.0 - _FINAL_SHARE) * left)
+    rise = max((num_steps + 1) / max(warmup_steps, 1), done / _MAX_RISE_SHARE)
+    return min(rise, 1.0) * falling_share((1.0 - done) / _FALL_SHARE)
+
+
+def falling_share(left: float) -> float:
+    """The share while `left` of the fall is still to come. More than 1 means that the fall has not begun."""
+    return _FINAL_SHARE + (1.0 - _FINAL_SHARE) * min(max(left, 0.0), 1.0)

@@ -93,10 +93,11 @@ class InnerOptimizer:
 
     Args:
         groups: each has the keys `params` and `weight_decay`, and may have `uses_muon`, which is only for matrices.
+            With a `smoothing` of s, all moment estimates cover s times as many steps.
     """
 
     def __init__(self, groups: Iterable[dict[str, Any]]) -> None:
-        self.param_groups = [{"lr": 0.0, "uses_muon": False} | group for group in groups]
+        self.param_groups = [{"lr": 0.0, "smoothing": 1.0, "uses_muon": False} | group for group in groups]
         self.state: dict[Tensor, dict[str, Tensor]] = {}
 
     @torch.no_grad()
@@ -138,8 +139,8 @@ class InnerOptimizer:
             fused=True,
             amsgrad=False,
             maximize=False,
-            beta1=BETAS[0],
-            beta2=BETAS[1],
+            beta1=BETAS[0] ** (1.0 / group["smoothing"]),
+            beta2=BETAS[1] ** (1.0 / group["smoothing"]),
             eps=1e-8,
             lr=group["lr"],
             weight_decay=group["weight_decay"],
@@ -147,16 +148,17 @@ class InnerOptimizer:
 
     @torch.no_grad()  # in each thread
     def _step_muon(self, matrix: Tensor, group: dict[str, Any]) -> None:
-        self._move(matrix, self._next_momentum(matrix), group)
+        self._move(matrix, self._next_momentum(matrix, group), group)
 
-    def _next_momentum(self, matrix: Tensor) -> Tensor:
+    def _next_momentum(self, matrix: Tensor, group: dict[str, Any]) -> Tensor:
         """Add the gradient to Muon's state, and return the Nesterov momentum."""
         assert matrix.grad is not None
         if matrix not in self.state:
             self.state[matrix] = {"momentum_buffer": torch.zeros_like(matrix)}
         mean = self.state[matrix]["momentum_buffer"]
-        mean.lerp_(matrix.grad, 1 - MUON_MOMENTUM)
-        return matrix.grad.lerp(mean, MUON_MOMENTUM)
+        beta = MUON_MOMENTUM ** (1.0 / group["smoothing"])
+        mean.lerp_(matrix.grad, 1 - beta)
+        return matrix.grad.lerp(mean, beta)
 
     def _move(self, matrix: Tensor, momentum: Tensor, group: dict[str, Any]) -> None:
         """Take Muon's step with this momentum."""
@@ -241,7 +243,8 @@ def set_weight_decay(optimizer: InnerOptimizer, weight_decay: float) -> None:
             group["weight_decay"] = weight_decay
 
 
-def set_learning_rate(optimizer: InnerOptimizer, lr: float) -> None:
-    """Give every parameter group this learning rate."""
+def set_learning_rate(optimizer: InnerOptimizer, lr: float, *, smoothing: float = 1.0) -> None:
+    """Give every parameter group this learning rate and this smoothing (see `InnerOptimizer`)."""
     for group in optimizer.param_groups:
         group["lr"] = lr
+        group["smoothing"] = smoothing

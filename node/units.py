@@ -37,6 +37,23 @@ def duration(seconds: float) -> str:
     return f"{seconds / 86_400:.0f} days"
 
 
+def length_text(seconds: float) -> str:
+    """The length of a run. It is like `duration`, but days may have decimals."""
+    if seconds == 86_400:
+        return "1 day"
+    return duration(seconds) if seconds < 172_800 else f"{round(seconds / 86_400, 1):,g} days"
+
+
+def epochs_text(epochs: float) -> str:
+    """A number of epochs with at most two decimals: 3, 0.5, 1.25."""
+    return f"{epochs:.2g}" if 0.0 < epochs < 0.01 else f"{epochs:,.2f}".rstrip("0").rstrip(".")
+
+
+def epochs_done_text(done: float, planned: float | None) -> str:
+    """Such as "1.25 of 3 epochs"."""
+    return f"{done:,.2f}{'' if planned is None else f' of {epochs_text(planned)}'} epochs"
+
+
 def _scaled(number: float, units: tuple[str, ...]) -> str:
     """`number` in the smallest unit in which it stays below a thousand, with three digits."""
     for power, unit in enumerate(units, start=1):

@@ -15,7 +15,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.invitations import Signature, Ticket
 from protocol.manifest import Manifest
-from protocol.records import Loss, Round, SnapshotRef, UnixTime
+from protocol.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
 from protocol.wire import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, encode_message, pack
 
 MAX_REVOKED = 900
@@ -54,6 +54,8 @@ class Approved(Message):
     """One snapshot for each stage; a single one if the model is not split."""
     loss: Loss | None
     """On the leader's private text, in nats per token; None if its machine has too little memory to measure it."""
+    ledger: LedgerState = LedgerState()
+    """The data that was used until about the time of these weights."""
 
     @property
     def round(self) -> int:
@@ -78,6 +80,8 @@ class Control(Message):
     """After `llm-node finish`, the number of rounds after which the run ends; otherwise 0."""
     fall_from_round: Round = 0
     """After `llm-node finish`, the round in which the learning rate begins to fall."""
+    data_end_round: Round = 0
+    """`LedgerState.last_round`, for nodes that see no trusted trainer."""
     revoked: list[PeerIdText] = Field(default=[], max_length=MAX_REVOKED)
     """Keys of invitations, and ids of peers."""
     approved: Approved | None = None

@@ -10,6 +10,7 @@ activations follow from it, so peers need not trust sizes that other peers send.
 
 import hashlib
 import json
+import math
 import tomllib
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -22,14 +23,18 @@ from protocol.errors import UserError, escaped, first_problem
 from protocol.identity import BlobId, RunId
 from protocol.wire import Hash, PeerIdText
 
-FORMAT: Final = 9
+FORMAT: Final = 10
 MAX_SOURCES = 32
+MAX_TOTAL_TOKENS = 10**15
 MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
 UPLINK_BYTES_PER_S = 2.5e6
 """Upload speed of a typical home connection."""
 UPLINK_SHARE = 0.5
-"""The default round is so long that averaging takes at most this share of it on such a connection."""
+"""Slices are so small that sending one to the partners takes at most this share of a round."""
+MAX_SLICES = 4096
+MAX_EXCHANGE_ROUNDS = 4
+"""On a slow link, an exchange may last this many rounds, but it ends before its slice's next turn."""
 MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
 """Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
 OPTIONAL_PARTNERS_SHARE = 0.25
@@ -151,6 +156,8 @@ class DataSpec(Section):
     """Number of held-out tokens."""
     train_tokens: int = Field(ge=0, lt=2**63)
     """Number of training tokens in all shards; 0 when kind is local."""
+    num_shards: int = Field(default=1, ge=1, le=1 << 20)
+    """Number of shards; not used when kind is local."""
     train_on: Literal["answers", "all"] = "answers"
     """Which tokens of a conversation count in the loss: those of the assistant's answers, or all."""
     sources: list[SourceSpec] = Field(default=[], max_length=MAX_SOURCES)
@@ -167,13 +174,14 @@ class InnerSpec(Section):
     """How each peer trains between two exchanges of weights."""
 
     optimizer: Literal["adamw", "muon"] = "muon"
-    """muon: learns most per token, recommended up to hidden_size 1024; adamw: for wider models. Peers with little memory
-    use an optimizer without state instead, unless only adapters are trained."""
+    """muon learns most per token. Peers with little memory use a stateless optimizer instead, unless only adapters
+    are trained."""
     lr: float = Field(gt=0.0, le=1.0)
-    """Peak learning rate of a peer that trains alone. With muon, peers raise it by themselves when others join."""
-    warmup_rounds: float = Field(default=2.0, ge=0.0, le=1e6)
-    """Rounds over which the learning rate rises from zero to lr. In the last two fifths of a finite run it falls to
-    a tenth of lr."""
+    """Peak learning rate of a peer that trains alone, with steps of step_sequences. Peers raise it by themselves for larger
+    steps, and when others join."""
+    warmup_steps: int = Field(default=16, ge=0, le=1_000_000)
+    """Steps over which the learning rate rises to lr, but at most a tenth of the run. In the last two fifths of a run with
+    an end, it falls to a tenth of lr."""
     weight_decay: float = Field(default=0.1, ge=0.0, le=1.0)
     """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
@@ -181,8 +189,10 @@ class InnerSpec(Section):
     sequence_tokens: int = Field(ge=16, le=131_072)
     """Tokens per training sequence."""
     step_sequences: int = Field(ge=1, le=65_536)
-    """Sequences per training step, the same for all peers. A slow peer takes fewer steps per round. Not used
-    in a pipeline, where `pipeline.microbatches` sets the size of a step."""
+    """Sequences per training step on a slow peer. Not used in a pipeline, where `pipeline.microbatches` sets the size of a
+    step."""
+    steps_grow: bool = False
+    """Whether faster peers take larger steps. `init` turns this on, unless step_sequences is set."""
 
 
 class SyncSpec(Section):
@@ -190,15 +200,24 @@ class SyncSpec(Section):
 
     partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"
     """Number of peers that each peer averages with in a round. With more, the model learns faster, but peers send more.
-    "auto": 2, and up to 4 if a home connection can serve them in a quarter of a round; "all": every other peer, as in
+    "auto": 2, and up to 4 if the uplink can serve them in a quarter of a round; "all": every other peer, as in
     DiLoCo, for runs of up to 16 peers; 0: no averaging. A peer on a slow link takes fewer."""
     round_s: float = Field(default=60.0, ge=1.0, le=86_400.0)
-    """Seconds per round. At its end all peers exchange their weights, however many steps they have taken. With shorter
-    rounds the model learns more, but peers send more."""
+    """Seconds per round. At its end all peers exchange one slice of their weights, however many steps they have taken."""
+    uplink_mbit: float = Field(default=8e-6 * UPLINK_BYTES_PER_S, ge=0.001, le=1e6)
+    """Upload speed of a typical peer, in Mbit/s. The size of a slice follows from it. With a higher value the model learns
+    more, but peers send more. Slower peers take part in fewer rounds."""
     total_rounds: int = Field(default=0, ge=0, le=1_000_000_000)
-    """Rounds after which the run ends; 0 for a run without end."""
-    snapshot_rounds: int = Field(default=4, ge=1, le=1000)
+    """Rounds after which the run ends (`--days`); 0 for no such limit. Rounds pass only while a peer trains."""
+    total_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
+    """Tokens after which the run ends (`--epochs`, `--tokens`); 0 for no such limit. Only trusted peers' tokens count."""
+    snapshot_rounds: int = Field(default=4, ge=1, le=100_000)
     """Rounds between two snapshots of the weights for peers that join. A random peer publishes each."""
+
+    @property
+    def uplink_bytes_per_s(self) -> float:
+        """`uplink_mbit` in other units."""
+        return self.uplink_mbit * 1e6 / 8
 
 
 class PipelineSpec(Section):
@@ -266,7 +285,7 @@ class InitialStateSpec(Section):
 class Manifest(Section):
     """A validated run manifest."""
 
-    format: Literal[9] = FORMAT
+    format: Literal[10] = FORMAT
     """Version of this file format."""
     name: Name
     """Name of the run: lower-case letters, digits, - and _, at most 64."""
@@ -294,17 +313,60 @@ class Manifest(Section):
         return rank * model.num_layers * widths
 
     @property
+    def num_trained_per_peer(self) -> int:
+        """The part of `num_trained` that one peer has. If the model is split, that of the largest stage."""
+        model, num_stages = self.model, self.pipeline.stages
+        num_matrices = 1 if model.tie_embeddings else 2
+        outside_layers = 0 if self.inner.lora_rank else (num_matrices * model.vocab_size + 1) * model.hidden_size
+        per_layer = (self.num_trained - outside_layers) // model.num_layers
+        first_stage = outside_layers + model.num_layers // num_stages * per_layer
+        return max(first_stage, math.ceil(model.num_layers / num_stages) * per_layer)
+
+    @property
+    def num_slices(self) -> int:
+        """The number of slices that take turns in the exchanges (averaging/replica.py)."""
+        sync = self.sync
+        num_partners = MIN_AUTO_PARTNERS if sync.partners == "auto" else self.num_partners
+        all_bytes = num_partners * PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer
+        return min(max(math.ceil(all_bytes / (UPLINK_SHARE * sync.round_s * sync.uplink_bytes_per_s)), 1), MAX_SLICES)
+
+    @property
+    def period_s(self) -> float:
+        """The time in which every slice is exchanged once."""
+        return self.num_slices * self.sync.round_s
+
+    @property
+    def exchange_rounds(self) -> int:
+        """The number of rounds after which an exchange is given up."""
+        return min(self.num_slices, MAX_EXCHANGE_ROUNDS)
+
+    @property
     def payload_bytes(self) -> float:
-        """About how many bytes a peer sends to one partner; the mean over the stages if the model is split."""
-        return PAYLOAD_BYTES_PER_WEIGHT * self.num_trained / self.pipeline.stages
+        """About how many bytes a peer sends to one partner in a round."""
+        return PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer / self.num_slices
 
     @property
     def num_partners(self) -> int:
         """The largest number of partners that a peer has in a round: `sync.partners` as a number."""
-        if self.sync.partners == "auto":
-            num_fitting = int(OPTIONAL_PARTNERS_SHARE * self.sync.round_s * UPLINK_BYTES_PER_S / self.payload_bytes)
+        sync = self.sync
+        if sync.partners == "auto":
+            num_fitting = int(OPTIONAL_PARTNERS_SHARE * sync.round_s * sync.uplink_bytes_per_s / self.payload_bytes)
             return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
-        return MAX_PARTNERS if self.sync.partners == "all" else self.sync.partners
+        return MAX_PARTNERS if sync.partners == "all" else sync.partners
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run has a length, in rounds or in tokens."""
+        return bool(self.sync.total_rounds or self.sync.total_tokens)
+
+    @property
+    def num_epochs(self) -> float | None:
+        """The length of the run in epochs; None if it has no length in tokens, or the size of the data is unknown."""
+        return (
+            self.sync.total_tokens / self.data.train_tokens
+            if self.sync.total_tokens and self.data.train_tokens
+            else None
+        )
 
     @property
     def why_only_trusted(self) -> str:
@@ -350,6 +412,8 @@ class Manifest(Section):
                 "--data local cannot be used with stages, because other peers could read the text from the activations; "
                 "use one stage, or --lora"
             )
+        if self.sync.total_rounds and self.sync.total_tokens:
+            raise ValueError("sync.total_rounds and sync.total_tokens both set the length of the run; set one to 0")
         if self.is_open and self.why_only_trusted:
             raise ValueError(f"this run cannot be open, because {self.why_only_trusted}; leave out --open")
         return self

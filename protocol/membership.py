@@ -1,13 +1,16 @@
 """Decides which peers belong to a run, from their certificates and the newest control record."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from protocol.control import Control, unpack_control
 from protocol.errors import ProtocolError
 from protocol.identity import PeerId
 from protocol.invitations import Certificate, is_genuine, member_of
+from protocol.ledger import Ledger, earliest_end
+from protocol.lots import Lots
 from protocol.manifest import Manifest
+from protocol.records import PeerRecord
 from protocol.slots import Member
 
 MAX_REMEMBERED = 2048
@@ -27,6 +30,8 @@ class Membership:
         self.control = Control.initial(manifest)
         self.signed_control = b""
         """`control` as it was received; empty until then."""
+        self.ledger = Ledger(Lots.of_run(manifest))
+        """The progress of the run according to its trusted members. A rollback replaces this object."""
         self.has_public_peers = False
         """Whether a peer with a public invitation has been admitted."""
         self._unix_time = unix_time
@@ -36,8 +41,8 @@ class Membership:
 
     @property
     def total_rounds(self) -> int:
-        """The number of rounds after which the run ends; 0 for a run without end."""
-        return self.control.last_round or self.manifest.sync.total_rounds
+        """The number of rounds after which the run ends; 0 if it has no end, or that is not known yet."""
+        return earliest_end(self.control.last_round, self.manifest.sync.total_rounds, self.ledger.last_round)
 
     @property
     def leader(self) -> PeerId:
@@ -57,10 +62,21 @@ class Membership:
         if self.control.leader not in (control.leader, self.manifest.organiser):
             self._certificates.clear()
             self._num_peers.clear()
+        if control.num_rollbacks != self.control.num_rollbacks:
+            self.ledger = Ledger(self.ledger.lots)
+        if control.approved is not None:
+            self.ledger.merge(control.approved.ledger)
+        self.ledger.end_after(control.data_end_round)
         self.control = control
         self.signed_control = signed_control
         self._revoked = frozenset(control.revoked)
         return True
+
+    def merge_ledgers(self, records: Iterable[PeerRecord]) -> None:
+        """Merge the ledgers in these records of members, unless they are of public peers or from before a rollback."""
+        for record in records:
+            if record.ledger is not None and record.is_trusted and record.num_rollbacks == self.control.num_rollbacks:
+                self.ledger.merge(record.ledger)
 
     def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
         """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""

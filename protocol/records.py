@@ -12,11 +12,13 @@ from pydantic import Field
 from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
 from protocol.invitations import Certificate
+from protocol.lots import BLOCK_LOTS
 from protocol.transport import MAX_VALUE_BYTES
 from protocol.wire import Count, Hash, Message, PeerIdText, decode_message, encode_message
 
 MAX_ROUND = 10**9
 """More rounds than any run has: 30 years at one per second."""
+MAX_BLOCK = 1 << 48
 MAX_LINKS = 24
 """Maximum number of links in a record. A record with long addresses has room for fewer."""
 _DOMAIN = "record"
@@ -34,6 +36,19 @@ class SnapshotRef(Message):
     round: Round
     root: Hash
     """Blob id of the snapshot."""
+
+
+class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
+    """Which data the swarm has used, as far as one node knows (protocol/ledger.py)."""
+
+    block: Annotated[int, Field(ge=0, le=MAX_BLOCK)] = 0
+    """All lots of earlier blocks are used."""
+    marks: Annotated[bytes, Field(max_length=BLOCK_LOTS // 8)] = b""
+    """A little-endian number, in which bit i says that a peer has started lot i of this block."""
+    warmup_steps: Round = 0
+    """Steps of the learning rate's warm-up that are done."""
+    last_round: Round = 0
+    """After all lots of the run were used, the number of rounds after which it ends; until then 0."""
 
 
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "probation", "alone", "timeout", "lost"]
@@ -132,6 +147,8 @@ class PeerRecord(Message, extra="ignore"):
     tokens: Count = 0
     """Tokens that this peer has trained in this run."""
     tokens_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    ledger: LedgerState | None = None
+    """Only trusted trainers publish one."""
     train_loss: Loss | None = None
     val_loss: Loss | None = None
     """Loss on the held-out data after `val_round` rounds, in nats per token."""
@@ -156,6 +173,11 @@ class PeerRecord(Message, extra="ignore"):
     def invitation(self) -> str:
         """The key of this peer's invitation. The organiser counts as an invitation of its own."""
         return self.peer if self.certificate is None else self.certificate.invitation.key
+
+
+def reads_data(stage: int | None) -> bool:
+    """Whether a peer with this stage reads training data: it has the whole model, or stage 0."""
+    return not stage
 
 
 def pack_record(record: PeerRecord, identity: Identity) -> bytes:

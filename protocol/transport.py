@@ -150,6 +150,7 @@ class Traffic:
         dht_bytes: those of the DHT's calls, in both directions.
         num_relayed_peers: the peers whose bytes now pass through a relay.
         upload, download: simulated transports ignore them, because their links have rates of their own.
+        quota_left_bytes, quota_renewal_s: what the owner's quota still allows, and the time until it is renewed.
     """
 
     sent_bytes: int = 0
@@ -158,6 +159,8 @@ class Traffic:
     num_relayed_peers: int = 0
     upload: Throttle = field(default_factory=Throttle, compare=False)
     download: Throttle = field(default_factory=Throttle, compare=False)
+    quota_left_bytes: float = math.inf
+    quota_renewal_s: float = 1.0
 
     @property
     def total_bytes(self) -> int:

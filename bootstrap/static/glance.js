@@ -1,6 +1,6 @@
-// The heading and the four tiles: does the model learn, who trains it, how fast, and for how long.
+// The heading and the four tiles: does the model learn, who trains it, how fast, and for how long. Notices follow them.
 
-import { byId, setTexts } from "./dom.js";
+import { byId, make, setTexts } from "./dom.js";
 import { count, duration, inWords, loss, percent, whole } from "./format.js";
 
 const DATA = { stdlib: "Python's standard library", files: "text that the organiser chose", local: "their own private text" };
@@ -25,11 +25,34 @@ function learning(status) {
   return ["Yes", `error down ${percent(fall)} since the start`];
 }
 
-function timeLeft({ run, swarm }) {
-  if (swarm.run_left_s === null) return ["Open end", `round ${whole(swarm.round)}, each ${duration(run.round_s)}`];
-  const rounds = `round ${whole(swarm.round)} of ${whole(run.total_rounds)}`;
-  if (swarm.run_left_s === 0) return ["Finished", rounds];
-  return [duration(swarm.run_left_s), swarm.training ? rounds : `${rounds}, on hold`];
+function epochsDone({ run, swarm }) {
+  if (swarm.epochs === null) return [];
+  const planned = run.epochs === null ? "" : ` of ${Number(run.epochs.toPrecision(3))}`;
+  return [`${swarm.epochs.toFixed(2)}${planned} epochs`];
+}
+
+function timeLeft(status) {
+  const { run, swarm } = status;
+  const round = `round ${whole(swarm.round)}${run.total_rounds ? ` of ${whole(run.total_rounds)}` : ""}`;
+  const note = [...epochsDone(status), round].join(", ");
+  if (swarm.done_share === null) return ["Open end", note];
+  if (swarm.run_left_s === null) return ["On hold", note];
+  if (swarm.run_left_s === 0) return ["Finished", note];
+  return [duration(swarm.run_left_s), swarm.training ? note : `${note}, on hold`];
+}
+
+// Commands are between backticks. The list is rebuilt only when it changes, so that screen readers read it once.
+function drawNotices(notices) {
+  const box = byId("notices");
+  const shown = notices.join("\n");
+  if (box.dataset.shown === shown) return;
+  box.dataset.shown = shown;
+  box.replaceChildren(...notices.map((text) => {
+    const notice = make("p", "notice", "");
+    notice.append(...text.split("`").map((part, i) => (i % 2 ? make("code", "", part) : part)));
+    return notice;
+  }));
+  box.hidden = notices.length === 0;
 }
 
 function others({ peers, training, paused }) {
@@ -57,7 +80,8 @@ export function drawGlance(status) {
   });
   byId("learning").dataset.verdict = verdict;
   byId("run-id").title = `run ${run.id}, published by ${run.organiser}`;
-  byId("progress").hidden = run.total_rounds === 0;
-  byId("progress").value = run.total_rounds ? swarm.round / run.total_rounds : 0;
+  byId("progress").hidden = swarm.done_share === null;
+  byId("progress").value = swarm.done_share ?? 0;
+  drawNotices(status.notices);
   document.title = swarm.val_loss === null ? run.name : `${loss(swarm.val_loss)} · ${run.name}`;
 }

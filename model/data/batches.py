@@ -7,10 +7,8 @@ exactly from a checkpoint. In a shard with conversations, the windows are the fi
 Negative values in a batch are tokens that do not count in the loss (shards.py).
 """
 
-import copy
 import hashlib
 from collections.abc import Iterator
-from typing import Self
 
 import numpy as np
 import numpy.typing as npt
@@ -30,7 +28,7 @@ def num_targets(batch: Tensor) -> int:
     return int((batch[:, 1:] >= 0).sum())
 
 
-class RoundBatches:
+class Windows:
     """Batches of random windows of a shard.
 
     Args:
@@ -55,19 +53,6 @@ class RoundBatches:
         self.cursor = 0
         self._epoch = -1
         self._starts = np.empty(0, dtype=np.int64)
-
-    def reordered(self, seed: int) -> Self:
-        """The same windows in the order of another seed, from the beginning. They are not packed again."""
-        other = copy.copy(self)
-        other._seed = seed
-        other.cursor = 0
-        other._epoch = -1
-        return other
-
-    @property
-    def used_share(self) -> float:
-        """How much of the shard has been used; more than 1 if some of it was used again."""
-        return self.cursor / self.num_sequences
 
     def next(self, num_sequences: int) -> Tensor:
         """The next windows, int64 [num_sequences, T + 1]."""

@@ -3,12 +3,8 @@
 A shard is an array of signed integers. A token that the model learns to predict is stored as its id. A token that the
 model only reads, such as one of a user's question, is stored as `~id`, which is negative. Batches keep this form, so the
 loss mask needs no array of its own. The smallest integer is no token; it stands before and after each conversation.
-
-A hash of run, peer and round decides which shard a peer reads. So no node has to assign shards, and two peers seldom
-read the same tokens at the same time.
 """
 
-import hashlib
 import struct
 from dataclasses import dataclass
 from typing import Any, Self
@@ -83,14 +79,3 @@ class ShardIndex:
         if min(size for _, size in entries) < 1:
             raise DataError("shard index names an empty shard; its publisher must make it again")
         return cls(entries)
-
-
-def assigned_shard(run: str, peer: str, round: int, part: int, num_shards: int) -> int:
-    """The number of the shard that a peer reads: SHA-256 of run, peer, round and part, modulo the number of shards.
-
-    Args:
-        part: number of shards that the peer has already used up in this round.
-    """
-    place = f"{round}\0{part}" if part else round
-    digest = hashlib.sha256(f"llm-node:shard\0{run}\0{peer}\0{place}".encode()).digest()
-    return int.from_bytes(digest, "big") % num_shards

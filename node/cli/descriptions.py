@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from node.limits.settings import Limits
 from node.training.disk_estimate import first_download_bytes, max_disk_bytes
 from node.training.traffic_estimate import daily_traffic
-from node.units import count, duration, size
+from node.units import count, duration, epochs_text, length_text, size
 from protocol.manifest import Manifest
 
 if TYPE_CHECKING:
@@ -18,7 +18,6 @@ def run_lines(manifest: Manifest) -> list[str]:
     """A description of the run, one sentence per line."""
     model, sync, data, pipeline = manifest.model, manifest.sync, manifest.data, manifest.pipeline
     text = f"{count(data.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
-    rounds = f"{sync.total_rounds} rounds of" if sync.total_rounds else "No fixed end, rounds of"
     layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
     partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
@@ -28,10 +27,24 @@ def run_lines(manifest: Manifest) -> list[str]:
         f"Run {manifest.name}, signed by {manifest.organiser}",
         f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}",
         *([stages] if pipeline.stages > 1 else []),
-        f"{rounds} {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
+        f"Length: {_length(manifest)}",
+        f"Rounds of {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
         *_traffic_lines(manifest),
         f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
     ]
+
+
+def _length(manifest: Manifest) -> str:
+    sync = manifest.sync
+    if sync.total_rounds:
+        return f"{length_text(sync.total_rounds * sync.round_s)} of training ({sync.total_rounds:,} rounds)"
+    if not sync.total_tokens:
+        return "no fixed end"
+    tokens = f"{count(sync.total_tokens)} tokens"
+    if manifest.num_epochs is None:
+        return tokens
+    epochs = epochs_text(manifest.num_epochs)
+    return f"{epochs} epoch{'s' * (epochs != '1')} ({tokens})"
 
 
 def _traffic_lines(manifest: Manifest) -> list[str]:

@@ -4,7 +4,9 @@ import math
 import textwrap
 
 from node.estimate.forecast import Budget, Outlook, PeerNeeds, outlook, peer_needs
-from node.units import count, duration, gibibytes, rate, size
+from node.estimate.length import MIN_PERIODS, is_too_short, repetition_warning, shortness_warning, whole_run
+from node.organiser.run_length import DAY_S
+from node.units import count, duration, gibibytes, length_text, rate, size
 from protocol.manifest import Manifest
 
 _WIDTH = 80
@@ -20,8 +22,9 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     adapters = f", adapters of {count(manifest.num_trained)}" * (manifest.inner.lora_rank > 0)
     stages = f", {manifest.pipeline.stages} stages" * (manifest.pipeline.stages > 1)
     model = f"{count(manifest.model.num_parameters)} parameters{adapters}{stages}"
+    slices = f", each with one of {manifest.num_slices} slices" * (manifest.num_slices > 1)
     rows = [
-        ("Model", f"{model}; rounds of {duration(manifest.sync.round_s)}"),
+        ("Model", f"{model}; rounds of {duration(manifest.sync.round_s)}{slices}"),
         (
             "Peers",
             f"{budget.num_peers} × {kind.name}, uplink {rate(budget.uplink_bytes_per_s)}, {_days(budget)} online",
@@ -51,14 +54,17 @@ def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
     tokens = f"{'at most ' * (manifest.pipeline.stages > 1)}{count(result.tokens)} in all"
     if not manifest.initial_state.files:
         tokens += f"; about {count(result.suitable_tokens)} suit a model of this size"
-    basis = "extrapolated from" if result.is_speedup_extrapolated else "from"
-    benchmark = "our `speedup` benchmark: up to 8 peers, 80 rounds, a tiny model, no stages"
+    speedup = f"unknown: {result.speedup_basis}"
+    budget = "one peer's budget"
+    if result.speedup is not None:
+        speedup = f"{result.speedup:.1f} times as fast as one peer ({result.speedup_basis})"
+        budget = "this budget"
     fit = "Chinchilla's corrected fit, arXiv 2404.10102" + ", extrapolated" * result.is_best_size_extrapolated
     best = f"{count(result.best_num_parameters)} parameters, nearest preset {result.best_preset}"
     return [
         ("Tokens", tokens),
-        ("Speed-up", f"{result.speedup:.1f} times as fast as one peer ({basis} {benchmark})"),
-        ("Best size", f"{best}, for training from scratch with this budget ({fit})"),
+        ("Speed-up", speedup),
+        ("Best size", f"{best}, for training from scratch with {budget} ({fit})"),
     ]
 
 
@@ -70,35 +76,39 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
         warnings.append(f"the model does not fit into {gibibytes(memory_bytes)}; use a smaller one, or more --stages")
     elif needs.memory_bytes > memory_bytes:
         warnings.append(f"with {gibibytes(memory_bytes)}, peers must save memory, and are slower than estimated")
-    if (excess := needs.least_uplink_bytes_per_s / budget.uplink_bytes_per_s) > 1:
-        round_s = 60 * math.ceil(excess * manifest.sync.round_s / 60)
-        remedy = f"use --set sync.round_s={round_s} or more" if round_s <= 86_400 else "use a smaller model"
-        warnings.append(f"the uplink is too slow for averaging, so the speed-up is not reached; {remedy}")
+    if budget.uplink_bytes_per_s * manifest.sync.round_s < manifest.num_partners * manifest.payload_bytes:
+        remedy = f"use --set sync.uplink_mbit={8e-6 * budget.uplink_bytes_per_s:g}"
+        warnings.append(f"the uplink is too slow to serve all partners in every round; {remedy}")
     if result.is_uplink_bound:
         remedy = "use fewer stages" if manifest.pipeline.codec == "q4" else "use --set pipeline.codec=q4"
         warnings.append(f"the stages wait for the uplink; {remedy}")
     if not manifest.initial_state.files and result.tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         warnings.append("the budget is far too small for this model; use a smaller one, or more peers or days")
+    if is_too_short(manifest, budget):
+        needed = duration(MIN_PERIODS * manifest.period_s)
+        warnings.append(f"the run is too short to gain from a swarm, which needs {needed}; make it longer")
     return warnings
 
 
-def short_estimate_lines(manifest: Manifest) -> list[str]:
-    """Two lines for the default budget, and a third if there is far too little data."""
-    budget = Budget(num_peers=max(Budget().num_peers, manifest.pipeline.stages))
+def short_estimate_lines(manifest: Manifest, *, source_epochs: float = 1.0) -> list[str]:
+    """Two lines for the default peers, and warnings about the data and the length. See `repetition_warning` for the argument."""
+    budget = whole_run(manifest, Budget(num_peers=max(Budget().num_peers, manifest.pipeline.stages)))
     needs = peer_needs(manifest, budget)
     result = outlook(manifest, budget)
     memory = f"{gibibytes(needs.memory_bytes)} of memory for the model"
-    trained = f"{count(result.tokens)} tokens in {_days(budget)}"
+    trained = "these " if manifest.sync.total_tokens else "up to "
+    trained += f"{count(result.tokens)} tokens in {_days(budget)}"
     lines = [
         f"A peer needs about {memory} and an uplink of {rate(needs.least_uplink_bytes_per_s)}",
-        f"{budget.num_peers} small CPUs may train up to {trained}; see `llm-node estimate --help`",
+        f"{budget.num_peers} small CPUs may train {trained}; see `llm-node estimate --help`",
     ]
     tokens = manifest.data.train_tokens
     if not manifest.initial_state.files and 0 < tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         suitable = count(result.suitable_tokens)
         lines.append(f"Far too little data: {count(tokens)} tokens, but {suitable} suit this model; add more --data")
-    return lines
+    warnings = repetition_warning(manifest, budget, source_epochs=source_epochs), shortness_warning(manifest, budget)
+    return [*lines, *filter(None, warnings)]
 
 
 def _days(budget: Budget) -> str:
-    return f"{budget.days:g} day{'s' * (budget.days != 1)}"
+    return length_text(budget.days * DAY_S)

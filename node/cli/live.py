@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
@@ -22,7 +23,7 @@ from rich.text import Text
 from bootstrap.document import printable
 from node.events.disk import CheckpointSaved
 from node.events.event import EventText, NodeEvent
-from node.units import count, duration, size
+from node.units import count, duration, epochs_done_text, size
 from protocol.identity import PeerId
 from protocol.records import ExchangeNote
 
@@ -105,6 +106,7 @@ class LiveView:
             speed = "working on the first step, which can take minutes"
         rows: list[tuple[str, RenderableType]] = [
             ("round", _round(peer, self._console.width)),
+            ("run", _run(peer)),
             ("loss", f"{loss_text(progress.train_loss)} training · {held_out} held-out"),
             ("speed", speed),
             ("swarm", f"{others_text} · {amount}"),
@@ -135,6 +137,20 @@ def _round(peer: Peer, width: int) -> RenderableType:
     line = Table.grid(padding=(0, 2))
     line.add_row(number, bar, Text(f"{progress.step} steps · exchange in {duration(left_s)}", no_wrap=True))
     return line
+
+
+def _run(peer: Peer) -> str:
+    """The epochs that the swarm has done, and the time left."""
+    manifest, session = peer.manifest, peer.session
+    left = "time left not known yet" if manifest.has_end else "no fixed end"
+    if (rounds := session.expected_rounds) < math.inf:
+        position = peer.progress.round if session.clock.started_at_s is None else session.clock.position
+        left = (
+            f"{'about ' * (rounds != session.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"
+        )
+    if not manifest.data.train_tokens:
+        return left
+    return f"{epochs_done_text(session.ledger.epochs, manifest.num_epochs)} · {left}"
 
 
 def _exchanges(peer: Peer) -> RenderableType:

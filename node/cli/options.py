@@ -77,6 +77,26 @@ NameOption = Annotated[str, typer.Option("--name", help="Name shown on the statu
 EventsOption = Annotated[
     bool, typer.Option("--events", help="Print every event as a line of JSON, for other programs to read.")
 ]
+EpochsOption = Annotated[
+    float | None,
+    typer.Option(
+        "--epochs",
+        help="End the run when the swarm has used the data this many times. Fine-tuning takes 3 epochs by default; other "
+        "runs have no end. Only the work of trusted peers counts.",
+    ),
+]
+TokensOption = Annotated[
+    str | None,
+    typer.Option(
+        "--tokens",
+        metavar="NUMBER",
+        help="End the run after this many tokens, such as 2B or 500M. Only the work of trusted peers counts.",
+    ),
+]
+DaysOption = Annotated[
+    float | None,
+    typer.Option("--days", help="End the run after this many days. Time in which no peer trains does not count."),
+]
 TextFieldOption = Annotated[
     str,
     typer.Option(

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from bootstrap.document import display_name
-from node.units import count, duration, size
+from node.units import count, duration, epochs_done_text, size
 
 if TYPE_CHECKING:
     pass
@@ -47,7 +47,7 @@ def render_status(document: Mapping[str, Any]) -> RenderableType:
     parts: list[RenderableType] = [title, _swarm_line(swarm, run)]
     if document["stages"]:
         parts.append(_stage_line(document["stages"]))
-    parts += [Text(f"! {warning}", style="yellow") for warning in document["warnings"]]
+    parts += [Text(f"! {warning}", style="yellow") for warning in [*document["notices"], *document["warnings"]]]
     has_peers = any(peer["role"] == "trainer" for peer in peers)
     parts += [Text(), _peer_table(peers) if has_peers else Text("no peers yet", style="dim")]
     if len(peers) > _MAX_ROWS:
@@ -66,6 +66,7 @@ def _swarm_line(swarm: Mapping[str, Any], run: Mapping[str, Any]) -> Text:
     parts = [
         val,
         rounds + (f", {duration(swarm['run_left_s'])} left" if swarm["run_left_s"] else ""),
+        *([] if swarm["epochs"] is None else [epochs_done_text(swarm["epochs"], run["epochs"])]),
         f"{swarm['training']} of {swarm['peers']} peers training",
         f"{count(swarm['tokens_per_s'])} tokens/s",
         f"{count(swarm['tokens'])} tokens",

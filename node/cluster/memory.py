@@ -9,6 +9,7 @@ from model.transformer import Stage
 from node.machine.devices import has_own_memory
 from node.training.initial_model import model_shapes
 from node.training.memory_estimate import MemoryEstimate
+from node.training.step_size import largest_step_sequences
 
 _GATHERED_BYTES = {"fp32": 4 + 4 + 4, "bf16": 2 + 2 + 4}
 """Bytes per parameter of a layer in use: its weights, its gradient, and the buffer in which the ranks sum that."""
@@ -47,7 +48,7 @@ class ClusterEstimate(MemoryEstimate):
         return super().bytes_beside_gpu(None) + state_bytes + self._frozen_bytes(model)
 
     def micro_batch_size(self, *, saves_memory: bool = False) -> int:
-        most = math.ceil(self.manifest.inner.step_sequences / self.num_ranks)
+        most = math.ceil(largest_step_sequences(self.manifest) / self.num_ranks)
         return min(most, super().micro_batch_size(saves_memory=saves_memory))
 
     def _num_converted_layers(self, num_kept: int) -> int:

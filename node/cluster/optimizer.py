@@ -60,7 +60,7 @@ class ShardedOptimizer(InnerOptimizer):
 
     def _step_matrices(self, matrices: list[Tensor], group: dict[str, Any]) -> None:
         """Take Muon's step for at most one matrix per rank."""
-        updates = [self._next_momentum(matrix) for matrix in matrices]
+        updates = [self._next_momentum(matrix, group) for matrix in matrices]
         wholes = [
             gather_rows(update, self._shapes[matrix][0], target=rank, group=self._ranks)
             for rank, (matrix, update) in enumerate(zip(matrices, updates, strict=True))

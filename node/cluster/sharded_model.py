@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor
 
 from model.data.batches import num_targets
 from model.optim import build_optimizer
-from model.transformer import Transformer, enable_activation_checkpointing, trained_parameters
+from model.transformer import Transformer, enable_activation_checkpointing
 from node.cluster.optimizer import OptimizerState, ShardedOptimizer
 from node.cluster.rows import gather_rows, scatter_rows
 from node.training.initial_model import model_shapes
@@ -128,7 +128,7 @@ class ShardedModel:
             parameter.grad = rows.grad = None
 
     def take_step(self, settings: Sequence[Mapping[str, float]]) -> None:
-        """Clip the gradient and take a step of the optimizer. `settings` has `lr` and `weight_decay` for each group."""
+        """Clip the gradient and take a step of the optimizer. `settings` has the new values for each group."""
         for parameter, rows in self._rows.items():
             rows.grad = None if parameter.grad is None else _own_rows(parameter.grad)
         for group, values in zip(self._optimizer.param_groups, settings, strict=True):
@@ -154,9 +154,10 @@ class ShardedModel:
         """See `ShardedOptimizer.scatter_state`."""
         self._optimizer.scatter_state(keys, saved)
 
-    def gather_weights(self, *, into: Mapping[str, Tensor] | None = None) -> None:
-        """Copy the trained weights into these tensors of rank 0, one at a time."""
-        for name, parameter in trained_parameters(self._model).items():
+    def gather_weights(self, names: Sequence[str], *, into: Mapping[str, Tensor] | None = None) -> None:
+        """Copy the parameters with these names into these tensors of rank 0, one at a time."""
+        for name in names:
+            parameter = self._parameters[name]
             whole = gather_rows(self._rows[parameter], len(parameter), target=0, group=self._group)
             if into is not None and whole is not None:
                 into[name].copy_(whole)

@@ -1,8 +1,8 @@
 """The trainer of a peer that is a cluster. It runs on rank 0.
 
 The ranks hold the weights that train. Rank 0 also has a copy θ in main memory, on which averaging, snapshots and
-checkpoints work as on any peer. Steps do not update θ. It is gathered before it is read, and scattered after it has
-changed, which happens a few times per round.
+checkpoints work as on any peer. Steps do not update θ. A slice of it is gathered before it is read, and scattered after it
+has changed, which happens a few times per round.
 
 Each micro-batch is one command. So a step can pause between two of them, and the duty cycle holds for all ranks.
 """
@@ -10,14 +10,13 @@ Each micro-batch is one command. So a step can pause between two of them, and th
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from averaging.replica import Outcome, RemoteUpdate, Update
-from model.data.batches import RoundBatches, num_targets
+from model.data.batches import num_targets
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.optim import InnerOptimizer, fast_dtype
@@ -26,7 +25,8 @@ from node.cluster.optimizer import OptimizerState
 from node.cluster.sharded_model import ShardedModel, ShardingPlan
 from node.training.initial_model import initial_model
 from node.training.recipe import Recipe
-from node.training.training_state import StepStats
+from node.training.step_size import largest_step_sequences
+from node.training.training_state import ALL_WEIGHTS, StepStats
 from node.training.whole_trainer import WholeTrainer
 from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
@@ -47,8 +47,8 @@ class ClusterTrainer(WholeTrainer):
         assert not recipe.noise
         self._cluster = cluster
         self._recipe = recipe
-        self._has_stepped = False
-        """Whether the ranks have newer weights than θ."""
+        self._stale: set[str] = set()
+        """The parameters of which the ranks have newer values than θ."""
         model = initial_model(manifest, None, store)
         weights = dict(model.named_parameters())
         plan = ShardingPlan(
@@ -65,7 +65,7 @@ class ClusterTrainer(WholeTrainer):
         for frozen in (weight for weight in weights.values() if not weight.requires_grad):
             frozen.data = frozen.new_empty(0)  # only the ranks need it
         super().__init__(manifest, model, heldout=heldout, keeps_ema=recipe.keeps_ema)
-        if (num_sequences := manifest.inner.step_sequences) < cluster.place.num_ranks:
+        if (num_sequences := largest_step_sequences(manifest)) < cluster.place.num_ranks:
             logger.warning("a step has only %d sequences, so further ranks do not make training faster", num_sequences)
 
     @property
@@ -81,13 +81,9 @@ class ClusterTrainer(WholeTrainer):
         """One micro-batch for each rank."""
         return self._cluster.place.num_ranks * (self._recipe.micro_batch_size or self.manifest.inner.step_sequences)
 
-    def step(
-        self, batches: RoundBatches, *, must_pause: Callable[[], bool] = lambda: False
-    ) -> Iterator[StepStats | None]:
-        self._batches = batches
+    def step(self, sequences: Tensor, *, must_pause: Callable[[], bool] = lambda: False) -> Iterator[StepStats | None]:
         inner = self.manifest.inner
         optimizer = self.optimizer
-        sequences = batches.next(inner.step_sequences)
         scale = 1.0 / num_targets(sequences)
         loss = 0.0
         self._cluster.run(ShardedModel.clear_gradient)
@@ -98,37 +94,10 @@ class ClusterTrainer(WholeTrainer):
                 yield StepStats(loss=math.nan, tokens=0)
                 return
             loss += self._cluster.run(ShardedModel.add_gradient, part.clone(), scale)  # a view would send all parts
-        tokens = inner.step_sequences * inner.sequence_tokens
+        tokens = len(sequences) * inner.sequence_tokens
         self.take_step(tokens)
-        self._has_stepped = True
+        self._stale = set(self.flat.names_in(ALL_WEIGHTS))
         yield StepStats(loss=loss, tokens=tokens)
-
-    def end_round(self, next_round: int) -> Update:
-        self._gather_theta()
-        update = super().end_round(next_round)
-        self._scatter_theta()
-        return update
-
-    def apply(self, partners: Sequence[RemoteUpdate]) -> Outcome:
-        if not partners:  # θ stays as it is
-            return super().apply(partners)
-        self._gather_theta()
-        outcome = super().apply(partners)
-        self._scatter_theta()
-        return outcome
-
-    def adopt(self, weights: Mapping[str, Tensor], round: int) -> None:
-        super().adopt(weights, round)
-        self._scatter_theta()
-
-    def checkpoint(self, batches: RoundBatches | None) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """The same checkpoint as a single process has, so that any number of ranks can continue from it."""
-        self._gather_theta()
-        return super().checkpoint(batches)
-
-    def restore(self, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        super().restore(tensors, meta)
-        self._scatter_theta()
 
     def _new_optimizer(self) -> InnerOptimizer:
         return _ClusterOptimizer(super()._new_optimizer().param_groups, self._cluster)
@@ -140,21 +109,18 @@ class ClusterTrainer(WholeTrainer):
 
     @contextlib.contextmanager
     def _using(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
-        self._gather_theta()
-        self._scatter(weights)
-        try:
+        with self._changing(ALL_WEIGHTS):
+            self._scatter(weights)
             yield
-        finally:
-            self._scatter_theta()
 
-    def _gather_theta(self) -> None:
-        if self._has_stepped:
-            self._cluster.run(ShardedModel.gather_weights, into=self.flat.views(self.flat.theta))
-            self._has_stepped = False
+    def _load_theta(self, span: slice) -> None:
+        if names := [name for name in self.flat.names_in(span) if name in self._stale]:
+            self._cluster.run(ShardedModel.gather_weights, names, into=self.flat.views(self.flat.theta))
+            self._stale -= set(names)
 
-    def _scatter_theta(self) -> None:
-        self._scatter(self.flat.views(self.flat.theta))
-        self._has_stepped = False
+    def _store_theta(self, span: slice) -> None:
+        views = self.flat.views(self.flat.theta)
+        self._scatter({name: views[name] for name in self.flat.names_in(span)})
 
     def _scatter(self, weights: Mapping[str, Tensor]) -> None:
         self._cluster.run(ShardedModel.scatter_weights, [*weights], weights=weights)
@@ -169,7 +135,7 @@ class _ClusterOptimizer(InnerOptimizer):
         cluster.run(ShardedModel.reset_optimizer)
 
     def step(self) -> None:
-        settings = [{key: group[key] for key in ("lr", "weight_decay")} for group in self.param_groups]
+        settings = [{key: group[key] for key in ("lr", "smoothing", "weight_decay")} for group in self.param_groups]
         self._cluster.run(ShardedModel.take_step, settings)
 
     def state_dict(self) -> OptimizerState:

@@ -99,7 +99,7 @@ def _speed_finding(direction: Direction, bytes_per_s: float, *, manifest: Manife
     if bytes_per_s >= needed:
         return Finding(direction, "ok", text)
     remedy = (
-        "stop other transfers, or ask the organiser for longer rounds; the organiser's link may also be the slow one"
+        "stop other transfers, or ask the organiser to lower sync.uplink_mbit; that node's link may be the slow one"
     )
     return Finding(direction, "failure", text, remedy)
 

@@ -11,12 +11,10 @@ from averaging.link_capacity import TIME_SHARE
 from node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from node.estimate.scaling import (
     FITTED_PARAMETERS,
-    MEASURED_ROUNDS,
-    MEASURED_SPEEDUPS,
     best_num_parameters,
-    speedup,
     suitable_tokens,
 )
+from node.estimate.speedup import measured_speedup
 from node.limits.monitor import WIRE_OVERHEAD
 from node.machine.devices import has_own_memory
 from node.organiser.defaults import nearest_preset
@@ -52,7 +50,7 @@ class PeerNeeds:
         memory_bytes, saving_memory_bytes: free memory on the device, without and with `--save-memory`.
         main_memory_bytes: beside a GPU; 0 if the CPU trains.
         daily_traffic_bytes: in each direction.
-        least_uplink_bytes_per_s: with less, not even one exchange fits into a round.
+        least_uplink_bytes_per_s: with less, not even one exchange ends in time.
     """
 
     memory_bytes: float
@@ -71,14 +69,16 @@ class Outlook:
     Attributes:
         tokens: trained by all peers together.
         is_uplink_bound: whether the stages wait for their activations.
-        speedup: how much sooner the swarm reaches a loss than one peer with enough memory.
-        suitable_tokens, best_num_parameters, best_preset: for training from scratch (node/estimate/scaling.py).
+        speedup: how much sooner the swarm reaches a loss than one peer; None if that was not measured for such a run.
+        speedup_basis: where that figure comes from, or what was not measured.
+        suitable_tokens, best_num_parameters, best_preset: for training from scratch (node/estimate/scaling.py). Without a
+            measured speed-up, they count only one peer or pipeline.
     """
 
     tokens: float
     is_uplink_bound: bool
-    speedup: float
-    is_speedup_extrapolated: bool
+    speedup: float | None
+    speedup_basis: str
     suitable_tokens: float
     best_num_parameters: float
     best_preset: str
@@ -115,15 +115,19 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     num_replicas = budget.num_peers // num_stages
     tokens_per_s = _tokens_per_s(manifest, budget)
     num_busy = tokens_per_s * _flops_per_token(manifest) / budget.kind.flops
-    faster = num_busy * speedup(num_replicas if manifest.num_partners else 1)
-    best = best_num_parameters(faster * budget.kind.flops * budget.days * _DAY_S)
-    is_as_measured = num_stages == 1 and manifest.sync.partners == "auto" and num_replicas <= max(MEASURED_SPEEDUPS)
-    is_as_measured &= budget.days * _DAY_S >= MEASURED_ROUNDS * manifest.sync.round_s
+    speedup = measured_speedup(
+        manifest,
+        num_peers=budget.num_peers,
+        tokens_per_s=tokens_per_s,
+        uplink_bytes_per_s=budget.uplink_bytes_per_s,
+        duration_s=budget.days * _DAY_S,
+    )
+    best = best_num_parameters(num_busy * (speedup.factor or 1.0) * budget.kind.flops * budget.days * _DAY_S)
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,
         is_uplink_bound=not math.isclose(num_busy, num_stages),
-        speedup=faster,
-        is_speedup_extrapolated=not is_as_measured,
+        speedup=speedup.factor,
+        speedup_basis=speedup.basis,
         suitable_tokens=suitable_tokens(manifest.model.num_parameters),
         best_num_parameters=best,
         best_preset=nearest_preset(best),

@@ -34,6 +34,21 @@ class CheckpointApproved(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class EarlierModelChosen(NodeEvent):
+    """The checkpoint of `round` is the final model, because the last weights are worse or unusable."""
+
+    NAME = "earlier_model"
+
+    round: int
+    loss: float
+    last_loss: float | None
+
+    def sentence(self) -> str:
+        last = "are unusable" if self.last_loss is None else f"have {self.last_loss:.3f}"
+        return f"The run ends with its best model, that of round {self.round}. Its loss is {self.loss:.3f}; the last weights {last}"
+
+
+@dataclass(frozen=True, kw_only=True)
 class CheckpointNotApproved(NodeEvent):
     """Weights that a peer of the invitation `source` offers are invalid or too bad."""
 
@@ -70,6 +85,18 @@ class EndAnnounced(NodeEvent):
 
     def sentence(self) -> str:
         return f"The organiser ends the run after {self.total_rounds} rounds; the learning rate falls until then"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LengthReached(NodeEvent):
+    """The swarm has used all tokens of the run."""
+
+    NAME = "length_reached"
+
+    total_rounds: int
+
+    def sentence(self) -> str:
+        return f"The swarm has trained on all tokens of this run; it ends after {self.total_rounds} rounds"
 
 
 @dataclass(frozen=True, kw_only=True)

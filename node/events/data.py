@@ -47,17 +47,16 @@ class BlobDamaged(NodeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class PrefetchFailed(NodeEvent):
-    """A shard could not be downloaded in advance."""
+    """A shard could not be downloaded."""
 
     NAME = "prefetch_failed"
     LEVEL = "detail"
 
     shard: str
-    round: int
     reason: str
 
     def sentence(self) -> str:
-        return f"Could not download data shard {self.shard}… for round {self.round} in advance: {self.reason}"
+        return f"Could not download data shard {self.shard}…: {self.reason}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,16 +74,13 @@ class ShardLate(NodeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class ShardUnavailable(NodeEvent):
-    """No node delivers a shard that is needed now."""
+    """No node delivers a shard that is needed now, and no other shard is stored here."""
 
     NAME = "shard_unavailable"
     LEVEL = "warning"
 
     shard: str
     reason: str
-    fallback: bool
-    """Whether another shard is stored here."""
 
     def sentence(self) -> str:
-        instead = "using another one instead" if self.fallback else "waiting for a peer that has it"
-        return f"Data shard {self.shard}… is not available ({self.reason}); {instead}"
+        return f"Data shard {self.shard}… is not available ({self.reason}); waiting for a peer that has it"

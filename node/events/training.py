@@ -169,8 +169,8 @@ class HandingOver(NodeEvent):
 
     def sentence(self) -> str:
         return (
-            f"The run is over; staying up to {self.seconds:.0f} s, so that the organiser's node can download the "
-            "final weights"
+            f"The run is over; staying up to {self.seconds:.0f} s, until the organiser's node has downloaded and checked "
+            "the final weights"
         )
 
 

@@ -11,7 +11,7 @@ from node.events.limits import LimitsChanged, LimitsUnusable
 from node.events.log import EventLog
 from node.limits.load import OtherLoad
 from node.limits.own_pause import paused_until_s
-from node.limits.quota import MonthlyTraffic
+from node.limits.quota import MonthlyTraffic, until_next_month_s
 from node.limits.schedule import is_scheduled
 from node.limits.sensors import Sensors
 from node.limits.settings import BYTES_PER_MBIT, read_limits
@@ -44,7 +44,7 @@ class RunNeeds:
 
     Attributes:
         disk_bytes: the most disk space that it may use.
-        bytes_per_s: the lowest rate, in each direction, at which one exchange fits into a round.
+        bytes_per_s: the lowest rate, in each direction, at which one exchange ends in time.
         round_bytes: the traffic of a round. A peer pauses before a round that would exceed its quota.
     """
 
@@ -125,6 +125,9 @@ class LimitsMonitor:
         self._traffic.upload.bytes_per_s = _bytes_per_s(limits.upload_mbit)
         self._traffic.download.bytes_per_s = _bytes_per_s(limits.download_mbit)
         self._count_traffic()
+        left_bytes = (1e9 * limits.monthly_gb or math.inf) - self.month_bytes
+        self._traffic.quota_left_bytes = max(left_bytes, 0.0) / WIRE_OVERHEAD
+        self._traffic.quota_renewal_s = until_next_month_s(self._now())
         if limits.pause_at_load:
             self._load.add(self._sensors.monotonic_s(), self._sensors.cpu_s(), limit_percent=limits.pause_at_load)
         else:

@@ -3,7 +3,7 @@
 import contextlib
 import json
 from collections import Counter
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from protocol.files import write_atomically
@@ -39,3 +39,9 @@ class MonthlyTraffic:
             with contextlib.suppress(OSError):
                 write_atomically(self._path, [json.dumps(self._bytes_by_month).encode()])
                 self._is_saved = True
+
+
+def until_next_month_s(now: datetime) -> float:
+    """The time until the quota is renewed; at least a second."""
+    next_month = (now.replace(day=28) + timedelta(days=4)).replace(day=1, hour=0, minute=0, second=0, microsecond=0)
+    return max((next_month - now).total_seconds(), 1.0)

@@ -5,6 +5,9 @@ the best one so far. The stages of a split model are checked together, as one mo
 while no trusted peer trains. A public peer can list old weights under a new round. So a checkpoint from a public peer is
 also replaced by a snapshot of about the same round that has a lower loss.
 
+A run ends with its best model. If an earlier checkpoint is better than a trusted peer's final weights, it is approved
+again as the final model, and the peers adopt it. For those of a public peer, that happens only if they are refused.
+
 The check finds damage, but not a backdoor that keeps the loss low (SECURITY.md).
 """
 
@@ -16,12 +19,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from model.data.shards import Tokens
-from node.events.control import CheckpointApproved, CheckpointNotApproved
+from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen
 from node.machine.compute import Compute
 from node.organiser.model_check import whole_model_loss
 from node.state.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
 from node.state.archive import serve_copies
-from node.state.offers import vouched_snapshots
+from node.state.offers import final_patience_s, vouched_snapshots
 from node.state.snapshot_store import SnapshotStore
 from node.swarm.control_file import ControlFile
 from node.swarm.service import Service
@@ -30,7 +33,8 @@ from protocol.blob_transfer import fetch_blob
 from protocol.control import Approved
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
-from protocol.records import PeerRecord, SnapshotRef
+from protocol.manifest import MAX_EXCHANGE_ROUNDS
+from protocol.records import LedgerState, PeerRecord, SnapshotRef
 
 MAX_RISE = 0.02
 """A share of the best loss. The loss of good weights varies a little from round to round."""
@@ -39,7 +43,7 @@ PUBLIC_BYTES_PER_S = 100_000.0
 """A slower download from public peers is given up, because it keeps this node from trying other snapshots."""
 PAUSE_PER_CHECK = 2.0
 """After a check, this node waits this many times as long as the check took, except for the final model."""
-_LAG_ROUNDS = 3
+_LAG_ROUNDS = 2 + MAX_EXCHANGE_ROUNDS
 """A new snapshot of an honest peer is up to this many rounds behind the newest round that a peer may claim."""
 _MAX_REFUSED = 4096
 
@@ -97,17 +101,28 @@ class Approval:
             pending, self._pending = self._pending, {}
             stages = range(self._manifest.pipeline.stages)
             await self._check([pending[s].ref if s in pending else (old or [])[s] for s in stages], pending)
+        elif self._is_final_overdue(kept):
+            await self._end_with_best()
         self._delete_unused()
 
     def _copy_of(self, stage: int) -> SnapshotRef | None:
         approved = self._membership.control.approved
-        offer = self._pending.get(stage)
-        if offer is not None and self._is_final(offer.ref):  # its peers may leave now
-            return offer.ref
         return approved.parts[stage] if approved is not None and stage < len(approved.parts) else None
 
     def _is_final(self, ref: SnapshotRef) -> bool:
         return 0 < self._membership.total_rounds <= ref.round
+
+    def _is_final_overdue(self, kept: KeptCheckpoint | None) -> bool:
+        """Whether only bad final weights have come from public peers, and honest ones would have published theirs by now.
+
+        They first wait for the attacker to publish, for twice the final patience (node/peer/final_model.py).
+        """
+        if self._pending or kept is None or self._is_final(kept.approved.parts[0]):
+            return False
+        manifest, control = self._manifest, self._membership.control
+        ended_at_s = (control.started_at_s or 0.0) + self._membership.total_rounds * manifest.sync.round_s
+        is_late = self._service.resources.unix_time() > ended_at_s + 3 * final_patience_s(manifest)
+        return is_late and any(map(self._is_final, self._refused))
 
     async def _download_newer(self, stage: int, *, than_round: int) -> None:
         for offer in self._offers(stage, after_round=than_round):
@@ -213,6 +228,11 @@ class Approval:
         self._next_check_s = loop.time() + PAUSE_PER_CHECK * (loop.time() - started_s)
         name = _invitation_name(source)
         round = min(part.round for part in parts)
+        is_final = all(map(self._is_final, parts))
+        if is_final and is_trusted and self._has_better(loss, is_usable=not problem):
+            self._refused |= set(parts)
+            await self._end_with_best(last_loss=loss)
+            return
         is_beaten = not is_trusted and self._loses_to_current(round, loss)
         if problem or is_beaten:
             if len(self._refused) > _MAX_REFUSED:
@@ -222,7 +242,7 @@ class Approval:
                 service.events.emit(CheckpointNotApproved(round=round, source=name, reason=problem))
             return
         checkpoint = KeptCheckpoint(
-            approved=Approved(parts=parts, loss=loss),
+            approved=Approved(parts=parts, loss=loss, ledger=self._ledger_of(source)),
             approved_at_s=service.resources.unix_time(),
             size_bytes=sum(service.store.path(BlobId(part.root)).stat().st_size for part in parts),
             source=name,
@@ -231,6 +251,39 @@ class Approval:
         if await asyncio.to_thread(self._keep, checkpoint):
             service.control_gossip.read_file()
             service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss))
+
+    def _has_better(self, loss: float | None, *, is_usable: bool) -> bool:
+        """Whether a kept checkpoint should replace the final weights of a trusted peer. That of a public peer could have a
+        backdoor, so it replaces only unusable ones."""
+        lowest = best(read_approved(self._folder))
+        if lowest is None or not is_usable:
+            return lowest is not None
+        return lowest.is_from_trusted and loss is not None and (lowest.approved.loss or 0.0) < loss
+
+    async def _end_with_best(self, *, last_loss: float | None = None) -> None:
+        """Approve the best checkpoint again, as the final model."""
+        if (lowest := best(read_approved(self._folder))) is None:
+            return
+        service, earlier = self._service, lowest.approved
+        parts = [SnapshotRef(round=self._membership.total_rounds, root=part.root) for part in earlier.parts]
+        changes = {
+            "approved": earlier.model_copy(update={"parts": parts}),
+            "approved_at_s": service.resources.unix_time(),
+        }
+        if await asyncio.to_thread(self._keep, lowest.model_copy(update=changes)):
+            service.control_gossip.read_file()
+            last_loss = last_loss if last_loss is not None and math.isfinite(last_loss) else None
+            service.events.emit(EarlierModelChosen(round=earlier.round, loss=earlier.loss or 0.0, last_loss=last_loss))
+            service.events.emit(CheckpointApproved(round=parts[0].round, loss=earlier.loss))
+
+    def _ledger_of(self, source: PeerRecord | None) -> LedgerState:
+        """The progress of the run at about the time at which `source` offered its snapshot."""
+        approved = self._membership.control.approved
+        if source is None and approved is not None:
+            return approved.ledger
+        if source is not None and source.is_trusted and source.ledger is not None:
+            return source.ledger
+        return self._membership.ledger.state
 
     def _loses_to_current(self, round: int, loss: float | None) -> bool:
         """Whether a snapshot is neither newer nor better than the current checkpoint. That is normal for `_rivals`."""

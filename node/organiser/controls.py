@@ -18,6 +18,7 @@ from protocol.control import MAX_REVOKED, Control, Succession
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
 from protocol.invitations import Kind, Ticket
+from protocol.ledger import earliest_end
 from protocol.link import MAX_ADDRESSES, Link
 from protocol.manifest import Manifest
 from protocol.records import MAX_ROUND
@@ -138,15 +139,14 @@ class Controls:
         with self.file.locked() as control:
             self.check_leads(control)
             round, round_s = self._round(control), self.manifest.sync.round_s
-            total = control.last_round or self.manifest.sync.total_rounds
+            planned = earliest_end(self.manifest.sync.total_rounds, control.data_end_round)
+            total = earliest_end(control.last_round, planned)
             if total and round >= total - 1:
                 raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
             wanted = DEFAULT_FALL_SHARE * round if in_s is None else in_s / round_s
             last_round = min(round + 1 + max(math.ceil(wanted), MIN_FALL_ROUNDS), MAX_ROUND)
-            if 0 < self.manifest.sync.total_rounds <= last_round:
-                raise UserError(
-                    f"the run ends after {self.manifest.sync.total_rounds} rounds anyway; choose a shorter --in"
-                )
+            if 0 < planned <= last_round:
+                raise UserError(f"the run ends after {planned} rounds anyway; choose a shorter --in")
             fall_from_round = control.fall_from_round if control.last_round else round + 1
             changes = {"last_round": last_round, "fall_from_round": fall_from_round}
             self.file.sign(control.model_copy(update=changes), self._identity)
@@ -173,6 +173,7 @@ class Controls:
                 "is_paused": True,
                 "last_round": 0,
                 "fall_from_round": 0,
+                "data_end_round": 0,
             }
             write_approved(self.folder, kept)
             self.file.sign(control.model_copy(update=changes), self._identity)

@@ -4,46 +4,47 @@ import math
 from typing import Any
 
 from model.presets import PRESETS
-from protocol.manifest import MIN_AUTO_PARTNERS, UPLINK_BYTES_PER_S, UPLINK_SHARE, InnerSpec, Manifest, ModelSpec
+from protocol.manifest import InnerSpec, Manifest, ModelSpec
 
 LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
 DEFAULT_LEARNING_RATE = 3e-4
-FINE_TUNING_RATE, ADAPTER_RATE = 2e-5, 2e-4
-"""Learning rates of runs that continue from published weights: for all weights, and for adapters only."""
+"""From scratch, for one peer and the smallest step. docs/decisions.md says where each rate in this file comes from."""
+FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
+"""The best rate for all weights of SmolLM2-135M, which has this width. Wider models get one in proportion to 1 / width."""
+ADAPTER_FACTORS = {"adamw": 10.0, "muon": 30.0}
+"""Adapters need a rate that is this many times as high."""
+WARMUP_STEPS = {"muon": 16, "adamw": 100}
+"""With a short warm-up, a swarm with AdamW learns hardly more than one peer. With Muon, a long one only costs time."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
-"""Tokens per training step. Smaller steps learn less per token; larger ones are hardly faster."""
+"""Tokens of the smallest training step. With fewer, Muon would take much of the time: it costs as much as training on
+3 · width tokens."""
 MOST_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
 """For runs that continue from published weights. On slow CPUs, larger steps would take ten minutes and more."""
-MUON_WIDTH = 1024
-"""Muon is the default optimizer up to this model width. A model learns much more per step with Muon
-(docs/benchmarks.md). But each step takes about 20 · width operations per weight, as much as training on 3 · width
-tokens, which is too slow for wide models on small peers."""
 
 
-def sync_defaults(draft: Manifest) -> dict[str, float]:
-    """How long a round lasts, and how often there are snapshots, so that a home connection can send everything. A round lasts
-    twice as long as it takes to send the weights to the partners, but at least a minute. The manifest limits both."""
-    sync = draft.sync
-    is_set = "round_s" in draft.sync.model_fields_set
-    payload_s = draft.payload_bytes / UPLINK_BYTES_PER_S
-    exchange_s = payload_s * (MIN_AUTO_PARTNERS if sync.partners == "auto" else max(draft.num_partners, 1))
-    round_s = sync.round_s if is_set else min(60.0 * max(1, math.ceil(exchange_s / UPLINK_SHARE / 60.0)), 86_400.0)
-    # A snapshot is 8 times as large as what a peer sends to a partner. Sending it to three new peers may take a quarter of the
-    # time between two snapshots.
-    snapshot_rounds = min(max(4, math.ceil(4 * 3 * 8 * payload_s / round_s)), 1000)
-    return {"round_s": round_s, "snapshot_rounds": snapshot_rounds}
+def snapshot_rounds(draft: Manifest) -> int:
+    """Rounds between two snapshots. Sending one to three other peers may take a quarter of this time."""
+    sending_s = 3 * 4 * draft.num_trained_per_peer / draft.sync.uplink_bytes_per_s
+    return min(max(4, math.ceil(4 * sending_s / draft.sync.round_s)), 100_000)
 
 
 def inner_spec(model: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool) -> InnerSpec:
     """The training settings that suit the model, with the organiser's changes."""
     preset = nearest_preset(model.num_parameters)
+    has_adapters = bool(changes.get("lora_rank"))
+    # All weights of a published model learn as much with AdamW, in less time.
+    default = "adamw" if is_pretrained and not has_adapters else "muon"
+    optimizer = "adamw" if changes.get("optimizer", default) == "adamw" else "muon"
     rate = LEARNING_RATES.get(preset, DEFAULT_LEARNING_RATE)
     if is_pretrained:
-        rate = ADAPTER_RATE if changes.get("lora_rank") else FINE_TUNING_RATE
-    settings = {
-        "lr": rate,
-        "optimizer": "muon" if model.hidden_size <= MUON_WIDTH and not is_pretrained else "adamw",
+        rate = FINE_TUNING_RATE * MEASURED_WIDTH / max(model.hidden_size, MEASURED_WIDTH)
+        rate *= ADAPTER_FACTORS[optimizer] if has_adapters else 1.0
+    settings: dict[str, Any] = {
+        "lr": float(f"{rate:.2g}"),
+        "optimizer": optimizer,
+        "warmup_steps": WARMUP_STEPS[optimizer],
+        "steps_grow": "step_sequences" not in changes,
         "sequence_tokens": min(model.max_sequence_tokens, 1024),
     } | changes
     if isinstance(settings["sequence_tokens"], int):

@@ -10,7 +10,7 @@ node/organiser/defaults.py.
 """
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -23,9 +23,10 @@ from model.formats.huggingface import download, read_chat_template, read_config,
 from model.initial_weights import initial_sha256
 from model.presets import PRESETS
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from node.organiser.defaults import inner_spec, sync_defaults
+from node.organiser.defaults import inner_spec, snapshot_rounds
 from node.organiser.published_model import with_description
 from node.organiser.run_data import Progress, RunData
+from node.organiser.run_length import FINE_TUNING_EPOCHS, RunLength
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import Identity, PeerId
@@ -57,6 +58,7 @@ class RunRequest:
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
         max_chars: use at most this many characters of each source; 0 means all.
         is_open: whether a bare address is enough to join.
+        length: without one, fine-tuning takes FINE_TUNING_EPOCHS, and other runs have no end.
     """
 
     name: str
@@ -71,6 +73,7 @@ class RunRequest:
     seed: int = 0
     max_chars: int = 0
     is_open: bool = False
+    length: RunLength = field(default_factory=RunLength)
     overrides: dict[str, Any] | None = None
 
 
@@ -93,6 +96,7 @@ def make_run(
             folder = _model_folder(request.model, with_weights=False)
         config = PRESETS[request.model] if folder is None else read_config(folder)
         draft = _draft(request, config, is_pretrained=folder is not None and not request.from_scratch)
+        request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
         encoder = _encoder(draft, Tokenizer(tokenizer_json, end_of_text=end_of_text), chat_template)
         data.check(encoder)
@@ -103,6 +107,7 @@ def make_run(
             chat_template = encoder.chat_template
         spec = TokenizerSpec(blob=store.put(tokenizer_json), end_of_text=end_of_text, chat_template=chat_template)
         draft = Manifest.model_validate(draft.model_copy(update={"tokenizer": spec, "data": stored}).model_dump())
+        draft = _length(request, draft).applied_to(draft)
         return draft if draft.initial_state.files else with_initial_state(draft)
     except DataError as error:
         raise _with_model_name(error, request.model, folder) from None
@@ -128,6 +133,13 @@ def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, 
     except ValidationError as error:
         raise _user_error(error) from None
     return draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": 10**12})})
+
+
+def _length(request: RunRequest, draft: Manifest) -> RunLength:
+    is_set = request.length or {"sync.total_rounds", "sync.total_tokens"} & set(request.overrides or {})
+    if is_set or not draft.initial_state.files or draft.data.kind == "local":
+        return request.length
+    return RunLength(epochs=FINE_TUNING_EPOCHS)
 
 
 def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:
@@ -196,7 +208,7 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
         raise UserError(
             f"--set cannot change {next(iter(overrides))!r}; choose a field of model, inner, sync or pipeline"
         )
-    return draft.model_copy(update={"sync": SyncSpec(**sync_defaults(draft) | sync)})
+    return draft.model_copy(update={"sync": SyncSpec(**{"snapshot_rounds": snapshot_rounds(draft)} | sync)})
 
 
 def _model_spec(config: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool) -> ModelSpec:

@@ -117,14 +117,14 @@ class RunData:
             ]
             heldout = _store_heldout(draft, held, store, private)
             training = [0] * len(held) if draft.data.kind == "local" else self._mix(draft, file, held)
-            index = None if draft.data.kind == "local" else _store_shards(draft, file, sum(training), store)
+            shards = {} if draft.data.kind == "local" else _store_shards(draft, file, sum(training), store)
         sizes = [len(each.public) // width for each in held]
         sources = [
             SourceSpec(name=result.name, train_tokens=num_training, heldout_tokens=num_heldout)
             for result, num_training, num_heldout in zip(self.results, training, sizes, strict=True)
         ]
-        found = {"index": index, "heldout": heldout, "heldout_tokens": sum(sizes), "train_tokens": sum(training)}
-        return DataSpec(**draft.data.model_dump() | found | {"sources": sources})
+        found = {"heldout": heldout, "heldout_tokens": sum(sizes), "train_tokens": sum(training)}
+        return DataSpec(**draft.data.model_dump() | shards | found | {"sources": sources})
 
     def _read(self, source: Source, report: ReadReport, doing: str, max_chars: float = math.inf) -> Iterator[Document]:
         left = min(self._max_chars, max_chars)
@@ -239,17 +239,18 @@ def _has_sequence(draft: Manifest, data: bytes) -> bool:
     return True
 
 
-def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore) -> str:
-    """Store the shards and their index; returns the blob of the index.
+def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore) -> dict[str, object]:
+    """Store the shards and their index; returns their fields of `DataSpec`.
 
     A shard can consist of parts of very long questions. It is left out, because a peer could not train on it.
     """
     width = token_dtype(draft.model.vocab_size).itemsize
     shards = make_shards(file, num_tokens=num_tokens, shard_tokens=SHARD_TOKENS)
     entries = [(str(store.put(shard)), len(shard) // width) for shard in shards if _has_sequence(draft, shard)]
-    if all(num_tokens <= draft.inner.sequence_tokens for _, num_tokens in entries):
+    entries = [(blob, size) for blob, size in entries if size > draft.inner.sequence_tokens]
+    if not entries:
         raise UserError(_TOO_LITTLE)
-    return store.put(ShardIndex(tuple(entries)).pack())
+    return {"index": store.put(ShardIndex(tuple(entries)).pack()), "num_shards": len(entries)}
 
 
 def private_text_file(folder: Path, heldout: str) -> Path:

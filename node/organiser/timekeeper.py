@@ -3,9 +3,12 @@
 The run pauses while no peer trains, so its start time (when round 0 began) only ever moves later. If trusted peers train,
 this node signs the median of their start times. If only public peers train after a pause, it sets the start time so that
 the current round is that of the newest approved checkpoint. Public peers that only pretend to train also end a pause.
+
+When the data of the run is used up, this node also signs the last round that the trusted peers have proposed.
 """
 
 import asyncio
+from collections.abc import Mapping
 
 from averaging.clock import claimed_start_s, median_per_invitation
 from node.swarm.control_file import ControlFile
@@ -29,7 +32,7 @@ class Timekeeper:
         """Until this node has seen a trainer, it cannot know whether the run has paused in its absence."""
 
     async def poll(self) -> None:
-        """Sign a new record if the run has paused, has gone on, or has another time."""
+        """Sign a new record if the run has paused, has gone on, or has another time or end."""
         control, now_s = self._service.membership.control, asyncio.get_running_loop().time()
         started_at_s, is_paused = control.started_at_s or 0.0, control.is_paused
         if self._service.directory.trainers:
@@ -39,8 +42,10 @@ class Timekeeper:
             is_paused = self._was_offline = False
         elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
             is_paused = True
-        if (started_at_s, is_paused) != (control.started_at_s, control.is_paused):
-            await asyncio.to_thread(self._sign, control, started_at_s, is_paused)
+        last_round = self._service.membership.ledger.last_round
+        changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round}
+        if control.model_copy(update=changes) != control:
+            await asyncio.to_thread(self._sign, control, changes)
             self._service.control_gossip.read_file()
 
     def _observed_start_s(self, control: Control) -> float:
@@ -56,9 +61,8 @@ class Timekeeper:
             return now_s - self._round_s * (0 if control.approved is None else control.approved.round)
         return signed_s
 
-    def _sign(self, seen: Control, started_at_s: float, is_paused: bool) -> None:
+    def _sign(self, seen: Control, changes: Mapping[str, object]) -> None:
         identity = self._service.resources.identity
         with self._file.locked() as control:
             if control.num_rollbacks == seen.num_rollbacks and control.leader == identity.peer_id:
-                changes = {"started_at_s": started_at_s, "is_paused": is_paused}
                 self._file.sign(control.model_copy(update=changes), identity)

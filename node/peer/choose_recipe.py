@@ -14,6 +14,7 @@ from node.peer.options import PeerOptions
 from node.training.dtypes import possible_dtypes
 from node.training.memory_estimate import MemoryEstimate
 from node.training.recipe import Recipe
+from node.training.step_size import largest_step_sequences
 from protocol.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, stage: 
         return estimate.manifest.pipeline.microbatch_sequences
     if not options.micro_batch_size:
         return estimate.micro_batch_size(saves_memory=saves_memory)
-    size = min(options.micro_batch_size, estimate.manifest.inner.step_sequences)
+    size = min(options.micro_batch_size, largest_step_sequences(estimate.manifest))
     needed_bytes = estimate.needed_bytes(micro_batch_size=size, saves_memory=saves_memory)
     if needed_bytes > (free_bytes := estimate.bytes_for_steps()):
         raise UserError(

@@ -1,10 +1,12 @@
-"""The end of a run: all peers agree on one final model, and the organiser's node gets a copy.
+"""The end of a run: all peers and the organiser's node agree on the best model.
 
-1. The replicas average without training until they are close to each other.
-2. The trusted peer that reports the lowest held-out loss publishes its weights. If it does not, the next one does.
+1. The replicas average without training until they are close to each other. Each then keeps these weights or its EMA,
+   whichever has the lower held-out loss.
+2. The trusted peer that reports the lowest loss publishes its weights. If it does not, the next one does.
 3. All others check and adopt these weights. If there are several, the approved ones win, then those that most trusted
    invitations list.
-4. The peers stay until the organiser's node has downloaded the weights.
+4. The peers stay until the organiser's node has approved a final model. That is an earlier checkpoint if it is better,
+   for example after overfitting (node/organiser/approval.py). The peers then adopt that one.
 
 If no trusted peer trains, a public one publishes. The others adopt its weights when the organiser's node has approved them.
 If that node is offline, they adopt only weights that are as near to their own as those of a usual partner.
@@ -17,8 +19,9 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 
+from averaging.averager import ExchangeLimits
 from node.events.training import ExchangeEnded, FinalAveragingStarted, HandingOver
-from node.state.archive import ask_for_copy
+from node.state.offers import MIN_FINAL_S, final_patience_s
 from node.state.sharing import drawn_order
 from node.state.snapshots import Snapshots
 from node.training.partners import Partners
@@ -26,18 +29,18 @@ from protocol.identity import PeerId
 from protocol.invitations import member_of
 from protocol.records import PeerRecord, SnapshotRef
 
-FINAL_ROUNDS = 2
-"""Time limit of the final averaging in rounds. Steps 2 and 3 together have the same limit."""
-MIN_FINAL_S = 20.0
-"""Minimum of that time limit."""
 FINAL_MARGIN = 0.15
 """A peer adopts a final model whose loss is at most this much higher than its own, in nats per token."""
 POLL_INTERVAL_S = 0.5
 HANDOVER_S = 12.0
-"""Step 4 may take this long, plus the time to send the weights at HANDOVER_BYTES_PER_S, but at most MAX_HANDOVER_S."""
-HANDOVER_BYTES_PER_S = 250_000.0
-MAX_HANDOVER_S = 1800.0
+"""Step 4 may take this long, plus the time to send the weights at HANDOVER_UPLINK_SHARE of the run's uplink."""
+HANDOVER_UPLINK_SHARE = 0.1
+"""The publisher may have to send its weights to several nodes at the same time."""
+CHECK_S = 300.0
+"""Further time in step 4 for the organiser's loss check, which may run on a slow CPU."""
 HANDOVER_POLL_INTERVAL_S = 2.0
+NUM_DOWNLOADS = 3
+"""Attempts to download the approved model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,9 +53,16 @@ class Agreement:
 
 
 class FinalModel:
-    """One peer's part in making the final model, after its last round."""
+    """One peer's part in making the final model, after its last round.
 
-    def __init__(self, snapshots: Snapshots) -> None:
+    Args:
+        partners: those of the rounds, with their `averager` still running.
+    """
+
+    def __init__(self, snapshots: Snapshots, partners: Partners) -> None:
+        self.loss: float | None = None
+        """The held-out loss of this peer's final model; None for a pipeline stage."""
+        self._partners = partners
         self._snapshots = snapshots
         self._session = snapshots.session
         self._trainer = snapshots.trainer
@@ -60,72 +70,91 @@ class FinalModel:
         self._view = snapshots.offers.view
         self._peer = self._session.identity.peer_id
         self._round = self._session.total_rounds
+        manifest = self._session.manifest
+        self._sending_s = 4 * manifest.num_trained_per_peer / (HANDOVER_UPLINK_SHARE * manifest.sync.uplink_bytes_per_s)
 
-    async def agree(self) -> Agreement:
+    async def agree(self) -> None:
         """Steps 1 to 3."""
-        session, sync = self._session, self._session.manifest.sync
-        if not sync.partners:
-            return Agreement(is_common=False, num_holders=1, num_peers=1 + len(self._view.trainers))
+        session, partners = self._session, self._session.manifest.sync.partners
         last_round_ends_s = asyncio.get_running_loop().time() + session.clock.left_s(self._round - 1)
-        patience_s = max(FINAL_ROUNDS * sync.round_s, MIN_FINAL_S)
-        if trainers := self._view.trainers:
+        patience_s = final_patience_s(session.manifest)
+        await session.compute.run(self._trainer.end_training)
+        if partners and (trainers := self._view.trainers):
             session.events.emit(FinalAveragingStarted(peers=len(trainers)))
             await self._average_without_training(until_s=last_round_ends_s + patience_s)
-            await self.measure_loss()
+        self._partners.averager.close()
+        self._count_loss(await session.compute.run(self._trainer.keep_better_result))
+        if partners:
             await session.service.beat()
-        await self._choose_one(until_s=last_round_ends_s + 2 * patience_s, patience_s=patience_s)
-        others, own = self._finishers(), self._own()
-        num_holders = 1 + sum(own in record.snapshots for record in others.values())
-        is_alone = not self._trainer.is_shared and not others
-        return Agreement(is_common=num_holders > 1 or is_alone, num_holders=num_holders, num_peers=1 + len(others))
+            await self._choose_one(until_s=last_round_ends_s + 2 * patience_s, patience_s=patience_s)
 
-    async def measure_loss(self) -> float | None:
-        """Measure the held-out loss of the current weights; None for a pipeline stage."""
-        loss = await self._session.compute.run(self._trainer.evaluate)
-        if loss is not None:
-            self._session.progress.count_validation(loss, self._round)
-        return loss
-
-    async def hand_over(self) -> None:
-        """Step 4. The wait is limited to HANDOVER_S plus the time of a slow transfer.
+    async def hand_over(self) -> bool:
+        """Step 4; returns whether this peer's weights have changed.
 
         If the organiser's node is offline, a peer of a stage waits for HANDOVER_S, because peers of other stages may still
         measure the model's loss.
         """
-        service, manifest, stage = self._session.service, self._session.manifest, self._session.announcement.stage
-        if stage is None and not (manifest.sync.partners and self._session.leader_record):
-            return  # there is no common model, or no node that wants it
-        transfer_s = 4 * self._trainer.flat.theta.numel() / HANDOVER_BYTES_PER_S if self._session.leader_record else 0.0
-        limit_s = min(HANDOVER_S + transfer_s, MAX_HANDOVER_S)
-        self._session.events.emit(HandingOver(seconds=round(limit_s, 1)))
+        session, stage = self._session, self._session.announcement.stage
+        if stage is None and not (session.manifest.sync.partners and session.leader_record):
+            return False  # there is no common model, or no node that wants it
+        limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.leader_record else 0.0)
+        session.events.emit(HandingOver(seconds=round(limit_s, 1)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
-                while stage is not None or self._session.leader_record:
-                    await service.beat()
-                    copy = await ask_for_copy(service.membership.leader, stage or 0, manifest.run_id, service.transport)
-                    if copy is not None and copy.round >= self._round and copy.root not in self._snapshots.refused:
-                        return
+                while not session.has_ended and (stage is not None or session.leader_record):
+                    await session.service.beat()
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
+        approved = self._offers.approved
+        if approved is None or not session.has_ended or approved == self._own() or not session.manifest.sync.partners:
+            return False
+        for _ in range(NUM_DOWNLOADS):
+            if approved.root not in self._snapshots.refused and await self._adopt(approved):
+                return True
+        return False
+
+    def agreement(self) -> Agreement:
+        """How many peers have this peer's final model now."""
+        if not self._session.manifest.sync.partners:
+            return Agreement(is_common=False, num_holders=1, num_peers=1 + len(self._view.trainers))
+        others, own = self._finishers(), self._own()
+        num_holders = 1 + sum(own in record.snapshots for record in others.values())
+        is_alone = not self._trainer.is_shared and not others
+        is_approved = own is not None and own == self._offers.approved
+        is_common = is_approved or (not self._session.has_ended and (num_holders > 1 or is_alone))
+        return Agreement(is_common=is_common, num_holders=num_holders, num_peers=1 + len(others))
+
+    def _count_loss(self, loss: float | None) -> None:
+        self.loss = loss
+        if loss is not None:
+            self._session.progress.count_validation(loss, self._round)
 
     async def _average_without_training(self, *, until_s: float) -> None:
-        session, trainer = self._session, self._trainer
+        """Each peer counts by its speed, as in the rounds before. Otherwise slow peers would dilute the last training."""
+        session, replica = self._session, self._trainer.replica
+        loop = asyncio.get_running_loop()
         # Averaging in pairs needs at least log2(number of peers) exchanges until every peer's weights have reached all
         # others.
-        num_exchanges = 2 + math.ceil(math.log2(1 + len(self._view.trainers)))
-        partners = Partners(session, trainer)
-        async with partners.averager:
-            for round in range(self._round + 1, self._round + 1 + num_exchanges):
-                update = await session.compute.run(functools.partial(trainer.replica.pack, round=round, tokens=1))
-                results = await partners.exchange(update, self._view.trainers, deadline_s=until_s, by_speed=False)
-                for note in await partners.average(results, round=self._round):
-                    session.events.emit(ExchangeEnded.of(note))
+        num_exchanges = len(replica.slices) * (2 + math.ceil(math.log2(1 + len(self._view.trainers))))
+        tokens = math.ceil(session.progress.tokens_per_s * session.manifest.period_s)
+        round_s = session.manifest.sync.round_s
+        for round in range(self._round, self._round + num_exchanges):
+            if loop.time() >= until_s:
+                return
+            update = await session.compute.run(
+                functools.partial(replica.slice_of(round).pack, round=round, tokens=tokens)
+            )
+            deadline_s = min(loop.time() + max(session.manifest.exchange_rounds * round_s, MIN_FINAL_S), until_s)
+            limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=round_s)
+            results = await self._partners.exchange(update, self._view.trainers, limits=limits, by_speed=False)
+            for note in await self._partners.average(update, results, round=self._round):
+                session.events.emit(ExchangeEnded.of(note))
 
     async def _choose_one(self, *, until_s: float, patience_s: float) -> None:
         """Steps 2 and 3.
 
         Args:
-            until_s: event loop time until which this peer waits for the first publisher, and then for slower peers to
-                adopt the weights.
+            until_s: event loop time until which this peer waits for the first publisher. After it, slower peers still get
+                the time to download the weights.
             patience_s: additional seconds to wait for each further publisher.
         """
         loop = asyncio.get_running_loop()
@@ -135,8 +164,10 @@ class FinalModel:
             await self._view.refresh()
             own, best = self._own(), self._best()
             is_late = loop.time() >= deadline_s
-            have_all = all(own in record.snapshots for record in self._view.trainers.values())
-            if best is not None and best == own and (is_late or have_all):
+            # Once the organiser's node has the model, public peers can get it there, and cannot hold up this peer.
+            awaited = self._view.trusted_trainers if self._session.has_ended else self._view.trainers
+            have_all = all(own in record.snapshots for record in awaited.values())
+            if best is not None and best == own and (have_all or loop.time() >= deadline_s + self._sending_s):
                 return
             publisher = next((peer for peer in self._publishers() if peer not in skipped), None)
             if best is not None and best != own:
@@ -149,7 +180,7 @@ class FinalModel:
                 await self._session.service.beat()
             elif publisher is None:
                 return
-            elif is_late:
+            elif is_late and best is None:
                 skipped.add(publisher)
                 if (record := self._view.trainers.get(publisher)) is not None and not record.is_trusted:
                     # Its invitation may have any number of further identities.
@@ -214,5 +245,6 @@ class FinalModel:
             )
             return False
         await self._snapshots.adopt(found, round=ref.round)
+        self._count_loss(found.loss)
         await self._session.service.beat()
         return True

@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from node.state.joining import Joining, Start
 from node.state.snapshots import Snapshots
 from node.swarm.service import Watcher
+from node.training.batches import BatchSource
 from node.training.inner_steps import InnerSteps
 from node.training.rounds import RoundLoop
 from node.training.training_state import TrainingState
@@ -18,8 +19,6 @@ class ModelPart(ABC):
     """
 
     trainer: TrainingState
-    needs_batches: bool
-    """Whether this peer reads training data. In a pipeline, only stage 0 does."""
 
     @property
     @abstractmethod
@@ -36,7 +35,7 @@ class ModelPart(ABC):
         """Load the weights to start from, and measure the speed of each dtype. Raises the errors of `Joining.start`."""
 
     @abstractmethod
-    def begin(self, snapshots: Snapshots) -> tuple[InnerSteps, list[Watcher]]:
+    def begin(self, snapshots: Snapshots, source: BatchSource) -> tuple[InnerSteps, list[Watcher]]:
         """Get ready to train; returns what takes the inner steps, and the functions to run after every heartbeat."""
 
     @abstractmethod

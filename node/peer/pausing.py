@@ -23,7 +23,9 @@ def run_needs(manifest: Manifest) -> RunNeeds:
     has_partners = manifest.num_partners > 0
     return RunNeeds(
         disk_bytes=max_disk_bytes(manifest),
-        bytes_per_s=has_partners * manifest.payload_bytes / (TIME_SHARE * manifest.sync.round_s),
+        bytes_per_s=has_partners
+        * manifest.payload_bytes
+        / (TIME_SHARE * manifest.exchange_rounds * manifest.sync.round_s),
         round_bytes=2 * manifest.num_partners * manifest.payload_bytes,
     )
 

@@ -15,7 +15,7 @@ import functools
 import math
 
 from model.data.shards import Tokens
-from node.events.control import EndAnnounced, NewRunNotJoined, RollingBack
+from node.events.control import EndAnnounced, LengthReached, NewRunNotJoined, RollingBack
 from node.events.data import WaitingForData
 from node.events.pipeline import StageTaken
 from node.events.training import NewRunFound
@@ -89,9 +89,9 @@ class Peer:
         self._noise_and_tokens: tuple[float, int] | None = None
         """The least noise and the tokens of the last trainer, from which the privacy is computed."""
         self._source: BatchSource | None = None
-        self._last_round = 0
+        self._last_round = self._data_end_round = 0
         self._offered_run = ""
-        """The last round and the new run of which the owner has been told."""
+        """The last rounds and the new run of which the owner has been told."""
         self._is_excluded = False
         self.service.on_heartbeat(self._poll_for_new_run)
         self.service.on_heartbeat(self._obey_control)
@@ -217,6 +217,10 @@ class Peer:
             self._last_round = control.last_round
             if control.last_round:
                 events.emit(EndAnnounced(total_rounds=control.last_round))
+        elif self.session.ledger.last_round != self._data_end_round:
+            self._data_end_round = self.session.ledger.last_round
+            if self._data_end_round:
+                events.emit(LengthReached(total_rounds=self.session.total_rounds))
 
     def _membership_problem(self) -> str:
         return self.service.membership.problem(self.session.identity.peer_id, self.service.resources.certificate)

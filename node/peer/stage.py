@@ -16,6 +16,7 @@ from node.state.joining import Joining, Start
 from node.state.snapshots import Snapshots
 from node.swarm.service import Watcher
 from node.swarm.session import Session
+from node.training.batches import BatchSource
 from node.training.inner_steps import InnerSteps
 from node.training.recipe import Recipe
 from node.training.rounds import RoundLoop
@@ -54,7 +55,6 @@ class PipelineStage(ModelPart):
             session.manifest, peer=session.identity.peer_id, stage=self._stage, fitting=assignment.fitting
         )
         self._steps: PipelineSteps | None = None
-        self.needs_batches = self._stage == 0
         self.trainer = StageTrainer(
             session.manifest,
             stage=self._stage,
@@ -77,9 +77,9 @@ class PipelineStage(ModelPart):
         session.progress.forward_s = await session.compute.run(self.trainer.measure_forward, self._dtypes)
         return await joining.start(rebuilder=StageRebuilder(session, self.trainer))
 
-    def begin(self, snapshots: Snapshots) -> tuple[InnerSteps, list[Watcher]]:
+    def begin(self, snapshots: Snapshots, source: BatchSource) -> tuple[InnerSteps, list[Watcher]]:
         manifest, service = self._session.manifest, self._session.service
-        steps = self._steps = PipelineSteps(self._session, trainer=self.trainer, heldout=self._heldout)
+        steps = self._steps = PipelineSteps(self._session, trainer=self.trainer, source=source, heldout=self._heldout)
         steps.enter()
         # Store copies of the next stage's weights, in case that stage loses all its peers.
         next_stage = (self._stage + 1) % manifest.pipeline.stages
@@ -103,7 +103,7 @@ class PipelineStage(ModelPart):
 
     async def _move_if_needed(self, steps: PipelineSteps) -> None:
         service = self._session.service
-        target = self._balance.poll(service.directory.neighbourhood)
+        target = self._balance.poll(service.directory.neighbourhood, total_rounds=self._session.total_rounds)
         if steps.is_left_behind:
             target = self._stage  # join the same stage again
         if target is None or not self._lifecycle.allows(Trigger.OTHER_STAGE_CHOSEN):

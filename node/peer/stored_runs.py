@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.machine.home import Home
-from node.training.batches import listed_shards
+from node.training.shard_supply import listed_shards
 from protocol.blobs import BlobStore, parse_blob_id
 from protocol.identity import SIGNATURE_BYTES, BlobId, PeerId
 

@@ -105,14 +105,15 @@ class Training:
         snapshots = Snapshots(session, trainer=trainer, view=view)
         start = await part.load_weights(Joining(snapshots, self._checkpoints))
         self.trainer = trainer
-        steps, watchers = part.begin(snapshots)
+        source.resume(start.data)
+        steps, watchers = part.begin(snapshots, source)
         sharing = Sharing(snapshots)
         catch_up = CatchUp(snapshots, resumed_round=start.resumed_round)
 
         async def after_round(round: int) -> None:
             await catch_up.after_round(round)
             await sharing.after_round(round)
-            await self._checkpoints.save(trainer, rounds.batches)
+            await self._checkpoints.save(trainer, source.state_dict())
 
         def report_compiled(number: int) -> None:
             session.events.emit(CompilingDone(functions=number))
@@ -122,17 +123,17 @@ class Training:
                 await part.wind_down(rounds)
                 self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
-        batches = source if part.needs_batches else None
-        rounds = RoundLoop(session, trainer=trainer, steps=steps, source=batches, view=view, after_round=after_round)
+        rounds = RoundLoop(session, trainer=trainer, steps=steps, view=view, after_round=after_round)
         compiling = recipe.compiler.running(report_compiled) if recipe.compiler else contextlib.nullcontext()
         with session.service.watching([sharing.keep_copies, pause_if_asked, *watchers]), compiling:
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             self._report_start(part, recipe)
             try:
-                await self._lifecycle.work(lambda: self._train(rounds, snapshots, cursor=start.cursor))
+                await self._lifecycle.work(lambda: self._train(rounds, snapshots, source))
             finally:
+                source.stop_downloads()
                 await part.end()
-                await self._checkpoints.save(trainer, rounds.batches, final=True)
+                await self._checkpoints.save(trainer, source.state_dict(), final=True)
                 snapshots.delete_all()
 
     def _report_start(self, part: ModelPart, recipe: Recipe) -> None:
@@ -148,28 +149,33 @@ class Training:
             )
         )
 
-    async def _train(self, rounds: RoundLoop, snapshots: Snapshots, *, cursor: int | None) -> None:
+    async def _train(self, rounds: RoundLoop, snapshots: Snapshots, source: BatchSource) -> None:
         trainer = snapshots.trainer
-        await rounds.run(cursor=cursor, max_rounds=self._options.max_rounds)
-        if not 0 < self._session.total_rounds <= trainer.round:
-            return
-        self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
-        self.agreed = False  # in case the owner stops this peer now
-        final = FinalModel(snapshots)
-        trainer.drop_ema()
-        agreement = await final.agree()
-        loss = await final.measure_loss()
+        async with rounds.partners.averager:
+            await rounds.run(max_rounds=self._options.max_rounds)
+            if not 0 < self._session.total_rounds <= trainer.round:
+                return
+            self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
+            self.agreed = False  # in case the owner stops this peer now
+            final = FinalModel(snapshots, rounds.partners)
+            await final.agree()
+        self.agreed = final.agreement().is_common
+        await self._save_final_model(trainer, source)
+        if await final.hand_over():
+            await self._save_final_model(trainer, source)
+        agreement = final.agreement()
         self.agreed = agreement.is_common
-        # Wait while the disk is full, because soon only this peer may have the model.
-        while not await self._checkpoints.save(trainer, rounds.batches, final=True):  # noqa: ASYNC110
-            await asyncio.sleep(SAVE_AGAIN_S)
         self._session.events.emit(
             RunFinished(
-                loss=loss,
+                loss=final.loss,
                 agreed=agreement.is_common,
                 holders=agreement.num_holders,
                 peers=agreement.num_peers,
                 sees_all=self._session.service.directory.level == 0,
             )
         )
-        await final.hand_over()
+
+    async def _save_final_model(self, trainer: TrainingState, source: BatchSource) -> None:
+        """This waits while the disk is full, because soon only this peer may have the model."""
+        while not await self._checkpoints.save(trainer, source.state_dict(), final=True):  # noqa: ASYNC110
+            await asyncio.sleep(SAVE_AGAIN_S)

@@ -7,6 +7,7 @@ from node.state.joining import Joining, Start
 from node.state.snapshots import Snapshots
 from node.swarm.service import Watcher
 from node.swarm.session import Session
+from node.training.batches import BatchSource
 from node.training.inner_steps import BatchSteps, InnerSteps
 from node.training.recipe import Recipe
 from node.training.rounds import RoundLoop
@@ -23,7 +24,6 @@ class WholeModel(ModelPart):
     """
 
     trainer: WholeTrainer
-    needs_batches = True
 
     def __init__(self, session: Session, *, recipe: Recipe, heldout: Tokens, cluster: Cluster | None) -> None:
         self._session = session
@@ -50,8 +50,8 @@ class WholeModel(ModelPart):
         await self._session.compute.run(self.trainer.compare_dtypes)
         return start
 
-    def begin(self, snapshots: Snapshots) -> tuple[InnerSteps, list[Watcher]]:
-        return BatchSteps(self.trainer, self._session.compute), []
+    def begin(self, snapshots: Snapshots, source: BatchSource) -> tuple[InnerSteps, list[Watcher]]:
+        return BatchSteps(self.trainer, self._session.compute, source), []
 
     async def wind_down(self, rounds: RoundLoop) -> None:
         rounds.stop_steps()  # the owner gets the machine back at once, however long the exchange takes

@@ -68,7 +68,6 @@ class Balance:
 
     def __init__(self, manifest: Manifest, *, peer: PeerId, stage: int, fitting: Sequence[int]) -> None:
         self._spec = manifest.pipeline
-        self._total_rounds = manifest.sync.total_rounds
         self._peer = peer
         self._stage = stage
         self._fitting = fitting
@@ -76,18 +75,19 @@ class Balance:
         self._wanted: tuple[int | None, int] = None, 0
         """The stage to which a move is useful, and in how many polls in a row that was found."""
 
-    def poll(self, records: Records) -> int | None:
+    def poll(self, records: Records, *, total_rounds: int = 0) -> int | None:
         """The stage to move to now, or None to stay.
 
         Args:
             records: the records of all peers, including this one.
+            total_rounds: see `Session`. No peer moves in the last round.
         """
         self._num_polls += 1
         target, order, is_lost = possible_moves(
             records, num_stages=self._spec.stages, path_length=self._spec.path_length
         )
         own = records.get(self._peer)
-        is_ending = own is not None and self._total_rounds and own.round + 1 >= self._total_rounds
+        is_ending = own is not None and 0 < total_rounds <= own.round + 1
         is_wanted = self._peer in order and target in self._fitting and target != self._stage and not is_ending
         if not is_wanted or not (is_lost or self._num_polls > SETTLING_POLLS):
             self._wanted = None, 0

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.data.batches import RoundBatches, heldout_batches
+from model.data.batches import heldout_batches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from node.events.pipeline import IterationDone
@@ -31,11 +31,11 @@ from node.pipeline.stage_records import speeds, stage_peers
 from node.pipeline.terms import StageTerms
 from node.pipeline.trainer import StageTrainer
 from node.swarm.session import Session
+from node.training.batches import BatchSource
 from node.training.inner_steps import InnerSteps
 from node.training.training_state import StepStats
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
-from protocol.manifest import UPLINK_BYTES_PER_S
 from protocol.records import PeerRecord
 from protocol.wire import read_bulk, read_message, write_bulk, write_message
 
@@ -52,6 +52,7 @@ class PipelineSteps(InnerSteps):
     """The inner steps of a peer that holds one stage.
 
     Args:
+        source: provides the sequences at stage 0.
         heldout: token ids of the held-out set.
         codec: by default that of the run; simulations have their own.
     """
@@ -61,6 +62,7 @@ class PipelineSteps(InnerSteps):
         session: Session,
         *,
         trainer: StageTrainer,
+        source: BatchSource,
         heldout: Tokens,
         codec: ActivationCodec | None = None,
     ) -> None:
@@ -71,6 +73,7 @@ class PipelineSteps(InnerSteps):
         round_s = manifest.sync.round_s
         self._session = session
         self._trainer = trainer
+        self._source = source
         self._spec = spec
         self._directory = service.directory
         self._progress = session.progress
@@ -93,8 +96,8 @@ class PipelineSteps(InnerSteps):
             events=session.events,
         )
         self._iterations = Iterations(self._server, trainer, choose_paths=self._choose_paths)
-        self.reads_data = trainer.stage == 0
-        self._plans = LivePlanner(session, payload_bytes=self._codec.mean_bytes, judges=self.reads_data)
+        self._reads_data = trainer.stage == 0
+        self._plans = LivePlanner(session, payload_bytes=self._codec.mean_bytes, judges=self._reads_data)
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
         self.heldout_tokens = sum(batch.numel() for batch in self._heldout)
         self._iterating = asyncio.Lock()
@@ -134,7 +137,7 @@ class PipelineSteps(InnerSteps):
         """As many as this peer can compute in an iteration, so that no peer waits for a slow one; only at stage 0."""
         # Add the time to upload all micro-batches, and to send the last one along its path and back.
         num_transfers = 2 * (self._spec.microbatches + self._spec.path_length)
-        expected_s += num_transfers * self._codec.mean_bytes / UPLINK_BYTES_PER_S
+        expected_s += num_transfers * self._codec.mean_bytes / self._session.manifest.sync.uplink_bytes_per_s
         self._iteration_timeout_s = max(2 * self._session.manifest.sync.round_s, 4 * expected_s)
         self._terms.hop_timeout_s = self._iteration_timeout_s / 4
         self._server.microbatches.wake_waiting()
@@ -167,17 +170,14 @@ class PipelineSteps(InnerSteps):
 
     # ---- steps
 
-    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
+    async def step(self) -> tuple[StepStats, float]:
         """Run one iteration, once there is a path through the model. The result has no tokens if the run is over by then."""
-        total = self._session.total_rounds
-        clock = self._session.clock
         await self._wait_for_path()
-        left_s = clock.left_s(total - 1) if total else math.inf
+        own = await self._own_microbatches()
+        total = self._session.total_rounds
+        left_s = self._session.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
             return StepStats(loss=math.nan, tokens=0), 0.0
-        own = []
-        if batches is not None:
-            own = [batches.next(self._spec.microbatch_sequences) for _ in range(self._num_microbatches)]
         plan = self._plans.number
         started_s = asyncio.get_running_loop().time()
         async with self._iterating:
@@ -198,6 +198,16 @@ class PipelineSteps(InnerSteps):
             )
         )
         return StepStats(loss=stats.loss, tokens=stats.tokens), seconds
+
+    async def _own_microbatches(self) -> list[Tensor]:
+        """All have the same shape, so the last few sequences of a run may be left out."""
+        if not self._reads_data:
+            return []
+        size = self._spec.microbatch_sequences
+        sequences = await self._source.next(size * self._num_microbatches)
+        if 0 < len(sequences) < size:  # this peer has trained on all that it can, so it may propose the end now
+            await self._source.next(size)
+        return [batch for batch in torch.split(sequences, size) if len(batch) == size]
 
     @property
     def _has_path(self) -> bool:

@@ -36,12 +36,12 @@ from node.simulation.toy import (
     LEARNING_RATE,
     Problem,
     ToyCompute,
-    ToySource,
     ToyStage,
     ToyStageTrainer,
     ToySteps,
     ToyTrainer,
     toy_codec,
+    toy_source,
 )
 from node.swarm.service import Resources
 from node.swarm.session import Session
@@ -315,13 +315,12 @@ class SimulatedPeer:
         swarm = self.swarm
         session = self.session
         steps: InnerSteps
-        source: ToySource | None = None
         if isinstance(trainer, ToyStageTrainer):
             no_text = np.zeros(0, dtype=np.uint16)
-            steps = PipelineSteps(session, trainer=trainer, heldout=no_text, codec=toy_codec(session.manifest))
+            codec = toy_codec(session.manifest)
+            steps = PipelineSteps(session, trainer=trainer, source=toy_source(session), heldout=no_text, codec=codec)
             steps.enter()
             watchers = steps.watchers
-            source = ToySource(session.manifest) if steps.reads_data else None
         else:
             mean_s = swarm.scenario.training.step_s
             steps = ToySteps(trainer, lambda: swarm.duration_s(mean_s, self.number, trainer.round))
@@ -335,12 +334,12 @@ class SimulatedPeer:
                 session,
                 trainer=trainer,
                 steps=steps,
-                source=source,
                 view=StageView(session.service.directory, session.announcement.stage),
                 after_round=after_round,
             )
             try:
-                await loop.run()
+                async with loop.partners.averager:
+                    await loop.run()
             finally:
                 if isinstance(steps, PipelineSteps):
                     await steps.close()
@@ -356,10 +355,8 @@ def _manifest_of(scenario: Scenario, organiser: PeerId) -> Manifest:
         model=PRESETS[scenario.model.preset],
         tokenizer=TokenizerSpec(blob=no_hash),
         data=DataSpec(kind="files", index=no_hash, heldout=no_hash, heldout_tokens=tokens + 1, train_tokens=0),
-        inner=InnerSpec(
-            optimizer="adamw", lr=LEARNING_RATE, warmup_rounds=0.0, sequence_tokens=tokens, step_sequences=1
-        ),
-        sync=scenario.sync.model_copy(update={"total_rounds": scenario.num_rounds}),
+        inner=InnerSpec(optimizer="adamw", lr=LEARNING_RATE, warmup_steps=0, sequence_tokens=tokens, step_sequences=1),
+        sync=scenario.sync.model_copy(update={"total_rounds": scenario.num_rounds, "total_tokens": 0}),
         pipeline=scenario.pipeline,
         initial_state=InitialStateSpec(seed=scenario.swarm.seed, sha256=no_hash),
     )

@@ -20,7 +20,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from model.data.batches import RoundBatches
 from model.layers.attention import KeyValueCache
 from model.optim import InnerOptimizer
 from model.transformer import Stage
@@ -28,7 +27,8 @@ from node.machine.compute import Compute
 from node.pipeline.codec import ActivationCodec, PayloadFormat
 from node.pipeline.trainer import StageTrainer
 from node.simulation.scenario import Scenario
-from node.training.batches import BatchSource
+from node.swarm.session import Session
+from node.training.batches import LocalSource
 from node.training.inner_steps import InnerSteps
 from node.training.training_state import StepStats, TrainingState
 from protocol.manifest import Manifest
@@ -144,7 +144,7 @@ class ToySteps(InnerSteps):
         self._trainer = trainer
         self._step_s = step_s
 
-    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
+    async def step(self) -> tuple[StepStats, float]:
         seconds = self._step_s()
         await asyncio.sleep(seconds)
         self._trainer.take_step(STEP_TOKENS)
@@ -200,12 +200,6 @@ class _ToyFormat(PayloadFormat):
 _stub = functools.cache(StubPayload)  # all peers share the memory of a payload
 
 
-class ToySource(BatchSource):
-    """Batches that contain only token 0."""
-
-    def __init__(self, manifest: Manifest) -> None:
-        self._sequence_tokens = manifest.inner.sequence_tokens
-
-    async def batches(self, round: int, part: int = 0) -> RoundBatches:
-        tokens = np.zeros(8 * self._sequence_tokens + 1, dtype=np.uint16)
-        return RoundBatches(tokens, seed=0, sequence_tokens=self._sequence_tokens)
+def toy_source(session: Session) -> LocalSource:
+    """Sequences that contain only token 0."""
+    return LocalSource(session, np.zeros(8 * session.manifest.inner.sequence_tokens + 1, dtype=np.uint16))

@@ -38,7 +38,7 @@ class CatchUp:
             self._sleep = _Sleep(after_round=self._last_round, poll_until_round=round + manifest.sync.snapshot_rounds)
         self._last_round = round
         with contextlib.suppress(UserError):
-            if self._trainer.replica.admission.has_diverged:
+            if self._trainer.replica.has_diverged:
                 await self._after_divergence(round)
             elif self._sleep is not None and round <= self._sleep.poll_until_round:
                 await self._after_sleep(self._sleep)
@@ -52,7 +52,7 @@ class CatchUp:
         if found := await snapshots.download_best(better_than=own_loss):
             await snapshots.adopt(found, round=trainer.round)
         elif None not in (own_loss, snapshots.last_loss):  # their weights were measured, and are worse
-            trainer.replica.admission.trust_ourselves()
+            trainer.replica.trust_ourselves()
 
     async def _after_sleep(self, sleep: _Sleep) -> None:
         # Hostile peers can pretend that many rounds have passed. So only weights with a lower loss are adopted.

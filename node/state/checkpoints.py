@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from typing import Any
 
-from model.data.batches import RoundBatches
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from node.events.disk import CheckpointFailed, CheckpointSaved
 from node.events.log import EventLog
@@ -65,8 +65,11 @@ class Checkpoints:
                 f"the checkpoint in {self._folder} does not fit this run ({error}); move it away to start afresh"
             ) from None
 
-    async def save(self, trainer: TrainingState, batches: RoundBatches | None, *, final: bool = False) -> bool:
+    async def save(self, trainer: TrainingState, data: dict[str, Any], *, final: bool = False) -> bool:
         """Save the trainer's state, unless the last save was too short a time ago. A `final` save is never skipped.
+
+        Args:
+            data: the place in the data, from `BatchSource.state_dict`.
 
         Returns:
             False if saving failed.
@@ -78,8 +81,8 @@ class Checkpoints:
 
         def write() -> tuple[float, float]:
             started_s = time.perf_counter()
-            tensors, meta = trainer.checkpoint(batches)
-            save_checkpoint(folder, tensors, meta, generation=generation)
+            tensors, meta = trainer.checkpoint()
+            save_checkpoint(folder, tensors, meta | {"data": data}, generation=generation)
             num_bytes = sum(tensor.nbytes for tensor in tensors.values())
             return time.perf_counter() - started_s, num_bytes / BYTES_PER_S
 

@@ -14,8 +14,8 @@ A pipeline stage that has lost all its peers is rebuilt first (node/pipeline/reb
 
 import asyncio
 import contextlib
-from dataclasses import dataclass
-from typing import Protocol
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
 
 from model.formats.checkpoint import LoadedCheckpoint
 from node.events.weights import CheckpointResumed, WaitingForSnapshot
@@ -47,11 +47,11 @@ class Start:
 
     Args:
         resumed_round: the round of this peer's checkpoint; None if the weights come from elsewhere.
-        cursor: the position in the round's data, if the checkpoint was saved within the current round.
+        data: the place in the data according to that checkpoint, even if the weights come from elsewhere.
     """
 
     resumed_round: int | None = None
-    cursor: int | None = None
+    data: dict[str, Any] | None = None
 
 
 class Joining:
@@ -80,6 +80,10 @@ class Joining:
             self._trainer.count_earlier(saved.meta)  # even if it then starts from other peers' weights
             if saved.meta.get("num_rollbacks", 0) < self._trainer.num_rollbacks:
                 saved = None
+        start = await self._load_weights(saved, rebuilder)
+        return start if saved is None else replace(start, data=saved.meta.get("data"))
+
+    async def _load_weights(self, saved: LoadedCheckpoint | None, rebuilder: Rebuilder | None) -> Start:
         swarm_round = await self._find_swarm()
         if swarm_round is None:
             self._check_not_over(None if saved is None else saved.meta["round"])
@@ -96,12 +100,13 @@ class Joining:
         if saved is None:
             if not await self._wait_for_snapshot() and swarm_round:
                 self._trainer.round = swarm_round
-        elif is_recent and others_round <= max(2 * saved.meta["round"], 1):
+        elif is_recent and others_round <= max(2 * saved.meta["round"], self._session.manifest.num_slices):
             start = await self._resume_recent(saved)
         else:
             start = await self._replace_old(saved, others_round=others_round)
         if start.resumed_round is not None and start.resumed_round < others_round:
-            self._trainer.replica.admission.forget_meetings()  # otherwise the first partners would be refused
+            self._trainer.replica.forget_meetings()  # otherwise the first partners would be refused
+            self._trainer.replica.fall_behind(others_round - start.resumed_round)
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
         return start
 
@@ -111,14 +116,14 @@ class Joining:
         return 0 if approved is None else approved.round
 
     async def _resume_recent(self, saved: LoadedCheckpoint) -> Start:
-        """Resume from the checkpoint. Then adopt a newer snapshot, if it has a lower loss and arrives within a round."""
+        """Resume from the checkpoint. Then adopt a newer snapshot, if it has a lower loss and arrives within a period."""
         start, trainer = await self._resume(saved), self._trainer
         if not any(ref.round > trainer.round for ref in self._offers.snapshots):
             return start
         newer = None
         with contextlib.suppress(UserError, TimeoutError):  # UserError: too little memory
             own_loss = await self._session.compute.run(trainer.evaluate, trainer.flat.views(trainer.result))
-            async with asyncio.timeout(self._session.manifest.sync.round_s):
+            async with asyncio.timeout(self._session.manifest.period_s):
                 newer = await self._snapshots.download_best(newer_than=trainer.round, better_than=own_loss)
         if newer is None:
             return start
@@ -137,10 +142,8 @@ class Joining:
             if is_expected and await self._wait_for_snapshot(newer_than=own_round):
                 return Start()
         start = await self._resume(saved)
-        if self._trainer.round >= others_round:
-            return start
-        self._trainer.round = others_round
-        return Start(resumed_round=start.resumed_round)
+        self._trainer.round = max(self._trainer.round, others_round)
+        return start
 
     async def _resume(self, saved: LoadedCheckpoint) -> Start:
         trainer = self._trainer
@@ -148,7 +151,7 @@ class Joining:
         self._session.events.emit(
             CheckpointResumed(round=trainer.round, step=trainer.steps_in_round, tokens=trainer.tokens)
         )
-        return Start(resumed_round=trainer.round, cursor=saved.meta["cursor"])
+        return Start(resumed_round=trainer.round)
 
     def _check_not_over(self, own_round: int | None) -> None:
         """Refuse to start if the run has ended, because this peer would train it again, alone. A peer that has nearly
@@ -186,7 +189,8 @@ class Joining:
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
                 is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
-                if swarm_round <= 1 and not is_approved and num_polls >= NUM_POLLS:
+                has_just_begun = swarm_round < 2 * self._session.manifest.num_slices
+                if has_just_begun and not is_approved and num_polls >= NUM_POLLS:
                     return False
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError("no usable weights of this run could be downloaded; try again in a minute")

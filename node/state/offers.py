@@ -13,6 +13,13 @@ from protocol.records import PeerRecord, SnapshotRef
 
 MAX_RESUME_LAG = 8
 """Weights that are at most this many rounds old are always recent enough to continue from, if there are no newer ones."""
+FINAL_PERIODS = 2
+MIN_FINAL_S = 20.0
+
+
+def final_patience_s(manifest: Manifest) -> float:
+    """The time limit of the averaging after the last round. Choosing one model afterwards has the same limit."""
+    return max(FINAL_PERIODS * manifest.period_s, MIN_FINAL_S)
 
 
 def max_lag(manifest: Manifest) -> int:

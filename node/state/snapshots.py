@@ -95,7 +95,8 @@ class Snapshots:
             problem = "" if loss < limit else f"their held-out loss of {loss:.2f} is too high"
         else:
             distance = await self.session.compute.run(self.trainer.distance, weights)
-            can_compare = self.trainer.is_shared and not self.trainer.replica.admission.has_diverged
+            is_final = self.session.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
+            can_compare = self.trainer.is_shared and not self.trainer.replica.has_diverged and not is_final
             is_near = distance <= MAX_DISTANCE or not can_compare
             problem = "" if is_near else "they are too far from the weights of this peer"
         if problem:
@@ -139,6 +140,7 @@ class Snapshots:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
         await self.session.compute.run(self.trainer.adopt, found.weights, round)
         self.trainer.is_shared = True
+        self.trainer.replica.fall_behind(round - found.ref.round)
         num_donors = len(self.offers.holders(found.ref))
         self.session.events.emit(SnapshotAdopted(round=found.ref.round, loss=found.loss, donors=num_donors))
         self.withdraw(lambda held: held.round == found.ref.round)

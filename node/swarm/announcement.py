@@ -11,7 +11,7 @@ from bootstrap.document import printable
 from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 from protocol.invitations import Certificate
-from protocol.records import MAX_LINKS, PauseReason, PeerRecord, SnapshotRef
+from protocol.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
 
 AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]
 
@@ -19,8 +19,8 @@ MAX_LOSS = 1e6
 """Largest loss that a record may contain."""
 LINK_BYTES = 56
 """Size of a link in a record."""
-LINKS_AND_ADDRESSES_BYTES = 2400
-"""Size limit of the links and addresses in a record. The rest of a record takes at most 2.1 KiB."""
+LINKS_AND_ADDRESSES_BYTES = 2200
+"""Size limit of the links and addresses in a record. The rest of a record takes at most 2.3 KiB."""
 
 
 @lru_cache(maxsize=1)
@@ -46,6 +46,7 @@ class Announcement:
     progress: Progress
     certificate: Certificate | None = None
     control_version: Callable[[], int] = lambda: 0
+    ledger: Callable[[], LedgerState | None] = lambda: None
     unix_time: Callable[[], float] = time.time
     role: Literal["trainer", "bootstrap"] = "trainer"
     state: AnnouncedState = "joining"
@@ -102,6 +103,7 @@ class Announcement:
             run_started_at_s=self.run_started_at_s,
             tokens=progress.tokens,
             tokens_per_s=round(progress.tokens_per_s, 1),
+            ledger=self.ledger(),
             train_loss=_reportable(progress.train_loss),
             val_loss=_reportable(progress.val_loss),
             val_round=progress.val_round,

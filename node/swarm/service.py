@@ -4,7 +4,7 @@ of the others, and answers on these protocols:
     /llm-node/manifest/1   the signed manifest
     /llm-node/control/1    the newest control record
     /llm-node/blob/1       tokenizer, shards, snapshots
-    /llm-node/status/3     the status document, which `--http` shows as a web page
+    /llm-node/status/4     the status document, which `--http` shows as a web page
 
 So other peers can join a run, download its data and read its status through any node, not only a bootstrap node.
 """
@@ -190,6 +190,7 @@ class Service:
 
     async def _read_directory(self) -> None:
         await self.directory.refresh()
+        self.membership.merge_ledgers(self.directory.all_records.values())
 
     async def _update_speed_groups(self) -> None:
         if await self.speed_groups.update():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,8 +16,9 @@ from node.swarm.service import Resources, Service
 from protocol.control import Control
 from protocol.identity import Identity, PeerId
 from protocol.invitations import member_of
+from protocol.ledger import Ledger
 from protocol.manifest import Manifest
-from protocol.records import PeerRecord
+from protocol.records import PeerRecord, reads_data
 from protocol.signed_manifest import SignedManifest
 from protocol.slots import Member
 
@@ -54,6 +56,7 @@ class Session:
         """Create the service, the clock and the counters of a peer called `name`."""
         manifest, unix_time = signed.manifest, resources.unix_time
         progress = Progress(traffic=resources.transport.traffic)
+        member = member_of(resources.identity.peer_id, resources.certificate)
         announcement = Announcement(
             run=manifest.run_id,
             peer=resources.identity.peer_id,
@@ -61,14 +64,15 @@ class Session:
             progress=progress,
             certificate=resources.certificate,
             control_version=lambda: service.membership.control.version,
+            ledger=lambda: service.membership.ledger.state if member.is_trusted else None,
             unix_time=unix_time,
         )
         service: Service = service_type(signed, resources, record=announcement.record)
         clock = RoundClock(
             round_s=manifest.sync.round_s,
-            has_end=manifest.sync.total_rounds > 0,
+            has_end=manifest.has_end,
             unix_time=unix_time,
-            own=member_of(resources.identity.peer_id, resources.certificate),
+            own=member,
             control=lambda: service.membership.control,
         )
         return cls(
@@ -86,9 +90,36 @@ class Session:
         return self.service.membership.control
 
     @property
+    def ledger(self) -> Ledger:
+        """The data that the trusted peers have used. A rollback replaces this object."""
+        return self.service.membership.ledger
+
+    @property
     def total_rounds(self) -> int:
-        """The number of rounds after which the run ends; 0 for a run without end. The organiser can change it."""
+        """The number of rounds after which the run ends; 0 if it has no end, or that is not known yet. It can change."""
         return self.service.membership.total_rounds
+
+    @property
+    def expected_rounds(self) -> float:
+        """An estimate of the number of rounds of the whole run; infinite if it has no end, or no speed is known."""
+        known = self.total_rounds or math.inf
+        if not self.manifest.sync.total_tokens or self.ledger.last_round:
+            return known
+        round_tokens = self._trusted_tokens_per_s() * self.manifest.sync.round_s
+        if not round_tokens:
+            return known
+        position = self.progress.round if self.clock.started_at_s is None else self.clock.position
+        return min(known, position + self.ledger.tokens_left / round_tokens)
+
+    def _trusted_tokens_per_s(self) -> float:
+        directory = self.service.directory
+        trainers = directory.trusted_trainers
+        speeds = [
+            r.tokens_per_s for peer, r in directory.neighbours.items() if peer in trainers and reads_data(r.stage)
+        ]
+        if self.member.is_trusted and reads_data(self.announcement.stage):
+            speeds.append(self.progress.tokens_per_s)
+        return sum(speeds) * (1 << directory.level)  # the neighbours are one bucket of the directory
 
     @property
     def has_ended(self) -> bool:

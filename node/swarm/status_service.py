@@ -83,6 +83,7 @@ class StatusService(Service):
                 self._signed.manifest,
                 now_s=now_s,
                 total_rounds=self.membership.total_rounds,
+                ledger=self.membership.ledger,
                 revoked=self.membership.control.revoked,
             )
             is_leaders = now_s <= self._leader_curve_until_s

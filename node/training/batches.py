@@ -1,177 +1,211 @@
-"""Provides the training batches of each round.
+"""Provides the sequences that a peer trains on.
 
-In runs with data of kind `files` or `stdlib`, the tokens are divided into shards of about 1 MiB, which peers download
-from each other when they need them. A hash of run, peer and round determines which shard a peer uses. So no node has to
-distribute work, nothing is reassigned when a peer leaves, and two peers rarely use the same tokens at the same time. A
-fast peer uses several shards in a round, which are called parts. In runs of kind `local`, each volunteer trains on
-local data, which never leaves the machine.
+A peer reads one lot after the other (node/training/lot_choice.py). In runs with data of kind `files` or `stdlib`, a lot is
+a part of a shard (node/training/shard_supply.py). In runs of kind `local`, each volunteer trains on local data, which
+never leaves the machine. Lots then only count the tokens.
 """
 
 import asyncio
 import hashlib
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from model.data.batches import RoundBatches
-from model.data.shards import ShardIndex, Tokens, assigned_shard, decode_tokens, token_dtype
+import torch
+from torch import Tensor
+
+from model.data.batches import Windows
+from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.tokenizer import MAX_TOKENIZER_BYTES
-from node.events.data import BlobDamaged, LocalDataRead, PrefetchFailed, ShardLate, ShardUnavailable
-from node.events.log import EventLog
+from node.events.data import BlobDamaged, LocalDataRead
 from node.swarm.session import Session
 from node.training.local_data import read_local_data
+from node.training.lot_choice import Lot, LotChoice
+from node.training.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
 from protocol.blob_transfer import fetch_blob
-from protocol.blobs import BlobDamagedError, BlobStore
-from protocol.errors import TransportError, UserError
-from protocol.identity import BlobId, PeerId
-from protocol.manifest import Manifest
+from protocol.blobs import BlobDamagedError
+from protocol.errors import UserError
+from protocol.identity import BlobId
 
 MAX_SHARD_BYTES = 16 << 20
-MAX_INDEX_BYTES = 64 << 20
-MAX_SHARDS = 2000
-MAX_STORED_BYTES = 2 * 10**9
-"""Number and total size of the shards that a peer stores. In a long run, all shards would fill the volunteer's disk."""
-MAX_DOWNLOADS = 8
-"""Shards that are downloaded at the same time. They are stored in addition to MAX_STORED_BYTES."""
-RETRY_S = 2.0
-"""Time between two attempts to download a shard while no other shard is stored here."""
+NUM_OPEN_SHARDS = 16
+"""Shards that stay in memory. In a small dataset, a peer often changes between them."""
 
 
 class BatchSource(ABC):
-    """Provides the batches of each round."""
+    """Provides the sequences of one peer's steps."""
 
     num_local_sequences = 0
     """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
 
-    @abstractmethod
-    async def batches(self, round: int, part: int = 0) -> RoundBatches:
-        """The batches of a part of `round`; the same again after a restart. This may wait for the network."""
+    def __init__(self, session: Session) -> None:
+        self.windows: Windows | None = None
+        """The text from which the last sequences came."""
+        self._session = session
+        self._sequence_tokens = session.manifest.inner.sequence_tokens
+        self._choice = LotChoice(session)
+        self._lot: Lot | None = None
+        self._num_read = 0
+        """Sequences of the current lot that have been used."""
 
-    async def prefetch(self, round: int, part: int = 0) -> None:  # noqa: B027  # most sources download nothing
-        """Download the data for `batches` in advance. Network errors are reported as events, not raised."""
+    async def next(self, num_sequences: int) -> Tensor:
+        """The next sequences, int64 [num_sequences, T + 1]. This may wait for the network.
+
+        When the data of the run is used up, the result has fewer sequences, and after that none. A trusted peer then
+        proposes the end of the run.
+        """
+        parts = [torch.empty(0, self._sequence_tokens + 1, dtype=torch.int64)]
+        num_missing = num_sequences
+        if self._lot is None:
+            self._prefetch(num_sequences)
+        while num_missing:
+            if self._lot is None and (stored := await self._instead_of_next_lot()) is not None:
+                self.windows = stored
+                parts.append(
+                    stored.sample(
+                        num_missing, seed=_seed(f"{self._session.identity.peer_id}/{self._session.progress.tokens}")
+                    )
+                )
+                num_missing = 0
+                break
+            if (lot := self._current_lot()) is None:
+                break
+            self.windows, places = await self._open(lot)
+            places = places[self._num_read :]
+            parts.append(self._read(self.windows, places[:num_missing]))
+            self._num_read += len(parts[-1])
+            if len(places) <= num_missing:
+                self._lot = None
+            num_missing -= len(parts[-1])
+        if 0 < num_missing == num_sequences:
+            self._choice.propose_end()
+        self._prefetch(num_sequences)
+        return torch.cat(parts)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The ledger and the place in the current lot, for a checkpoint."""
+        return self._choice.state_dict() | {"lot": self._lot, "num_read": self._num_read}
+
+    def resume(self, saved: dict[str, Any] | None) -> None:
+        """Continue from the result of `state_dict`; with None, from a new lot."""
+        self._lot = None
+        if saved is not None:
+            self._choice.load_state_dict(saved)
+            self._lot = None if saved["lot"] is None else Lot(*saved["lot"])
+            self._num_read = saved["num_read"]
+
+    def stop_downloads(self) -> None:  # noqa: B027  # most sources download nothing
+        """Cancel what `next` has started in the background."""
+
+    def _current_lot(self) -> Lot | None:
+        if self._lot is None:
+            self._lot = self._choice.take()
+            self._num_read = 0
+        return self._lot
+
+    def _places(self, lot: Lot, num_sequences: int) -> range:
+        """The share of a lot in a shard with this many sequences."""
+        num_parts = self._choice.lots.num_parts
+        return range(lot.part * num_sequences // num_parts, (lot.part + 1) * num_sequences // num_parts)
+
+    async def _instead_of_next_lot(self) -> Windows | None:
+        """Wait for the data of the next lot. If it does not arrive in time, return other text."""
+        return None
+
+    @abstractmethod
+    async def _open(self, lot: Lot) -> tuple[Windows, range]:
+        """The text of a lot, and the places of the lot's sequences in it."""
+
+    @abstractmethod
+    def _read(self, windows: Windows, places: range) -> Tensor:
+        """The sequences at some of the places that `_open` has returned."""
+
+    def _prefetch(self, num_sequences: int) -> None:  # noqa: B027
+        """Download the data for the next step of this size, and for some seconds after it."""
 
 
 class LocalSource(BatchSource):
-    """Batches from the volunteer's local data."""
+    """Sequences from the volunteer's local data, in one epoch after the other."""
 
-    def __init__(self, tokens: Tokens, *, seed: str, sequence_tokens: int) -> None:
-        self._seed = seed
-        self._batches = RoundBatches(tokens, seed=0, sequence_tokens=sequence_tokens)
-        self.num_local_sequences = self._batches.num_separate
+    def __init__(self, session: Session, tokens: Tokens) -> None:
+        super().__init__(session)
+        seed = _seed(f"{self._choice.seed}/{session.identity.peer_id}")
+        self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
+        self.num_local_sequences = self._local.num_separate
 
-    async def batches(self, round: int, part: int = 0) -> RoundBatches:
-        return self._batches.reordered(_seed(self._seed, round, part))
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"cursor": self._local.cursor}
+
+    def resume(self, saved: dict[str, Any] | None) -> None:
+        super().resume(saved)
+        if saved is not None:
+            self._local.cursor = saved["cursor"]
+
+    async def _open(self, lot: Lot) -> tuple[Windows, range]:
+        lots = self._choice.lots
+        return self._local, self._places(lot, max(1, round(lots.num_parts * lots.lot_tokens / self._sequence_tokens)))
+
+    def _read(self, windows: Windows, places: range) -> Tensor:
+        return windows.next(len(places))
 
 
 class ShardSource(BatchSource):
-    """Batches from shards that are downloaded from other peers, stored on disk, and served to others.
+    """Sequences from the shards of the run.
 
-    Raises:
-        UserError: all shards are shorter than one sequence.
+    While the shard of the next lot is missing, the peer trains on a stored one, and the lot stays free. So the run does not
+    skip data while the organiser's node, which has all shards, is offline.
     """
 
-    def __init__(
-        self,
-        index: ShardIndex,
-        *,
-        manifest: Manifest,
-        peer: PeerId,
-        store: BlobStore,
-        fetch: Callable[[BlobId], Any],
-        events: EventLog,
-    ) -> None:
-        self._manifest = manifest
-        self._peer = peer
-        # The last shard of a run may be shorter than one sequence.
-        self._shards = [BlobId(blob) for blob, tokens in index.entries if tokens > manifest.inner.sequence_tokens]
-        if not self._shards:
-            raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
-        self._listed = {blob for blob, _ in index.entries}
-        self._downloading = asyncio.Semaphore(MAX_DOWNLOADS)
-        self._store = store
-        self._fetch = fetch
-        self._events = events
-        self._run = manifest.run_id
+    def __init__(self, session: Session, supply: ShardSupply) -> None:
+        super().__init__(session)
+        self._supply = supply
+        self._opened: dict[tuple[BlobId, int], Windows] = {}
+        """By shard and epoch; the one that was used last is at the end."""
 
-    def shard_of(self, round: int, part: int = 0) -> BlobId:
-        """The shard that this peer uses in a part of `round`."""
-        return self._shards[assigned_shard(self._run, self._peer, round, part, len(self._shards))]
+    def stop_downloads(self) -> None:
+        self._supply.stop_downloads()
 
-    async def batches(self, round: int, part: int = 0) -> RoundBatches:
-        tokens = decode_tokens(await self._read(self.shard_of(round, part)), self._manifest.model.vocab_size)
-        seed = _seed(f"{self._run}{self._peer}", round, part)
-        return RoundBatches(tokens, seed=seed, sequence_tokens=self._manifest.inner.sequence_tokens)
+    async def _instead_of_next_lot(self) -> Windows | None:
+        for lot in self._choice.upcoming(1):
+            if (blob := await self._supply.choose(lot.shard)) != self._supply.blob_of(lot.shard):
+                return await self._windows_of(lot, blob)
+        return None
 
-    async def prefetch(self, round: int, part: int = 0) -> None:
-        blob = self.shard_of(round, part)
-        if not self._store.has(blob):
-            try:
-                await self._download(blob)
-            except (TransportError, UserError) as error:
-                self._events.emit(PrefetchFailed(shard=blob[:12], round=round, reason=str(error)))
+    async def _open(self, lot: Lot) -> tuple[Windows, range]:
+        windows = await self._windows_of(lot, await self._supply.choose(lot.shard))
+        return windows, self._places(lot, windows.num_sequences)
 
-    async def _read(self, wanted: BlobId) -> bytes:
-        """Read the wanted shard, or another one if the wanted shard is not stored here. Training waits for the network
-        only while no shard is stored at all."""
-        failed: set[BlobId] = set()
-        here = [wanted] if self._store.has(wanted) else await asyncio.to_thread(self._shards_here)
-        blob = wanted if wanted in here or not here else here[int(wanted[:8], 16) % len(here)]
-        if blob != wanted:
-            self._events.emit(ShardLate(shard=wanted[:12]))
-        while True:
-            try:
-                if not self._store.has(blob):
-                    await self._download(blob)
-                return await asyncio.to_thread(self._store.read, blob)
-            except BlobDamagedError as error:  # the store has removed it, so the next pass downloads it again
-                self._events.emit(BlobDamaged(blob=blob[:12], reason=str(error)))
-            except (TransportError, UserError) as error:
-                failed.add(blob)
-                usable = [entry for entry in await asyncio.to_thread(self._shards_here) if entry not in failed]
-                self._events.emit(ShardUnavailable(shard=blob[:12], reason=str(error), fallback=bool(usable)))
-                if usable:
-                    blob = usable[int(wanted[:8], 16) % len(usable)]
-                else:
-                    failed.clear()
-                    blob = wanted
-                    await asyncio.sleep(RETRY_S)
+    async def _windows_of(self, lot: Lot, blob: BlobId) -> Windows:
+        while (windows := self._opened.pop((blob, lot.epoch), None) or await self._load(blob, lot.epoch)) is None:
+            blob = await self._supply.choose(lot.shard)
+        self._opened[blob, lot.epoch] = windows
+        if len(self._opened) > NUM_OPEN_SHARDS:
+            del self._opened[next(iter(self._opened))]
+        return windows
 
-    async def _download(self, blob: BlobId) -> None:
-        async with self._downloading:
-            await asyncio.to_thread(self._remove_oldest)
-            await self._fetch(blob)
+    async def _load(self, blob: BlobId, epoch: int) -> Windows | None:
+        if (data := await self._supply.read(blob)) is None:
+            return None
+        tokens = decode_tokens(data, self._session.manifest.model.vocab_size)
+        seed = _seed(f"{self._choice.seed}/{epoch}/{blob}")
+        return await asyncio.to_thread(Windows, tokens, seed=seed, sequence_tokens=self._sequence_tokens)
 
-    def _remove_oldest(self) -> None:
-        """Delete the shards that exceed the limits. Partial ones count too, because a donor can break off each download."""
-        if self._peer == self._manifest.organiser:  # other peers may not have these shards
-            return
-        room_bytes = stored_shards_bytes(self._manifest)
-        with suppress(UserError):  # the disk cannot be written
-            files = self._store.files(self._listed)
-            for number, shard in enumerate(sorted(files, key=lambda shard: -files[shard].st_mtime)):
-                room_bytes -= files[shard].st_size
-                if room_bytes < 0 or number >= MAX_SHARDS:
-                    self._store.remove(shard)
+    def _read(self, windows: Windows, places: range) -> Tensor:
+        windows.cursor = places.start
+        return windows.next(len(places))
 
-    def _shards_here(self) -> list[BlobId]:
-        stored = set(self._store.blobs())  # lists the folder only once, because there may be thousands of shards
-        return [shard for shard in self._shards if shard in stored]
-
-
-def stored_shards_bytes(manifest: Manifest) -> int:
-    """The total size of the shards that a peer keeps. It is never more than the manifest says that the data has."""
-    return min(MAX_STORED_BYTES, manifest.data.train_tokens * token_dtype(manifest.model.vocab_size).itemsize)
-
-
-def listed_shards(store: BlobStore, index: BlobId) -> set[str]:
-    """The shards that an index lists; empty if it is not here or cannot be used. A damaged index stays as it is."""
-    with suppress(OSError, UserError):
-        if store.path(index).stat().st_size <= MAX_INDEX_BYTES:
-            return {shard for shard, _ in ShardIndex.unpack(store.path(index).read_bytes()).entries}
-    return set()
+    def _prefetch(self, num_sequences: int) -> None:
+        # Only lots that are needed soon. Faster peers would take the others meanwhile.
+        lot_tokens = self._choice.lots.lot_tokens
+        needed_tokens = num_sequences * self._sequence_tokens + PREFETCH_S * self._session.progress.tokens_per_s
+        if self._lot is not None:
+            needed_tokens -= (
+                lot_tokens - (self._num_read + 2) * self._sequence_tokens
+            )  # a lot may be two sequences short
+        if needed_tokens > 0:
+            self._supply.prefetch(lot.shard for lot in self._choice.upcoming(math.ceil(needed_tokens / lot_tokens)))
 
 
 async def open_source(session: Session, *, local_data: Path | None, text_field: str = "") -> tuple[BatchSource, Tokens]:
@@ -221,14 +255,13 @@ async def open_source(session: Session, *, local_data: Path | None, text_field: 
             read_local_data, local_data, manifest, tokenizer_json, text_field=text_field
         )
         events.emit(LocalDataRead(summary=summary))
-        source: BatchSource = await asyncio.to_thread(
-            LocalSource, tokens, seed=f"{manifest.run_id}{peer}", sequence_tokens=manifest.inner.sequence_tokens
-        )
+        source: BatchSource = await asyncio.to_thread(LocalSource, session, tokens)
     else:
         index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
-        source = ShardSource(index, manifest=manifest, peer=peer, store=store, fetch=fetch, events=events)
+        supply = ShardSupply(index, manifest=manifest, peer=peer, store=store, fetch=fetch, events=events)
+        source = ShardSource(session, supply)
     return source, heldout
 
 
-def _seed(text: str, round: int, part: int) -> int:
-    return int.from_bytes(hashlib.sha256(f"{text}/{round}/{part}".encode()).digest()[:8], "big")
+def _seed(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")

@@ -11,8 +11,9 @@ from model.data.shards import token_dtype
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.tokenizer import MAX_TOKENIZER_BYTES
 from node.events.log import MAX_LOG_BYTES
-from node.training.batches import MAX_DOWNLOADS, MAX_INDEX_BYTES, MAX_SHARD_BYTES, listed_shards, stored_shards_bytes
+from node.training.batches import MAX_SHARD_BYTES
 from node.training.initial_model import FILE_HEADER_BYTES, max_weights_bytes
+from node.training.shard_supply import MAX_DOWNLOADS, MAX_INDEX_BYTES, listed_shards, stored_shards_bytes
 from node.units import size
 from protocol.blobs import LEAF_BYTES, BlobStore
 from protocol.errors import UserError

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -133,10 +134,11 @@ class Gradients:
                 self.vector.mul_(self._momentum)
             else:
                 self.vector.zero_()
-            size = self.part_sequences
+            num_threads = self.micro_batch_size // self.part_sequences
+            size = min(self.part_sequences, math.ceil(len(sequences) / num_threads))  # so that no thread is idle
             loss = 0.0
             parts: Sequence[Tensor] = torch.split(sequences, size)
-            most = self.micro_batch_size // size if self._part_s < LONGEST_PART_S else 1
+            most = num_threads if self._part_s < LONGEST_PART_S else 1
             try:
                 self.compare_dtypes(sequences.shape[1] - 1)
                 while parts:

@@ -8,9 +8,11 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 
-from model.data.batches import RoundBatches
+from torch import Tensor
+
 from model.evaluate import LossSum
 from node.machine.compute import Compute
+from node.training.batches import BatchSource
 from node.training.training_state import StepStats
 from node.training.whole_trainer import WholeTrainer
 from protocol.errors import OutOfMemoryError, UserError
@@ -33,8 +35,8 @@ class InnerSteps(ABC):
     """The last result of `evaluate` for each source, if the run has several and this peer has the whole model."""
 
     @abstractmethod
-    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
-        """Take one inner step on the round's batches; returns its statistics and the seconds that it took."""
+    async def step(self) -> tuple[StepStats, float]:
+        """Take one inner step; returns its statistics and the seconds that it took. Without data, this may never return."""
 
     @abstractmethod
     async def evaluate(self) -> float | None:
@@ -44,17 +46,18 @@ class InnerSteps(ABC):
 class BatchSteps(InnerSteps):
     """Trains the whole model on this peer's own batches."""
 
-    def __init__(self, trainer: WholeTrainer, compute: Compute) -> None:
+    def __init__(self, trainer: WholeTrainer, compute: Compute, source: BatchSource) -> None:
+        self._source = source
         self._trainer = trainer
         self._compute = compute
         self.heldout_tokens = trainer.manifest.data.heldout_tokens
         self._is_cancelled = self._has_trained = False
 
-    async def step(self, batches: RoundBatches | None) -> tuple[StepStats, float]:
-        assert batches is not None
+    async def step(self) -> tuple[StepStats, float]:
+        sequences = await self._next_sequences()
         while True:
             try:
-                result = await self._try_step(batches)
+                result = await self._try_step(sequences)
             except OutOfMemoryError:
                 if not self._has_trained:
                     raise
@@ -64,8 +67,18 @@ class BatchSteps(InnerSteps):
                 self._has_trained = True
                 return result
 
-    async def _try_step(self, batches: RoundBatches) -> tuple[StepStats, float]:
-        parts = self._trainer.step(batches, must_pause=self._must_pause)
+    async def _next_sequences(self) -> Tensor:
+        trainer = self._trainer
+        num_sequences = trainer.step_size.sequences
+        sequences = await self._source.next(num_sequences)
+        if not len(sequences):  # the data is used up; the round loop cancels this step when the run ends
+            await asyncio.Event().wait()
+        text = trainer.text = self._source.windows
+        assert text is not None
+        return await asyncio.to_thread(text.draw_secretly, num_sequences) if trainer.adds_noise else sequences
+
+    async def _try_step(self, sequences: Tensor) -> tuple[StepStats, float]:
+        parts = self._trainer.step(sequences, must_pause=self._must_pause)
         total_s = 0.0
         while True:
             try:

@@ -13,6 +13,7 @@ from model.transformer import Stage, Transformer, trained_parameters
 from node.machine.devices import has_own_memory
 from node.machine.memory import free_on
 from node.training.initial_model import model_shapes
+from node.training.step_size import largest_step_sequences
 from protocol.errors import UserError
 from protocol.manifest import Manifest
 
@@ -20,13 +21,15 @@ MEMORY_MARGIN = 1.1
 MICRO_BATCH_TOKENS = 1024
 """On devices that use main memory, a micro-batch has about this many tokens per thread. More need more memory and are
 slower, because they do not fit into the CPU's cache."""
+GPU_MICRO_BATCH_TOKENS = 32_768
+"""A GPU is not expected to be faster with more, so its memory is left to the owner."""
 _COMPRESSION_BYTES = 300 << 20
 """Memory that bitsandbytes itself uses when it compresses weights to 4 bits."""
 _BASE_BYTES, _MOMENTUM_BYTES, _PAYLOAD_BYTES = 4, 2, 0.5
 """Bytes of main memory per parameter that averaging needs: for the weights after the last round, for the outer momentum,
-and for the payload of each peer that takes part, including our own."""
+and, for a slice that is being exchanged, for the payload of each peer that takes part, including our own."""
 _COPY_BYTES = 4
-"""During the loss check of another peer's weights, there is a copy of them in main memory. If training uses a GPU,
+"""While a snapshot is published or checked, there is a copy of the weights in main memory. If training uses a GPU,
 there is also a copy of our own."""
 _LOGIT_BYTES = {4: 8, 2: 10}
 """Bytes per logit of a chunk, in fp32 and in bfloat16. The previous chunk still exists, and bfloat16 needs copies in fp32."""
@@ -132,7 +135,9 @@ class MemoryEstimate:
     @property
     def _averaging_bytes(self) -> float:
         """Bytes of main memory per trained parameter."""
-        return _BASE_BYTES + _MOMENTUM_BYTES + _PAYLOAD_BYTES * (1 + self.manifest.num_partners)
+        manifest = self.manifest
+        exchanged_share = manifest.exchange_rounds / manifest.num_slices
+        return _BASE_BYTES + _MOMENTUM_BYTES + exchanged_share * _PAYLOAD_BYTES * (1 + manifest.num_partners)
 
     def bytes_beside_gpu(self, stage: int | None) -> float:
         """The main memory that is needed if a GPU trains."""
@@ -165,7 +170,7 @@ class MemoryEstimate:
 
     def ema_bytes(self) -> int:
         """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
-        if self.manifest.sync.total_rounds or self.manifest.pipeline.stages > 1:
+        if self.manifest.has_end or self.manifest.pipeline.stages > 1:
             return 0
         needed = self.bytes_beside_gpu(None) if has_own_memory(self.device) else self.needed_bytes()
         own_bytes = 4 * _num_trained(model_shapes(self.manifest, None))
@@ -187,7 +192,11 @@ class MemoryEstimate:
         def needed(number: int) -> float:
             return MEMORY_MARGIN * self.needed_bytes(micro_batch_size=number, saves_memory=saves_memory)
 
-        most = self.manifest.inner.step_sequences
+        inner = self.manifest.inner
+        most = min(
+            largest_step_sequences(self.manifest),
+            max(inner.step_sequences, GPU_MICRO_BATCH_TOKENS // inner.sequence_tokens),
+        )
         free_bytes = float(self.bytes_for_steps())
         if not has_own_memory(self.device):
             most = min(most, max(1, MICRO_BATCH_TOKENS // self.manifest.inner.sequence_tokens) * self._num_threads)

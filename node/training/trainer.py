@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from kernels.threads import in_threads
-from model.data.batches import RoundBatches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.transformer import trained_parameters
@@ -52,6 +51,7 @@ class Trainer(WholeTrainer):
             manifest, self.model, heldout=heldout, keeps_ema=recipe.keeps_ema, saves_memory=recipe.saves_memory
         )
         self.least_noise = recipe.noise
+        self.adds_noise = bool(recipe.noise)
         self._noisy: NoisyGradient | None = None
         momentum = self._momentum
         if recipe.noise:
@@ -80,35 +80,35 @@ class Trainer(WholeTrainer):
     def compare_dtypes(self) -> None:
         self.gradients.compare_dtypes(self.manifest.inner.sequence_tokens)
 
-    def step(
-        self, batches: RoundBatches, *, must_pause: Callable[[], bool] = lambda: False
-    ) -> Iterator[StepStats | None]:
-        """With noise, the sequences are random ones (`RoundBatches.draw_secretly`)."""
-        self._batches = batches
+    def step(self, sequences: Tensor, *, must_pause: Callable[[], bool] = lambda: False) -> Iterator[StepStats | None]:
+        """With noise, the number of sequences stays secret, so the step counts as `inner.step_sequences`."""
         inner = self.manifest.inner
         optimizer = self.optimizer
         loss = math.nan
         if self._noisy is not None:  # the loss stays secret, since it would tell others something about the text
-            for number, sequence in enumerate(batches.draw_secretly(inner.step_sequences)):
+            for number, sequence in enumerate(sequences):
                 if number:
                     yield None
                 self.gradients.compute(sequence[None])
                 self._noisy.add()
             self._noisy.finish(inner.step_sequences)
         else:
-            sequences = batches.next(inner.step_sequences)
             loss = yield from self.gradients.compute_in_parts(sequences, must_pause=must_pause)
         if self.optimizer is not optimizer:  # every replacement of the weights begins with a new optimizer
             if self._noisy is not None:
                 self._noisy.forget()
             yield StepStats(loss=math.nan, tokens=0)
             return
-        tokens = inner.step_sequences * inner.sequence_tokens
+        tokens = (inner.step_sequences if self.adds_noise else len(sequences)) * inner.sequence_tokens
         self.take_step(tokens)
         yield StepStats(loss=loss, tokens=tokens)
 
-    def checkpoint(self, batches: RoundBatches | None) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        tensors, meta = super().checkpoint(batches)
+    def fit_step_size(self, *, tokens_per_s: float, num_rounds: float) -> None:
+        if self._noisy is None:  # ε is computed for steps of a fixed size
+            super().fit_step_size(tokens_per_s=tokens_per_s, num_rounds=num_rounds)
+
+    def checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        tensors, meta = super().checkpoint()
         seconds = {name: each for name, each in self.gradients.dtype.seconds.items() if each < math.inf}
         return tensors, meta | {"fastest_passes": seconds, "measured_with": self._measured_with}
 
@@ -118,10 +118,10 @@ class Trainer(WholeTrainer):
         if meta.get("measured_with") == self._measured_with:
             self.gradients.dtype.seconds |= meta.get("fastest_passes", {})
 
-    def _sample_loss(self, weights: Tensor) -> float | None:
+    def _sample_loss(self, span: slice, values: Tensor) -> float | None:
         if self._noisy is not None:  # the decision would tell something about the text
             return None
-        return super()._sample_loss(weights)
+        return super()._sample_loss(span, values)
 
     def _loss(self, batches: Iterable[Tensor]) -> LossSum:
         most = self.gradients.micro_batch_size // self.gradients.part_sequences

@@ -4,30 +4,30 @@
 the trainer of a pipeline stage (node/pipeline/trainer.py). All methods are synchronous and run on
 the compute thread.
 
-    step, step, …  ─►  end_round (packs the weights to send)  ─►  step, step, …  ─►  apply
+    step, step, …  ─►  end_round (packs a slice to send)  ─►  step, step, …  ─►  apply
 
 `apply` runs between two steps, when the exchange is done.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from averaging.admission import Admission
 from averaging.flat_parameters import FlatParameters
-from averaging.replica import Outcome, RemoteUpdate, Replica, Update
-from model.data.batches import RoundBatches
+from averaging.replica import Replica
+from averaging.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
-from model.lr_schedule import learning_rate
 from model.optim import CLIP_NORM, MUON_MOMENTUM, InnerOptimizer, build_optimizer, set_learning_rate, set_weight_decay
 from model.transformer import Stage, trained_parameters
+from node.training.step_size import MAX_LEARNING_RATE_FACTOR, StepSize
 from protocol.errors import UserError
 from protocol.manifest import Manifest
 
@@ -40,8 +40,9 @@ class StepStats:
     tokens: int
 
 
-EMA_SHARE, MAX_EMA_ROUNDS = 1 / 8, 16
-"""The EMA covers about the last eighth of all rounds so far, but never more than 16 rounds."""
+EMA_SHARE, MAX_EMA_PERIODS = 1 / 8, 16
+"""The EMA covers about the last eighth of all rounds so far, but never more than 16 periods."""
+ALL_WEIGHTS = slice(None)
 
 
 class TrainingState(ABC):
@@ -61,16 +62,14 @@ class TrainingState(ABC):
         """Before each step, the last gradient is multiplied by this, and the new one is added (see `StatelessOptimizer`)."""
         self.flat = FlatParameters(model)
         self.optimizer = self._new_optimizer()
-        self.replica = Replica(self.flat.theta, admission=Admission(), loss=self._sample_loss)
-        self.position = 0.0
-        """Time since the run began, in rounds. The learning rate depends on it."""
-        self.early_end: tuple[int, int] | None = None
-        """After `llm-node finish`: the round in which the learning rate begins to fall, and the number of all rounds."""
+        self.replica = Replica(self.flat.theta, num_slices=manifest.num_slices, loss=self._sample_loss)
+        self.lr_share = 1.0
+        """The learning rate of the next step as a share of `inner.lr` (node/training/schedule.py)."""
+        self.step_size = StepSize(sequences=manifest.inner.step_sequences)
         self.num_rollbacks = 0
         """`Control.num_rollbacks` when the weights were loaded."""
         self.round = 0
         self.steps_in_round = 0
-        self.tokens_in_round = 0
         self.tokens = 0
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
@@ -86,9 +85,42 @@ class TrainingState(ABC):
         """The weights that users and new peers get, fp32 [P] in main memory."""
         return self.replica.base if self._ema is None else self._ema
 
-    def drop_ema(self) -> None:
-        """Make the current weights the result. Call this at the end of a run, when the learning rate has fallen."""
+    def end_training(self) -> None:
+        """Add the training since each slice's last turn to `base`. Call this when the last exchange is over."""
+        self._load_theta(ALL_WEIGHTS)
+        if math.isfinite(float(torch.linalg.vector_norm(self.flat.theta))):
+            self.replica.base.copy_(self.flat.theta)
+        else:
+            self._undo_training()
+
+    def keep_better_result(self) -> float | None:
+        """Keep only the EMA or only the current weights, whichever has the lower held-out loss, and return that loss.
+
+        The current weights are better if the learning rate has fallen for long enough. Call this after `end_training`.
+        """
+        loss = self.evaluate()
+        if self._ema is not None and loss is not None:
+            ema = self.flat.views(self._ema)
+            if (ema_loss := self.evaluate(ema)) is not None and ema_loss < loss:
+                self.adopt(ema, self.round)
+                loss = ema_loss
         self._ema = None
+        return loss
+
+    @contextlib.contextmanager
+    def _changing(self, span: slice) -> Iterator[None]:
+        """Read and change θ[span] inside the block."""
+        self._load_theta(span)
+        try:
+            yield
+        finally:
+            self._store_theta(span)
+
+    def _load_theta(self, span: slice) -> None:  # noqa: B027  # only in a cluster is θ a copy of the model's weights
+        """Copy the model's weights to θ[span]."""
+
+    def _store_theta(self, span: slice) -> None:  # noqa: B027  # as above
+        """Copy θ[span] to the model's weights."""
 
     def _new_optimizer(self) -> InnerOptimizer:
         return build_optimizer(self._module, self.optimizer_kind, weight_decay=self.manifest.inner.weight_decay)
@@ -110,60 +142,65 @@ class TrainingState(ABC):
             The loss, or None for a pipeline stage, which cannot compute a loss alone.
         """
 
-    def _sample_loss(self, weights: Tensor) -> float | None:
-        """The loss of other weights [P], for the loss check; None for a pipeline stage."""
+    def _sample_loss(self, span: slice, values: Tensor) -> float | None:
+        """The loss with other values for θ[span], for the loss check; None for a pipeline stage."""
         return None
+
+    def fit_step_size(self, *, tokens_per_s: float, num_rounds: float) -> None:  # noqa: B027  # stages have a fixed size
+        """Set `step_size` for the next step. See `choose_step_size` for the arguments."""
 
     def take_step(self, tokens: int) -> None:
         """Take a step of the inner optimizer with the current gradients, which were computed from `tokens` tokens."""
-        sync = self.manifest.sync
         inner = self.manifest.inner
-        rate = learning_rate(self.position, inner.lr, warmup=inner.warmup_rounds, total=sync.total_rounds)
-        if self.early_end is not None:
-            first, last = self.early_end
-            rate = min(
-                rate, learning_rate(self.position, inner.lr, warmup=inner.warmup_rounds, total=last, fall_from=first)
-            )
         gains = self.replica.swarm_size.gains
-        if inner.optimizer == "muon":
-            rate *= gains.learning_rate * self.replica.swarm_size.slow_peer_factor
+        factor = self.step_size.lr_factor
+        if inner.optimizer == "muon":  # the limit is that of the fast peers, so that no slow peer exceeds their rate
+            factor = min(factor * self.replica.swarm_size.slow_peer_factor, MAX_LEARNING_RATE_FACTOR)
         else:  # AdamW learns much less if its learning rate is too high, so it gets only the outer momentum
             gains = replace(gains, learning_rate=1.0)
-        set_learning_rate(self.optimizer, rate)
+        rate = inner.lr * self.lr_share * factor * gains.learning_rate
+        set_learning_rate(self.optimizer, rate, smoothing=self.step_size.smoothing)
         set_weight_decay(self.optimizer, inner.weight_decay * gains.weight_decay)
         max_norm = CLIP_NORM / (1.0 - self._momentum)  # with momentum, this is the sum of many gradients of CLIP_NORM
         torch.nn.utils.clip_grad_norm_(self._module.parameters(), max_norm)
         self.optimizer.step()
         self.steps_in_round += 1
-        self.tokens_in_round += tokens
+        self.replica.count_tokens(tokens)
         self.tokens += tokens
 
     def end_round(self, next_round: int) -> Update:
-        """End the round: take the outer momentum step, and pack the weights to send. The next step belongs to `next_round`.
+        """End the round: take the outer momentum step of a slice, and pack it. The next step belongs to `next_round`.
 
         The update gets the number `next_round - 1`. After missed rounds, this is the round for which the other peers
-        exchange now. If the weights are not finite, the training of this round is discarded, and the weights from
+        exchange now. If the slice is not finite, the training since the last exchanges is discarded, and the weights from
         before it are packed.
         """
-        self.replica.take_momentum_step()
-        try:
-            update = self.replica.pack(round=next_round - 1, tokens=self.tokens_in_round)
-        except FloatingPointError:
-            self.num_divergences += 1
-            self.replica.undo_round()
-            self._reset_optimizer()
-            update = self.replica.pack(round=next_round - 1, tokens=0)
+        round = next_round - 1
+        with self._changing(self.replica.span_of(round)):
+            try:
+                update = self.replica.end_round(round)
+            except FloatingPointError:
+                self._undo_training()
+                update = self.replica.end_round(round)
         self.round = next_round
         self.steps_in_round = 0
-        self.tokens_in_round = 0
         return update
 
-    def apply(self, partners: Sequence[RemoteUpdate]) -> Outcome:
-        """Average the weights of the last round with those of the partners, if there are any."""
-        outcome = self.replica.apply(partners)
+    def _undo_training(self) -> None:
+        self.num_divergences += 1
+        with self._changing(ALL_WEIGHTS):
+            self.replica.undo_training()
+        self._reset_optimizer()
+
+    def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
+        """Average the slice of our update with those of the partners, if there are any."""
+        replica, span = self.replica, self.replica.span_of(own.round)
+        with self._changing(span) if partners else contextlib.nullcontext():
+            outcome = replica.slice_of(own.round).apply(own, partners)
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
-        if self._ema is not None:
-            self._ema.lerp_(self.replica.base, 1.0 / min(max(EMA_SHARE * self.round, 1.0), MAX_EMA_ROUNDS))
+        if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
+            num_periods = min(max(EMA_SHARE * self.round / len(replica.slices), 1.0), MAX_EMA_PERIODS)
+            self._ema[span].lerp_(replica.base[span], 1.0 / num_periods)
         return outcome
 
     def snapshot(self) -> bytes:
@@ -187,23 +224,25 @@ class TrainingState(ABC):
     def is_near(self, weights: Mapping[str, Tensor]) -> bool:
         """Whether `weights` are as near to our own as those of a usual partner."""
         norm = float(torch.linalg.vector_norm(self.replica.base))
-        return self.distance(weights) * norm <= self.replica.admission.limit(0.0)
+        return self.distance(weights) * norm <= self.replica.usual_distance
 
     def adopt(self, weights: Mapping[str, Tensor], round: int) -> None:
         """Continue from another peer's weights in `round`. The optimizer state is reset, and the training of the current
         round is discarded."""
         for name, view in self.flat.views(self.replica.base).items():
             view.copy_(weights[name])
-        self.replica.start_from(self.replica.base)
+        with self._changing(ALL_WEIGHTS):
+            self.replica.start_from(self.replica.base)
         if self._ema is not None:
             self._ema.copy_(self.replica.base)
         self._reset_optimizer()
         self.round = round
-        self.tokens_in_round = 0
 
-    def checkpoint(self, batches: RoundBatches | None) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Everything needed to continue later: tensors, and a JSON-compatible dict with the other values."""
-        tensors = {f"replica.{key}": value for key, value in self.replica.state_dict().items()}
+        self._load_theta(ALL_WEIGHTS)
+        averaging, histories = self.replica.state_dict()
+        tensors = {f"replica.{key}": value for key, value in averaging.items()}
         tensors["theta"] = self.flat.theta
         if self._ema is not None:
             tensors["mean"] = self._ema
@@ -212,15 +251,10 @@ class TrainingState(ABC):
         meta = {
             "round": self.round,
             "steps_in_round": self.steps_in_round,
-            "tokens_in_round": self.tokens_in_round,
             "tokens": self.tokens,
             "is_shared": self.is_shared,
             "least_noise": self.least_noise,
-            # Before the first step of a round, `batches` may still belong to the previous round.
-            "cursor": batches.cursor if batches is not None and self.steps_in_round else None,
-            "admission": self.replica.admission.state_dict(),
-            "swarm_size": self.replica.swarm_size.state_dict(),
-            "public_partners": self.replica.public_partners.state_dict(),
+            "replica": histories,
             "num_rollbacks": self.num_rollbacks,
         }
         return tensors, meta
@@ -250,13 +284,10 @@ class TrainingState(ABC):
         Raises:
             KeyError, ValueError, RuntimeError: the checkpoint belongs to another model.
         """
-        self.replica.load_state_dict(
-            {key.removeprefix("replica."): value for key, value in tensors.items() if key.startswith("replica.")}
-        )
-        self.replica.admission.load_state_dict(meta["admission"])
-        self.replica.swarm_size.load_state_dict(meta["swarm_size"])
-        self.replica.public_partners.load_state_dict(meta["public_partners"])
-        self.flat.theta.copy_(tensors["theta"])
+        averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}
+        self.replica.load_state_dict(averaging, meta["replica"])
+        with self._changing(ALL_WEIGHTS):
+            self.flat.theta.copy_(tensors["theta"])
         if self._ema is not None:
             self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
         if not self._momentum:  # `StatelessOptimizer` has no state, even if the checkpoint contains one
@@ -264,7 +295,6 @@ class TrainingState(ABC):
         self.count_earlier(meta)
         self.round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
-        self.tokens_in_round = int(meta["tokens_in_round"])
         self.is_shared = bool(meta["is_shared"])
 
     def _restore_optimizer(self, tensors: Mapping[str, Tensor]) -> None:

@@ -12,16 +12,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 import torch
 from torch import Tensor
 
-from model.data.batches import RoundBatches, heldout_batches, heldout_by_source
+from model.data.batches import Windows, heldout_batches, heldout_by_source
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.transformer import Transformer
 from node.machine.compute import is_out_of_memory
+from node.training.step_size import choose_step_size
 from node.training.training_state import StepStats, TrainingState
 from protocol.manifest import Manifest
 
-SAMPLE_TOKENS = 2048
-"""The loss check of weights that are far from this peer's uses at most this many tokens, or half a training step."""
+MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
+SAMPLE_SHARE = 0.1
+"""Within those limits, a loss check uses this share of the tokens that the peer trains on in a round. Three checks then take
+about a tenth of a round."""
 
 
 class WholeTrainer(TrainingState):
@@ -32,15 +35,20 @@ class WholeTrainer(TrainingState):
         keeps_ema: see `Recipe`.
     """
 
+    adds_noise = False
+    """Whether steps are protected by noise. Their sequences must then come from `Windows.draw_secretly`."""
+
     def __init__(
         self, manifest: Manifest, model: Transformer, *, heldout: Tokens, keeps_ema: bool, saves_memory: bool = False
     ) -> None:
         super().__init__(manifest, model, saves_memory=saves_memory)
         if keeps_ema:
             self._ema = self.replica.base.clone()
+        self.sample_tokens = MIN_SAMPLE_TOKENS
+        """The tokens of a loss check, but it has at least one sequence."""
         self._heldout = heldout_by_source(heldout, manifest.data)
-        self._batches: RoundBatches | None = None
-        """Those of the last step."""
+        self.text: Windows | None = None
+        """The text that this peer is reading. The loss check takes its sample from it."""
 
     @property
     @abstractmethod
@@ -56,10 +64,8 @@ class WholeTrainer(TrainingState):
         """Measure which dtype is the fastest, if this trainer has a choice."""
 
     @abstractmethod
-    def step(
-        self, batches: RoundBatches, *, must_pause: Callable[[], bool] = lambda: False
-    ) -> Iterator[StepStats | None]:
-        """One inner step on the next sequences of `batches`.
+    def step(self, sequences: Tensor, *, must_pause: Callable[[], bool] = lambda: False) -> Iterator[StepStats | None]:
+        """One inner step on any number of sequences, int64 [B, T + 1].
 
         On a slow machine a step can take minutes. So this pauses and yields None soon after `must_pause()` has become
         true. During a pause, the weights may be packed and averaged. If this peer takes over other weights meanwhile, the
@@ -69,6 +75,11 @@ class WholeTrainer(TrainingState):
             OutOfMemoryError: there is not enough memory for a single sequence, and the step can be repeated.
             UserError: the same, but it cannot be repeated.
         """
+
+    def fit_step_size(self, *, tokens_per_s: float, num_rounds: float) -> None:
+        self.step_size = choose_step_size(self.manifest, tokens_per_s=tokens_per_s, num_rounds=num_rounds)
+        affordable = int(SAMPLE_SHARE * tokens_per_s * self.manifest.sync.round_s)
+        self.sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
 
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float:
         return LossSum.total(self.evaluate_sources(weights).values()).mean
@@ -81,24 +92,36 @@ class WholeTrainer(TrainingState):
         with contextlib.nullcontext() if weights is None else self._using(weights):
             return {name: self._loss(split(tokens)) for name, tokens in self._heldout.items()}
 
-    def _sample_loss(self, weights: Tensor) -> float | None:
+    def _sample_loss(self, span: slice, values: Tensor) -> float | None:
         """The loss on random sequences of this peer's text.
 
         The seed is a hash of our exact weights. Partners receive them only rounded, so they cannot predict the sequences.
         """
-        if self._batches is None:
+        if self.text is None:
             return None
-        inner = self.manifest.inner
-        num_sequences = max(1, min(inner.step_sequences // 2, SAMPLE_TOKENS // inner.sequence_tokens))
-        seed = int.from_bytes(hashlib.sha256(self.replica.base[:1024].numpy().tobytes()).digest(), "big")
-        sample = self._batches.sample(num_sequences, seed=seed)
+        num_sequences = max(1, self.sample_tokens // self.manifest.inner.sequence_tokens)
+        seed = int.from_bytes(hashlib.sha256(self.replica.base[span][:1024].numpy().tobytes()).digest(), "big")
+        sample = self.text.sample(num_sequences, seed=seed)
         try:
-            with self._using(self.flat.views(weights)):
+            with self._using_slice(span, values):
                 return self._loss(torch.split(sample, self._batch_sequences)).mean
         except RuntimeError as error:
             if is_out_of_memory(error):  # another program has taken it
                 return None
             raise
+
+    @contextlib.contextmanager
+    def _using_slice(self, span: slice, values: Tensor) -> Iterator[None]:
+        """Use other values for θ[span] inside the block. Only this slice is copied."""
+        theta = self.flat.theta[span]
+        with self._changing(span):
+            own = theta.to("cpu", copy=True)
+            try:
+                theta.copy_(values)
+                self._store_theta(span)
+                yield
+            finally:
+                theta.copy_(own)
 
     @property
     @abstractmethod

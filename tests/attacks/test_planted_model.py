@@ -5,7 +5,7 @@ import torch
 
 from averaging.admission import CLIP_FACTOR
 from averaging.public_partners import PROBATION_ROUNDS
-from averaging.replica import MAX_PUBLIC_SHARE, RemoteUpdate
+from averaging.slice import MAX_PUBLIC_SHARE, RemoteUpdate, Update
 from kernels import lattice
 from node.training.trainer import Trainer
 from protocol.identity import PeerId
@@ -15,25 +15,26 @@ from tests.node.training.trainers import batches_of, step, trainer_of
 NUM_ROUNDS = 12
 
 
-def victim_and_planted(run: Run) -> tuple[Trainer, torch.Tensor, float]:
-    """A trainer that has just packed its weights after many rounds with an honest partner, the attacker's weights, and the
-    distance that the trainer has moved in this round."""
+def victim_and_planted(run: Run) -> tuple[Trainer, Update, torch.Tensor, float]:
+    """A trainer that has just packed its weights after many rounds with an honest partner, its update, the attacker's
+    weights, and the distance that the trainer has moved in this round."""
     signed, store = changed(run, sync__total_rounds=0, inner__lr=0.003, inner__step_sequences=16)
     peers = [trainer_of(signed.manifest, store) for _ in range(3)]
     batches = [batches_of(signed.manifest, store, seed=seed) for seed in range(3)]
 
+    packed: dict[int, Update] = {}
+
     def train(number: int, round: int) -> RemoteUpdate:
-        peers[number].position = round + 1.0
         for _ in range(3):
             step(peers[number], batches[number])
-        update = peers[number].end_round(round + 1)
+        update = packed[number] = peers[number].end_round(round + 1)
         payload = memoryview(bytearray(update.payload))
         return RemoteUpdate(peer=PeerId(f"peer{number}"), round=round, tokens=update.tokens, payload=payload)
 
     for round in range(NUM_ROUNDS):
         first, second = train(0, round), train(1, round)
-        peers[0].apply([second])
-        peers[1].apply([first])
+        peers[0].apply(packed[0], [second])
+        peers[1].apply(packed[1], [first])
     victim, _, attacker = peers
     attacker.flat.theta.copy_(victim.replica.base)
     optimizer = torch.optim.Adam(attacker.model.parameters(), lr=3e-3)
@@ -44,30 +45,31 @@ def victim_and_planted(run: Run) -> tuple[Trainer, torch.Tensor, float]:
         optimizer.step()
     start = victim.replica.base.clone()
     train(0, NUM_ROUNDS)
-    return victim, attacker.flat.theta.detach(), float((victim.replica.base - start).norm())
+    return victim, packed[0], attacker.flat.theta.detach(), float((victim.replica.base - start).norm())
 
 
 @pytest.mark.parametrize(("num_partners", "is_new"), [(1, True), (1, False), (50, False)])
 def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_the_way(
     run: Run, num_partners: int, is_new: bool
 ) -> None:
-    victim, planted, motion = victim_and_planted(run)
+    victim, own, planted, motion = victim_and_planted(run)
     replica, before = victim.replica, victim.replica.base.clone()
     planted = before + (planted - before) * (4 * motion / (planted - before).norm())  # farther ones are often refused
     widest = float(lattice.in_blocks(planted - before).square().mean(1).sqrt().max())
     payload = lattice.encode(planted, torch.full((lattice.num_blocks(planted.numel()),), widest))
     peers = [PeerId(f"sybil{number}") for number in range(num_partners)]
     for _ in range(1 if is_new else PROBATION_ROUNDS + 1):
-        replica.public_partners.begin_round(dict.fromkeys(peers, "forum"))
-    usual_limit = replica.admission.limit(motion)
+        replica.slices[0].public_partners.begin_round(dict.fromkeys(peers, "forum"))
+    usual_limit = replica.slices[0].admission.limit(motion)
     data = payload.numpy().tobytes()
     victim.apply(
+        own,
         [
             RemoteUpdate(
                 peer=peer, round=NUM_ROUNDS, tokens=2**62, payload=memoryview(bytearray(data)), is_trusted=False
             )
             for peer in peers
-        ]
+        ],
     )
     moved = float((replica.base - before).norm())
     assert (moved == 0.0) == is_new

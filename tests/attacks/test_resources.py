@@ -23,7 +23,7 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.slots import Member
 from protocol.transport import MAX_STREAMS, Stream, Transport
 from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
-from tests.averaging.swarm import RUN, make_update, open_swarm
+from tests.averaging.swarm import RUN, limits, make_update, open_swarm
 from tests.protocol.nodes import echo, transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, record, ticket, virtual
 
@@ -121,7 +121,7 @@ async def test_a_key_that_was_searched_for_a_high_priority_does_not_become_the_p
                         make_update(peer, round=round),
                         candidates=present if peer != ground else [victim],
                         members=members,
-                        deadline_s=asyncio.get_running_loop().time() + 30.0,
+                        limits=limits(30.0),
                     )
                     for peer in present
                 )

@@ -1,13 +1,14 @@
 """Replicas that exchange without a network. Random noise stands for their training progress."""
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from averaging.admission import Admission, Verdict
-from averaging.replica import Outcome, RemoteUpdate, Replica, Update
+from averaging.slice import Outcome, RemoteUpdate, Slice, Update
+from averaging.swarm_size import SwarmSize
 from protocol.identity import PeerId
 
 NUMEL = 16 * 256 + 50
@@ -34,27 +35,48 @@ class TrustingAdmission(Admission):
         return super().token_shares(own, claims, proven=claims.keys())
 
 
-def new_replica(theta: Tensor | None = None, *, trusts_all: bool = True) -> Replica:
+class OneSlice(Slice):
+    """The replica of a model with a single slice."""
+
+    def __init__(
+        self, theta: Tensor, *, admission: Admission, loss: Callable[[Tensor], float | None] = lambda weights: None
+    ) -> None:
+        super().__init__(
+            theta,
+            base=theta.to("cpu", torch.float32, copy=True),
+            admission=admission,
+            loss=loss,
+            swarm_size=SwarmSize(),
+            num_slices=1,
+        )
+
+    def average(self, partners: Sequence[RemoteUpdate]) -> Outcome:
+        """`apply` for the update that was packed last."""
+        assert self._packed is not None
+        return self.apply(self._packed, partners)
+
+
+def new_replica(theta: Tensor | None = None, *, trusts_all: bool = True) -> OneSlice:
     """A replica with the weights `theta`; without them, all replicas start from the same weights."""
     admission = TrustingAdmission() if trusts_all else Admission()
-    return Replica(noise(0, 0.02) if theta is None else theta, admission=admission)
+    return OneSlice(noise(0, 0.02) if theta is None else theta, admission=admission)
 
 
-def train(replica: Replica, seed: int, scale: float = 1e-3) -> Tensor:
+def train(replica: OneSlice, seed: int, scale: float = 1e-3) -> Tensor:
     """Change the weights as inner steps would, and return the change."""
     progress = noise(seed, scale, replica.theta.numel())
     replica.theta.add_(progress)
     return progress
 
 
-def train_all(replicas: Sequence[Replica], round: int, scale: float = 1e-3) -> None:
+def train_all(replicas: Sequence[OneSlice], round: int, scale: float = 1e-3) -> None:
     """Train each replica. Half of the progress is the same for all replicas, the other half is different."""
     for number, replica in enumerate(replicas):
         train(replica, 10**6 + round, scale * 0.5**0.5)
         train(replica, 100 * round + number, scale * 0.5**0.5)
 
 
-def packed(replica: Replica, number: int, *, round: int = 0, tokens: int = 100) -> RemoteUpdate:
+def packed(replica: OneSlice, number: int, *, round: int = 0, tokens: int = 100) -> RemoteUpdate:
     """Pack the replica's update, and return it as partners receive it."""
     update: Update = replica.pack(round=round, tokens=tokens)
     return RemoteUpdate(
@@ -62,29 +84,29 @@ def packed(replica: Replica, number: int, *, round: int = 0, tokens: int = 100) 
     )
 
 
-def exchange(replicas: Sequence[Replica], *, tokens: Sequence[int] | None = None) -> list[Outcome]:
+def exchange(replicas: Sequence[OneSlice], *, tokens: Sequence[int] | None = None) -> list[Outcome]:
     """One round in which all replicas are partners."""
     counts = tokens or [100] * len(replicas)
     updates = [packed(each, number, tokens=counts[number]) for number, each in enumerate(replicas)]
-    return [replica.apply(updates[:own] + updates[own + 1 :]) for own, replica in enumerate(replicas)]
+    return [replica.average(updates[:own] + updates[own + 1 :]) for own, replica in enumerate(replicas)]
 
 
-def exchange_in_pairs(replicas: Sequence[Replica], generator: torch.Generator) -> list[Outcome]:
+def exchange_in_pairs(replicas: Sequence[OneSlice], generator: torch.Generator) -> list[Outcome]:
     """One round in random pairs. With an odd number of replicas, one has no partner."""
     order = torch.randperm(len(replicas), generator=generator).tolist()
     updates = [packed(replica, number) for number, replica in enumerate(replicas)]
     outcomes = []
     for place, number in enumerate(order):
         partner = order[place ^ 1 : (place ^ 1) + 1]
-        outcomes.append(replicas[number].apply([updates[other] for other in partner]))
+        outcomes.append(replicas[number].average([updates[other] for other in partner]))
     return outcomes
 
 
-def spread(replicas: Sequence[Replica]) -> float:
+def spread(replicas: Sequence[OneSlice]) -> float:
     """Distance of all replicas from their mean."""
     weights = torch.stack([replica.base for replica in replicas]).double()
     return float((weights - weights.mean(0)).norm())
 
 
-def mean_weights(replicas: Sequence[Replica]) -> Tensor:
+def mean_weights(replicas: Sequence[OneSlice]) -> Tensor:
     return torch.stack([replica.base for replica in replicas]).double().mean(0)

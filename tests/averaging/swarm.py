@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
-from averaging.averager import Averager
+from averaging.averager import Averager, ExchangeLimits
 from averaging.exchange import PROTOCOL, Ack, Answer, Contribution, Exchange, Offer, Propose, Terms, payload_hash
-from averaging.replica import Update
+from averaging.slice import Update
 from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
@@ -33,6 +33,14 @@ def make_update(peer: PeerId, *, round: int = ROUND, num_bytes: int = PAYLOAD_BY
     return Update(round=round, tokens=1000 + round, payload=memoryview(payload))
 
 
+def limits(seconds: float, *, num_rounds: int = 1) -> ExchangeLimits:
+    """Limits for a round of this length that begins now, whose transfers may last `num_rounds`."""
+    now_s = asyncio.get_running_loop().time()
+    return ExchangeLimits(
+        search_deadline_s=now_s + seconds, transfer_deadline_s=now_s + num_rounds * seconds, round_s=abs(seconds)
+    )
+
+
 class Averagers:
     """Averagers, followed by peers that have only a transport. Peers are numbered from 0."""
 
@@ -45,7 +53,7 @@ class Averagers:
         self.speeds: dict[PeerId, float] = {}
 
     async def meet(
-        self, number: int, *, round: int = ROUND, deadline_s: float = 60.0, at_s: float = 0.0
+        self, number: int, *, round: int = ROUND, deadline_s: float = 60.0, at_s: float = 0.0, num_rounds: int = 1
     ) -> list[ExchangeResult]:
         """Run one peer's exchanges of a round, with all peers as candidates.
 
@@ -53,12 +61,12 @@ class Averagers:
             number: the peer.
             deadline_s: how long the exchanges may take.
             at_s: how long to wait before they begin.
+            num_rounds: transfers may take this many times as long.
         """
         await asyncio.sleep(at_s)
         update = make_update(self.ids[number], round=round, num_bytes=self.num_bytes)
-        deadline_s += asyncio.get_running_loop().time()
         return await self.averagers[number].exchange(
-            update, candidates=self.ids, deadline_s=deadline_s, speeds=self.speeds
+            update, candidates=self.ids, limits=limits(deadline_s, num_rounds=num_rounds), speeds=self.speeds
         )
 
     async def exchange(self, number: int, **options: Any) -> ExchangeResult:
@@ -111,6 +119,7 @@ async def open_swarm(
     partners: int = 1,
     num_optional: int = 0,
     num_silent: int = 0,
+    num_slices: int = 1,
 ) -> AsyncIterator[Averagers]:
     """Running averagers; the last `num_silent` peers have only a transport."""
     swarm = Averagers(network or MemoryNetwork(link=LinkSpec(latency_s=latency_s)), num_peers, num_bytes)
@@ -123,7 +132,7 @@ async def open_swarm(
                     transport=transport,
                     identity=identity,
                     run=RUN,
-                    payload_bytes=num_bytes,
+                    num_slices=num_slices,
                     partners=partners,
                     num_optional=num_optional,
                 )
@@ -159,10 +168,10 @@ class Actor:
     @property
     def contribution(self) -> Contribution:
         digest = payload_hash(self.update.payload).digest()
-        return Contribution(turn=self.update.round, tokens=self.update.tokens, digest=digest)
+        return Contribution(turn=self.update.round, tokens=self.update.tokens, num_bytes=PAYLOAD_BYTES, digest=digest)
 
     def exchange_with(self, partner: PeerId) -> Exchange:
-        terms = Terms(run=RUN, payload_bytes=PAYLOAD_BYTES, max_lag=1)
+        terms = Terms(run=RUN, turns_per_round=1)
         return Exchange(terms=terms, identity=self.identity, partner=partner)
 
     async def propose(self, to: PeerId) -> None:

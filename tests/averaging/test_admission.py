@@ -15,9 +15,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from averaging.admission import HISTORY, MAX_REMEMBERED_PEERS, RECENT_MEETINGS, Admission, Verdict
-from averaging.replica import Replica
 from protocol.identity import PeerId
-from tests.averaging.replicas import TrustingAdmission, packed
+from tests.averaging.replicas import OneSlice, TrustingAdmission, packed
 
 ANN = PeerId("ann")
 
@@ -264,7 +263,7 @@ class AttackedReplicas:
         self._random = torch.Generator().manual_seed(0)
         start = self._noise() / NOISE
         self.replicas = [
-            Replica(
+            OneSlice(
                 start.clone(),
                 admission=TrustingAdmission() if trusts_all else Admission(),
                 loss=lambda weights: float(weights[: NUMEL // 2].norm()) if measures else None,
@@ -295,7 +294,7 @@ class AttackedReplicas:
         claims = [100 if number < self.num_honest else 2**62 for number in pair]
         updates = [packed(self.replicas[number], number, tokens=claims[place]) for place, number in enumerate(pair)]
         for number, update in zip(pair, updates, strict=True):
-            outcome = self.replicas[number].apply([each for each in updates if each is not update])
+            outcome = self.replicas[number].average([each for each in updates if each is not update])
             if max(pair) < self.num_honest:
                 self.kinds[-1][outcome.kind] += 1
 

@@ -23,7 +23,8 @@ from protocol.simulated.streams import MemoryStream
 from protocol.transport import Stream
 from protocol.wire import read_message, write_message
 from tests.averaging.matchings import greedy_matching
-from tests.averaging.swarm import RUN, Actor, identities, make_update, open_swarm
+from tests.averaging.replicas import new_replica, train
+from tests.averaging.swarm import RUN, Actor, identities, limits, make_update, open_swarm
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import Log, offenders, stall, virtual
 from tests.protocol.uplinks import SharedUplinks
@@ -79,7 +80,7 @@ class TestPairs:
                 for number in (0, 1):
                     group.create_task(
                         swarm.averagers[number].exchange(
-                            make_update(swarm.ids[number]), candidates=swarm.ids[:2], deadline_s=60.0
+                            make_update(swarm.ids[number]), candidates=swarm.ids[:2], limits=limits(60.0)
                         )
                     )
             late = await swarm.exchange(2)
@@ -220,6 +221,52 @@ class TestSlowLinks:
             assert max(counts) > 1
 
 
+class TestSlices:
+    @virtual
+    async def test_peers_in_neighbouring_rounds_do_not_mix_their_slices_and_the_faster_one_waits(self) -> None:
+        async with open_swarm(2, num_slices=3) as swarm:
+            ahead = asyncio.create_task(swarm.meet(0, round=6))
+            assert outcomes([await swarm.meet(1, round=5)]) == {"alone": 1}
+            results = [await swarm.meet(1, round=6, at_s=5.0), await ahead][::-1]
+            assert len(swarm.pairs(results, rounds={0: 6, 1: 6})) == 1
+
+    @pytest.mark.parametrize("num_slices", [4, 5, 6])
+    @pytest.mark.parametrize("payload_s", [70.0, 150.0])
+    @virtual
+    async def test_a_peer_that_needs_several_rounds_for_a_payload_averages_every_slice_and_stops_no_other_peer(
+        self, num_slices: int, payload_s: float, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("protocol.wire.MIN_BYTES_PER_S", 10.0)  # as the payload is much smaller than a real one
+        slow, num_rounds = identities(1)[0].peer_id, 8 * num_slices
+        network = SharedUplinks(lambda peer: 1e5 / (payload_s if peer == slow else 1.0), latency_s=0.01)
+        async with open_swarm(6, network=network, partners=2, num_slices=num_slices, num_bytes=10**5) as swarm:
+            meetings = (swarm.all_meet(round=round, at_s=60.0 * round, num_rounds=4) for round in range(num_rounds))
+            rounds = await asyncio.gather(*meetings)
+        own = {round: outcomes(results[:1]) for round, results in enumerate(rounds) if results[0] and round >= 8}
+        assert all(each == {"averaged": 1} for each in own.values())
+        assert {round % num_slices for round in own} == set(range(num_slices))
+        assert len(own) <= num_rounds / 2
+        assert all(of for results in rounds[8:] for of in results[1:]), "no other peer sits out a round"
+
+
+@virtual
+async def test_a_slow_peer_encodes_its_weights_so_that_a_fast_one_can_read_them_at_their_first_meeting() -> None:
+    fast, slow = new_replica(), new_replica()
+    train(fast, 1, scale=1e-2)
+    train(slow, 2, scale=1e-4)
+    updates = [each.pack(round=0, tokens=100) for each in (fast, slow)]
+    async with open_swarm(2) as swarm:
+        pairs = zip(swarm.averagers, updates, strict=True)
+        results = await asyncio.gather(
+            *(averager.exchange(update, candidates=swarm.ids, limits=limits(60.0)) for averager, update in pairs)
+        )
+    distance = (fast.theta - slow.theta).norm()
+    for replica, (result,) in zip((fast, slow), results, strict=True):
+        assert result.remote is not None
+        assert replica.average([result.remote]).unreadable_share == 0.0
+    assert (fast.theta - slow.theta).norm() < 0.7 * distance
+
+
 class TestNetworkFaults:
     @virtual
     async def test_a_candidate_that_never_starts_its_exchange_costs_the_time_until_the_deadline(self) -> None:
@@ -351,17 +398,16 @@ async def test_of_three_peers_two_average_and_one_is_alone(tmp_path: Path, caplo
             known = await transports[0].addresses() if transports else []
             transport = await stack.enter_async_context(transport_in(home, initial_peers=known))
             identity = Identity.load(home / "key")
-            averager = Averager(transport=transport, identity=identity, run=RUN, payload_bytes=NUM_BYTES)
+            averager = Averager(transport=transport, identity=identity, run=RUN)
             transports.append(transport)
             averagers.append(await stack.enter_async_context(averager))
         for transport in transports:
             await transport.addresses()  # returns when its daemon accepts streams of the exchange protocol
         ids = [transport.peer_id for transport in transports]
-        deadline_s = asyncio.get_running_loop().time() + 600.0
         async with asyncio.TaskGroup() as group:
             tasks = [
                 group.create_task(
-                    averager.exchange(make_update(peer, num_bytes=NUM_BYTES), candidates=ids, deadline_s=deadline_s)
+                    averager.exchange(make_update(peer, num_bytes=NUM_BYTES), candidates=ids, limits=limits(600.0))
                 )
                 for peer, averager in zip(ids, averagers, strict=True)
             ]

@@ -25,13 +25,13 @@ from protocol.errors import ProtocolError
 from protocol.identity import Identity, RunId
 from protocol.wire import Message
 
-TERMS = Terms(run=RunId("ab" * 32), payload_bytes=8, max_lag=1)
+TERMS = Terms(run=RunId("ab" * 32), turns_per_round=1)
 ALICE, BOB, MALLORY = (Identity.generate(seed * 32) for seed in (b"a", b"b", b"m"))
 PAYLOAD_A, PAYLOAD_B = b"alice's1", b"bob's 22"
 
 
 def contribution(payload: bytes, *, turn: int = 5) -> Contribution:
-    return Contribution(turn=turn, tokens=100, digest=payload_hash(payload).digest())
+    return Contribution(turn=turn, tokens=100, num_bytes=8, digest=payload_hash(payload).digest())
 
 
 def feed(exchange: Exchange, payload: bytes) -> None:

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from averaging.exchange import Terms
 from averaging.pairing import Accept, Action, CallPeer, Matcher, Phase, Reject, StayAlone, Withdraw, priority, speed_gap
-from protocol.identity import PeerId
+from protocol.identity import PeerId, RunId
 from tests.averaging.matchings import SEED, greedy_matching
 
 A, B, C, D = (PeerId(name) for name in "abcd")
@@ -20,7 +21,12 @@ def ranking(turn: int, me: PeerId, candidates: Iterable[PeerId]) -> list[PeerId]
 
 
 def matcher(me: PeerId, candidates: list[PeerId], *, turn: int = 5, lag: int = 1) -> Matcher:
-    return Matcher(me=me, turn=turn, candidates=dict.fromkeys(candidates, 0), seed=SEED, max_lag=lag)
+    return Matcher(
+        me=me,
+        turn=turn,
+        candidates=dict.fromkeys(candidates, 0),
+        terms=Terms(run=RunId(SEED.decode()), turns_per_round=lag),
+    )
 
 
 def started(me: PeerId, candidates: list[PeerId], *, turn: int = 5) -> tuple[Matcher, PeerId]:
@@ -163,7 +169,9 @@ class Network:
         self.matchers: dict[PeerId, Matcher] = {}
         for me, turn in turns.items():
             candidates = {peer: (gaps or {}).get((me, peer), 0) for peer in peers}
-            self.matchers[me] = Matcher(me=me, turn=turn, candidates=candidates, seed=SEED, max_lag=lag)
+            self.matchers[me] = Matcher(
+                me=me, turn=turn, candidates=candidates, terms=Terms(run=RunId(SEED.decode()), turns_per_round=lag)
+            )
         self.numbers = itertools.count()
         self.queues: dict[int, list[tuple[PeerId, str, PeerId, tuple[object, ...]]]] = {}
         self.streams: dict[tuple[PeerId, PeerId], int] = {}  # (proposer, candidate) → open stream of the proposal

@@ -11,7 +11,7 @@ from protocol.errors import StreamClosedError
 from protocol.identity import PeerId, RunId
 from protocol.simulated.network import MemoryTransport
 from protocol.wire import read_message, write_message
-from tests.averaging.swarm import RUN, Actor, Averagers, against, identities, make_update, open_swarm
+from tests.averaging.swarm import RUN, Actor, Averagers, against, identities, limits, make_update, open_swarm
 from tests.protocol.samples import Log, offenders, stall, virtual
 
 
@@ -34,7 +34,7 @@ class TestProposals:
             swarm.transports[1].handle(PROTOCOL, stall)
             async with asyncio.TaskGroup() as group:
                 update = make_update(swarm.ids[0])
-                group.create_task(swarm.averagers[0].exchange(update, candidates=swarm.ids[:2], deadline_s=5.0))
+                group.create_task(swarm.averagers[0].exchange(update, candidates=swarm.ids[:2], limits=limits(5.0)))
                 await asyncio.sleep(0.5)
                 assert (await ask(swarm, 2)).reason == "unknown"
             assert (await ask(swarm, 1)).reason == "passed"
@@ -98,9 +98,9 @@ class TestProposals:
                 self.held.remove(proposal)
 
         async with open_swarm(2, latency_s=0.0, num_silent=2) as swarm:
-            terms, watcher = Terms(run=RUN, payload_bytes=8, max_lag=1), Watcher()
+            terms, watcher = Terms(run=RUN, turns_per_round=1), Watcher()
             proposals = Proposals(terms=terms, identity=swarm.identities[0])
-            proposals.attach(watcher, candidates=swarm.ids)  # stands in for a search
+            proposals.attach(watcher, turn=5, candidates=swarm.ids)  # stands in for a search
             swarm.transports[0].handle(PROTOCOL, proposals.serve)
             async with await swarm.transports[1].open(swarm.ids[0], PROTOCOL) as stream:
                 await write_message(stream, Propose(run=RUN, turn=5, expected_turn=5, speed_gap=0, nonce=bytes(16)))

@@ -10,7 +10,7 @@ tests/benchmarks/attack_runs/attackers.py. The last line is one JSON object:
                        `attacks_accepted` (the attackers' share of the updates that honest peers used), and the next two
     honest_refused     share of the honest peers' updates that honest peers refused; the largest of all rows
     check_share        computation for loss checks divided by that for training; the largest of all rows. A check is a
-                       forward pass over half the tokens of a step, and training costs three forward passes.
+                       forward pass, and training costs three forward passes.
 """
 
 import tempfile
@@ -24,7 +24,7 @@ from tests.benchmarks.attack_runs.attackers import ATTACKS
 from tests.benchmarks.attack_runs.swarm import NUM_ATTACKERS, NUM_HONEST, AttackedSwarm
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.speedup_runs.peers import train_swarm
-from tests.benchmarks.speedup_runs.rows import Row
+from tests.benchmarks.speedup_runs.rows import FAST, Row
 from tests.benchmarks.speedup_runs.setup import Setup
 
 CLEAN = "clean"
@@ -35,18 +35,15 @@ def train(name: str) -> dict[str, float]:
     torch.set_num_threads(1)
     num_peers = NUM_HONEST + (0 if name == CLEAN else NUM_ATTACKERS)
     with tempfile.TemporaryDirectory() as folder:
-        setup = Setup(Row(steps=(8,) * num_peers), Path(folder))
+        setup = Setup(Row(speeds=(FAST,) * num_peers), Path(folder))
         swarm = AttackedSwarm(setup, ATTACKS.get(name))
         loss = train_swarm(swarm).loss
-    inner = setup.manifest.inner
     used, attacks = (each["averaged"] + each["clipped"] for each in (swarm.of_honest, swarm.of_attackers))
     row = {
         "loss": round(loss, 4),
         "honest_refused": round(swarm.of_honest["refused"] / (used + swarm.of_honest["refused"]), 4),
         "attacks_accepted": round(attacks / (used + attacks), 4),
-        "check_share": round(
-            swarm.num_checks * inner.step_sequences * inner.sequence_tokens / 2 / (3 * swarm.num_tokens), 4
-        ),
+        "check_share": round(swarm.checked_tokens / (3 * swarm.num_tokens), 4),
     }
     print(name, row, flush=True)
     return row

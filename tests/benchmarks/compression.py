@@ -54,7 +54,7 @@ SCRATCH_MODEL = {"hidden_size": 128, "num_layers": 4, "num_heads": 2, "num_kv_he
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M"
 PRETRAINED_SETTINGS = {
     "inner.sequence_tokens": 128,
-    "inner.warmup_rounds": 2.0,
+    "inner.warmup_steps": 2,
     "sync.partners": 0,
     "sync.total_rounds": 24,
     "pipeline.stages": 8,
@@ -125,7 +125,7 @@ def scratch(seed: int) -> dict[str, Line]:
     manifest = samples.manifest(
         name="scratch",
         model=FIELDS["model"] | SCRATCH_MODEL,
-        inner=FIELDS["inner"] | {"warmup_rounds": 30.0},
+        inner=FIELDS["inner"] | {"warmup_steps": 30},
         sync={"partners": 0, "total_rounds": SCRATCH_STEPS},
         pipeline={"stages": 4, "skip_ratio": 0.25, "microbatches": 3, "microbatch_sequences": 4},
         initial_state={"seed": seed, "sha256": "0" * 64},

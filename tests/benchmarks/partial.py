@@ -32,8 +32,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.data.batches import RoundBatches, heldout_batches
+from model.data.batches import Windows, heldout_batches
 from model.data.shards import Tokens
+from model.lr_schedule import lr_share
 from model.transformer import Stage
 from node.pipeline.codec import ActivationCodec
 from node.pipeline.routing import Holder, StageMap
@@ -67,7 +68,7 @@ FIELDS: dict[str, Any] = {
         "max_sequence_tokens": SEQUENCE_TOKENS,
     },
     # The best learning rate of 1e-3, 2e-3 and 4e-3, both for `full` and for 25 %, with a seed that is not reported.
-    "inner": {"lr": 2e-3, "warmup_rounds": 50.0, "sequence_tokens": SEQUENCE_TOKENS, "step_sequences": 12},
+    "inner": {"lr": 2e-3, "warmup_steps": 50, "sequence_tokens": SEQUENCE_TOKENS, "step_sequences": 12},
 }
 
 
@@ -119,7 +120,7 @@ def train(
     spec, seed = manifest.pipeline, manifest.initial_state.seed
     trainers = [StageTrainer(manifest, stage=stage, store=store) for stage in range(spec.stages)]
     codec = ActivationCodec.of_run(manifest)
-    source = RoundBatches(tokens, seed=1000 * seed, sequence_tokens=manifest.inner.sequence_tokens)
+    source = Windows(tokens, seed=1000 * seed, sequence_tokens=manifest.inner.sequence_tokens)
     visits, num_swapped, losses = [0] * spec.stages, 0, []
     for iteration, orders in zip(range(manifest.sync.total_rounds), paths(manifest, swaps=swaps), strict=False):
         iteration_losses = []
@@ -130,8 +131,10 @@ def train(
             for stage in order:
                 visits[stage] += 1
         losses.append(statistics.fmean(iteration_losses))
+        done = iteration / manifest.sync.total_rounds
+        share = lr_share(done, num_steps=iteration, warmup_steps=manifest.inner.warmup_steps)
         for trainer in trainers:
-            trainer.position = float(iteration)
+            trainer.lr_share = share
             trainer.step()
     num_tokens = source.cursor * manifest.inner.sequence_tokens
     known = {"tokens": num_tokens, "visits": visits, "swapped": num_swapped / visits[0], "train_losses": losses}

@@ -1,10 +1,10 @@
-"""How much sooner does a swarm reach a loss than its fastest peer alone? Real peers in virtual time, default settings.
+"""How much sooner does a swarm reach a loss than its fastest peer alone? Real peers in virtual time, on home links.
 
-    python -m tests.benchmarks.speedup [--json] [--full] [--rows NAME …] [--jobs 2] [--plot FILE]
+    python -m tests.benchmarks.speedup [--json] [--full] [--rows NAME …] [--seeds 1] [--jobs 2] [--plot FILE]
 
 A single peer trains 1, 2, 4 and 8 times as long as the swarms. A swarm's speed-up is the length at which that peer would
-reach the swarm's loss. It is interpolated linearly in the logarithm of the length, and extrapolated beyond 1 and 8.
-tests/benchmarks/speedup_runs/rows.py describes the swarms. The default rows take about ten minutes on two cores.
+reach the swarm's loss. It is interpolated linearly in the logarithm of the length, and extrapolated beyond the ends.
+tests/benchmarks/speedup_runs/rows.py describes the swarms. The default rows take about 22 minutes on two cores.
 
 The last line is one JSON object. `rows[name]` has `loss` (held-out, nats per token), `speedup` (null without the rows of
 the single peer), `bytes_per_peer` and `exchanges` (their number by outcome). With several seeds, these are means.
@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import Future, ProcessPoolExecutor, as_completed
 from dataclasses import replace
 from multiprocessing import get_context
 from pathlib import Path
@@ -25,34 +25,49 @@ from typing import Any
 import torch
 
 from tests.benchmarks.harness import arguments_for, finish
-from tests.benchmarks.speedup_runs.peers import train_peers
+from tests.benchmarks.speedup_runs.peers import RowSwarm, train_peers, train_swarm
 from tests.benchmarks.speedup_runs.references import train_diloco, train_synchronously
-from tests.benchmarks.speedup_runs.rows import DEFAULT, FULL, OTHER_SETTINGS, ROUNDS, SINGLE_PEER, Row
+from tests.benchmarks.speedup_runs.rows import CURVES, DEFAULT, FULL, PERIODS, PRETRAINED, Row
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 
-ALL_ROWS = SINGLE_PEER | FULL | OTHER_SETTINGS
-FULL_SEEDS = 3
+ALL_ROWS = {name: row for rows in (*CURVES.values(), FULL) for name, row in rows.items()}
 METHODS = {"peers": train_peers, "diloco": train_diloco, "synchronous": train_synchronously}
 PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers"}
 
 
-def train(row: Row) -> Result:
+def train(row: Row, pretrained: Path) -> Result:
     """Train one row on one core."""
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
-        return METHODS[row.method](Setup(row, Path(folder)))
+        return METHODS[row.method](Setup(row, Path(folder), pretrained=pretrained))
+
+
+def pretrain(target: Path) -> None:
+    """Write the model that some rows fine-tune into a new folder."""
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        setup = Setup(PRETRAINED, Path(folder))
+        train_swarm(swarm := RowSwarm(setup))
+        setup.export(swarm.weights(), target)
 
 
 def train_all(names: Sequence[str], *, num_seeds: int, jobs: int) -> dict[str, list[Result]]:
     """The results of these rows, one per seed. The longest runs start first, so that all cores finish together."""
     results: dict[str, list[Result]] = {name: [] for name in names}
     started_s = time.perf_counter()
-    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), max_tasks_per_child=1) as pool:
-        running = {
-            pool.submit(train, replace(ALL_ROWS[name], seed=seed)): name
-            for name in sorted(names, key=lambda name: -ALL_ROWS[name].relative_work)
-            for seed in range(num_seeds)
-        }
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), max_tasks_per_child=1) as pool,
+    ):
+        model = Path(folder) / "pretrained"
+        pretraining = pool.submit(pretrain, model) if any(ALL_ROWS[name].is_fine_tuning for name in names) else None
+        running: dict[Future[Result], str] = {}
+        for name in sorted(names, key=lambda name: -ALL_ROWS[name].relative_work):
+            if pretraining is not None and ALL_ROWS[name].is_fine_tuning:
+                pretraining.result()
+            running |= {
+                pool.submit(train, replace(ALL_ROWS[name], seed=seed), model): name for seed in range(num_seeds)
+            }
         for done in as_completed(running):
             results[running[done]].append(done.result())
             print(
@@ -71,10 +86,11 @@ def speedup(loss: float, single_losses: Sequence[float]) -> float:
 def summary(results: Mapping[str, Sequence[Result]]) -> dict[str, dict[str, Any]]:
     """The fields of each row."""
     losses = {name: statistics.fmean(each.loss for each in seeds) for name, seeds in results.items()}
-    single_losses = [losses[name] for name in SINGLE_PEER if name in losses]
     rows = {}
     for name, seeds in results.items():
-        is_comparable = len(single_losses) == len(SINGLE_PEER) and name not in OTHER_SETTINGS
+        curve = CURVES.get(ALL_ROWS[name].curve, {})
+        single_losses = [losses[each] for each in curve if each in losses]
+        is_comparable = len(single_losses) == len(curve) > 0
         exchanges = sum((Counter(each.exchanges) for each in seeds), Counter[str]())
         rows[name] = {
             "loss": round(losses[name], 4),
@@ -92,10 +108,12 @@ def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
     figure = Figure(figsize=(7.0, 3.4), layout="constrained")
     axes = figure.subplots()
     for name, label in PLOTTED.items():
-        rounds, losses = zip(*results[name][0].curve, strict=True)
-        (line,) = axes.plot(rounds, losses, marker=".")
-        axes.annotate(f"  {label}: {losses[-1]:.2f}", (rounds[-1], losses[-1]), color=line.get_color(), va="center")
-    axes.set(xlabel="time in rounds", ylabel="held-out loss", xlim=(0, 1.2 * ROUNDS), xticks=range(0, ROUNDS + 1, 20))
+        periods, losses = zip(*results[name][0].curve, strict=True)
+        (line,) = axes.plot(periods, losses, marker=".")
+        axes.annotate(f"  {label}: {losses[-1]:.2f}", (periods[-1], losses[-1]), color=line.get_color(), va="center")
+    axes.set(
+        xlabel="time in periods", ylabel="held-out loss", xlim=(0, 1.2 * PERIODS), xticks=range(0, PERIODS + 1, 20)
+    )
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(alpha=0.3)
     figure.savefig(path, dpi=130)
@@ -104,17 +122,18 @@ def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument(
-        "--full", action="store_true", help=f"also 32 peers, and {FULL_SEEDS} seeds; takes one to two hours"
-    )
+    parser.add_argument("--full", action="store_true", help="all rows; takes more than an hour")
+    parser.add_argument("--seeds", type=int, default=1, help="runs of each row")
     parser.add_argument("--rows", nargs="+", choices=list(ALL_ROWS), metavar="NAME", help=", ".join(ALL_ROWS))
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
     parser.add_argument("--plot", type=Path, help="draw the README's plot into this file")
     arguments = parser.parse_args()
-    names = arguments.rows or [*SINGLE_PEER, *(FULL if arguments.full else DEFAULT)]
+    swarms = FULL if arguments.full else DEFAULT
+    singles = {name: None for row in swarms.values() for name in CURVES.get(row.curve, {})}
+    names = arguments.rows or [*singles, *swarms]
     if arguments.plot and not PLOTTED.keys() <= set(names):
         parser.error(f"--plot needs the rows {', '.join(PLOTTED)}")
-    results = train_all(names, num_seeds=FULL_SEEDS if arguments.full else 1, jobs=arguments.jobs)
+    results = train_all(names, num_seeds=arguments.seeds, jobs=arguments.jobs)
     rows = summary(results)
     print(f"\n{'row':14}{'loss':>8}{'speed-up':>10}{'MB per peer':>13}  exchanges")
     for name, row in rows.items():

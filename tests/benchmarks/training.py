@@ -37,7 +37,7 @@ import torch
 from torch import Tensor
 
 from kernels import compiled
-from model.data.batches import RoundBatches
+from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
 from model.presets import PRESETS
 from node.machine.compute import reuse_freed_memory
@@ -116,16 +116,16 @@ def bare(folder: Path) -> Callable[[float], float]:
     assert manifest.data.index is not None
     shard, _ = ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries[0]
     tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)
-    batches = RoundBatches(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
+    batches = Windows(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
     micro_batch_size = PeerOptions().estimate_memory(manifest).micro_batch_size()
     trainer = Trainer(
         manifest, heldout=tokens, recipe=Recipe(dtypes=possible_dtypes("cpu"), micro_batch_size=micro_batch_size)
     )
-    [*trainer.step(batches)]
+    [*trainer.step(batches.next(trainer.step_size.sequences))]
     compiled.POLL_S, done = 0.0, threading.Event()
     with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda _: True).running(lambda _: done.set()):
         done.wait(timeout=600.0)  # compiling may fail
-    return lambda seconds: mean_s(lambda: [*trainer.step(batches)], seconds)
+    return lambda seconds: mean_s(lambda: [*trainer.step(batches.next(trainer.step_size.sequences))], seconds)
 
 
 # ---- the rival

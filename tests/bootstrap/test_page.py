@@ -171,6 +171,15 @@ async def test_the_page_says_when_the_node_cannot_be_reached(browser: BrowserCon
     await page.close()
 
 
+async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: dict[str, Any]) -> None:
+    swarm = full["swarm"] | {"epochs": 1.25, "run_left_s": None, "done_share": 0.4}
+    run = full["run"] | {"epochs": 3.0, "total_rounds": 0}
+    async with opened(browser, lambda: full | {"run": run, "swarm": swarm, "notices": ["Use `<b>it</b>`."]}) as page:
+        await expect(page.locator("#left")).to_have_text("On hold")
+        await expect(page.locator("#left-note")).to_contain_text("1.25 of 3 epochs")
+        await expect(page.locator("#notices code")).to_have_text("<b>it</b>")
+
+
 async def test_a_swarm_of_several_peers_fits_on_the_page(browser: BrowserContext, full: dict[str, Any]) -> None:
     async with opened(browser, lambda: full) as page:
         await expect(page.locator("#chart canvas")).to_be_visible()

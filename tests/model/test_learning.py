@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from model.data.batches import RoundBatches, heldout_batches
+from model.data.batches import Windows, heldout_batches
 from model.data.reading.stdlib import iter_stdlib
 from model.data.reading.text import sample_texts
 from model.data.shards import decode_tokens
@@ -28,7 +28,7 @@ def test_a_tiny_model_learns() -> None:
     tokenizer = Tokenizer(train_tokenizer(texts, config.vocab_size))
     dataset = build_dataset(texts, tokenizer, shard_tokens=1 << 18, heldout_tokens=4097)
     tokens = decode_tokens(b"".join(dataset.shards), config.vocab_size)
-    batches = RoundBatches(tokens, seed=1, sequence_tokens=64)
+    batches = Windows(tokens, seed=1, sequence_tokens=64)
     model = small_model(config)
     optimizer = build_optimizer(model, "adamw", weight_decay=0.1)
     start = heldout_loss(model, dataset.heldout)

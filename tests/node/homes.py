@@ -21,7 +21,7 @@ def left_home(folder: Path, run: Run, trainer: Trainer, *, num_checkpoints: int 
     for round in range(1, num_checkpoints + 1):
         trainer.round = round
         trainer.replica.base.add_(0.001)
-        tensors, meta = trainer.checkpoint(None)
+        tensors, meta = trainer.checkpoint()
         save_checkpoint(home.run(signed.manifest.run_id) / "checkpoints", tensors, meta, generation=round)
     return home
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from node.organiser.new_run import RunRequest, make_run
 from protocol.blobs import BlobStore
-from protocol.manifest import Manifest
+from protocol.manifest import PAYLOAD_BYTES_PER_WEIGHT, UPLINK_SHARE, Manifest
 from protocol.signed_manifest import SignedManifest
 from tests.model.shapes import spelled
 from tests.protocol.samples import ORGANISER
@@ -28,7 +28,7 @@ TINY: dict[str, Any] = {
     "inner.sequence_tokens": 16,
     "inner.optimizer": "adamw",  # needs less time than muon for such small matrices
     "inner.lr": 0.01,
-    "inner.warmup_rounds": 1.0,
+    "inner.warmup_steps": 3,
     "inner.step_sequences": 4,
     "sync.total_rounds": 6,
     "sync.round_s": 3.0,
@@ -94,3 +94,13 @@ def changed(run: Run, **settings: Any) -> Run:
         section, field = key.split("__")
         fields[section][field] = value
     return SignedManifest.sign(Manifest.model_validate(fields), ORGANISER), store
+
+
+def in_slices(run: Run, num_slices: int) -> Run:
+    """The same run, planned for an uplink so slow that it has this many slices."""
+    manifest = run[0].manifest
+    num_partners = 2 if manifest.sync.partners == "auto" else manifest.num_partners
+    round_bytes = num_partners * PAYLOAD_BYTES_PER_WEIGHT * manifest.num_trained_per_peer / (num_slices - 0.01)
+    sliced = changed(run, sync__uplink_mbit=8e-6 * round_bytes / (UPLINK_SHARE * manifest.sync.round_s))
+    assert sliced[0].manifest.num_slices == num_slices
+    return sliced

@@ -20,7 +20,7 @@ from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.invitations import Certificate, Kind, Ticket
 from protocol.manifest import Manifest
-from protocol.records import MAX_ROUND, PeerRecord
+from protocol.records import MAX_BLOCK, MAX_ROUND, LedgerState, PeerRecord
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from protocol.simulated.virtual_time import run_virtual
@@ -101,6 +101,9 @@ def record(own: Identity, **changes: Any) -> PeerRecord:
     return PeerRecord.model_validate(fields | changes)
 
 
+LARGEST_LEDGER = LedgerState(block=MAX_BLOCK, marks=b"\xff" * 128, warmup_steps=MAX_ROUND, last_round=MAX_ROUND)
+
+
 def largest_record(peer: Identity) -> PeerRecord:
     """A record of a peer without a pipeline stage, with every field as long as it may be."""
     note = {"round": MAX_ROUND, "partner": peer.peer_id, "outcome": "averaged", "seconds": 999_999.9}
@@ -116,6 +119,7 @@ def largest_record(peer: Identity) -> PeerRecord:
         addresses=["/" * 256] * 8,
         run_started_at_s=1e10 / 3,
         tokens_per_s=1e12,
+        ledger=LARGEST_LEDGER,
         train_loss=3.3,
         val_loss=3.3,
         val_round=MAX_ROUND,

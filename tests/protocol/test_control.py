@@ -11,7 +11,7 @@ from protocol.control import MAX_REVOKED, Approved, Control, Succession, pack_co
 from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity
 from protocol.records import MAX_ROUND, SnapshotRef
-from tests.protocol.samples import ORGANISER, RUN, damaged, fuzz, identity, manifest, ticket
+from tests.protocol.samples import LARGEST_LEDGER, ORGANISER, RUN, damaged, fuzz, identity, manifest, ticket
 
 MANIFEST = manifest(ORGANISER)
 HEIR = identity(1)
@@ -87,6 +87,6 @@ def test_the_largest_record_fits_into_a_message() -> None:
         "run": split.run_id,
         "succession": naming(HEIR, run=split.run_id),
         "revoked": [HEIR.peer_id] * MAX_REVOKED,
-        "approved": Approved(parts=[REF] * 64, loss=3.3),
+        "approved": Approved(parts=[REF] * 64, loss=3.3, ledger=LARGEST_LEDGER),
     }
     assert len(unpack_control(signed(**FULL | largest), split).revoked) == MAX_REVOKED

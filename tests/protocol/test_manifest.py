@@ -46,19 +46,19 @@ def test_by_default_a_peer_has_two_partners_and_up_to_four_if_they_fit_into_a_qu
 @fuzz
 @given(
     lr=st.floats(1e-9, 1.0),
-    warmup=st.floats(0.0, 1e6),
+    warmup=st.integers(0, 10**6),
     partners=st.integers(0, 16) | st.sampled_from(["all", "auto"]),
     seed=st.integers(0, 2**63 - 1),
     name=st.from_regex(r"[a-z0-9_-]{1,64}", fullmatch=True),
     template=st.text(),
 )
 def test_a_valid_manifest_is_read_back_from_toml_and_from_its_canonical_form(
-    lr: float, warmup: float, partners: int | str, seed: int, name: str, template: str
+    lr: float, warmup: int, partners: int | str, seed: int, name: str, template: str
 ) -> None:
     original = manifest(
         name=name,
         tokenizer={"blob": "00" * 32, "chat_template": template},
-        inner={"lr": lr, "sequence_tokens": 64, "step_sequences": 1, "warmup_rounds": warmup},
+        inner={"lr": lr, "sequence_tokens": 64, "step_sequences": 1, "warmup_steps": warmup},
         sync={"partners": partners},
         initial_state={"seed": seed, "sha256": "44" * 32},
     )

@@ -14,6 +14,7 @@ from protocol.directory import bucket_key
 from protocol.identity import Identity, RunId
 from protocol.invitations import Certificate, Invitation, Ticket
 from protocol.link import Link
+from protocol.records import LedgerState
 from protocol.transport import MAX_VALUE_BYTES
 from protocol.wire import MAX_MESSAGE_BYTES, encode_message, pack
 from tests.protocol.samples import RUN
@@ -36,7 +37,7 @@ def test_the_document_names_every_stream_and_the_right_limits() -> None:
 
 
 def test_the_document_names_every_field_of_invitations_and_control_records() -> None:
-    for message in (Invitation, Certificate, Ticket, Control, Succession, Approved):
+    for message in (Invitation, Certificate, Ticket, Control, Succession, Approved, LedgerState):
         assert [name for name in message.model_fields if f"`{name}`" not in TEXT] == []
 
 

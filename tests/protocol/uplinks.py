@@ -9,20 +9,19 @@ from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.streams import MemoryStream
 
-SLICE_S = 0.02
-"""A stream sends for this long before the next stream of the same peer has its turn."""
-
 
 class SharedUplinks(MemoryNetwork):
     """Limits the upload speed of each peer.
 
     Args:
         bytes_per_s: returns the upload speed of a peer.
+        turn_s: a stream sends for this long before the next stream of the same peer has its turn.
     """
 
-    def __init__(self, bytes_per_s: Callable[[PeerId], float], *, latency_s: float) -> None:
+    def __init__(self, bytes_per_s: Callable[[PeerId], float], *, latency_s: float, turn_s: float = 0.02) -> None:
         super().__init__(link=LinkSpec(latency_s=latency_s))
         self.bytes_per_s = bytes_per_s
+        self._turn_s = turn_s
         self._uplinks: defaultdict[PeerId, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def new_stream(self, caller: MemoryTransport, callee: MemoryTransport) -> tuple[MemoryStream, MemoryStream]:
@@ -36,9 +35,9 @@ class SharedUplinks(MemoryNetwork):
 
         async def write_slowly(data: bytes | memoryview) -> None:
             view, bytes_per_s = memoryview(data).cast("B"), self.bytes_per_s(writer)
-            slice_bytes = max(1, int(SLICE_S * bytes_per_s))
-            for start in range(0, len(view), slice_bytes):
-                piece = view[start : start + slice_bytes]
+            turn_bytes = max(1, int(self._turn_s * bytes_per_s))
+            for start in range(0, len(view), turn_bytes):
+                piece = view[start : start + turn_bytes]
                 async with self._uplinks[writer]:
                     await asyncio.sleep(len(piece) / bytes_per_s)
                 await write(piece)

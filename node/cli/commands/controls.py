@@ -56,6 +56,10 @@ def invite(
         f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
         + (f" It expires in {duration(days * 86_400)}." if days else ""),
     )
+    if public and controls.manifest.sync.total_tokens:
+        say(
+            "Only the tokens of trusted peers count towards the run's length. Keep one training, or the run does not end."
+        )
 
 
 def revoke(

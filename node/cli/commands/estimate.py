@@ -35,27 +35,39 @@ def estimate(
     uplink_mbit: Annotated[
         float, typer.Option("--uplink-mbit", min=0.01, max=1e6, help="Upload speed of a peer in Mbit/s.")
     ] = 20.0,
-    days: Annotated[float, typer.Option("--days", min=0.01, max=10_000, help="Days of training.")] = 2.0,
+    days: Annotated[
+        float | None, typer.Option("--days", min=0.01, max=10_000, help="Days of training [default: 2]")
+    ] = None,
+    tokens: Annotated[
+        str | None, typer.Option("--tokens", metavar="NUMBER", help="Tokens of the run, such as 2B, instead of --days.")
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the estimate as JSON.")] = False,
 ) -> None:
     """Estimate what a run needs from each peer, what it achieves, and which model size suits your volunteers."""
     overrides = {"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or [])
     from node.cli.estimate_report import estimate_lines, estimate_warnings
     from node.estimate.forecast import Budget, outlook, peer_needs
+    from node.estimate.length import whole_run
     from node.estimate.peer_kinds import PEER_KINDS, this_machine
     from node.limits.settings import BYTES_PER_MBIT
     from node.organiser.new_run import planned_run
+    from node.organiser.run_length import RunLength, parse_tokens
 
-    manifest = planned_run(model, from_scratch=from_scratch, overrides=overrides)
+    length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
+    manifest = length.applied_to(planned_run(model, from_scratch=from_scratch, overrides=overrides))
     machine = this_machine() if kind == "this" else PEER_KINDS[kind]
     if tflops is not None:
         machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")
-    budget = Budget(num_peers=peers, kind=machine, uplink_bytes_per_s=uplink_mbit * BYTES_PER_MBIT, days=days)
+    budget = whole_run(manifest, Budget(num_peers=peers, kind=machine, uplink_bytes_per_s=uplink_mbit * BYTES_PER_MBIT))
     result = outlook(manifest, budget)
     needs = peer_needs(manifest, budget)
     if not as_json:
         say(*estimate_lines(manifest, budget, needs, result))
         return
-    run = {"num_parameters": manifest.model.num_parameters, "round_s": manifest.sync.round_s}
+    run = {
+        "num_parameters": manifest.model.num_parameters,
+        "round_s": manifest.sync.round_s,
+        "num_slices": manifest.num_slices,
+    }
     parts = {"run": run, "budget": asdict(budget), "peer": asdict(needs), "swarm": asdict(result)}
     say_json(parts | {"warnings": estimate_warnings(manifest, budget, needs, result)})

@@ -10,6 +10,8 @@ import typer
 
 from node.cli.options import (
     AnnounceOption,
+    DaysOption,
+    EpochsOption,
     EventsOption,
     HomeOption,
     HttpOption,
@@ -17,6 +19,7 @@ from node.cli.options import (
     NameOption,
     PortMappingOption,
     TextFieldOption,
+    TokensOption,
     host_port,
     network_options,
     setting,
@@ -65,6 +68,9 @@ def init(
             "books:0.3 --data code:0.7` [default: stdlib]",
         ),
     ] = None,
+    epochs: EpochsOption = None,
+    tokens: TokensOption = None,
+    days: DaysOption = None,
     text_field: TextFieldOption = "",
     train_on: Annotated[
         Literal["answers", "all"],
@@ -116,6 +122,7 @@ def init(
     from node.cli.estimate_report import short_estimate_lines
     from node.machine.home import Home
     from node.organiser.new_run import RunRequest, make_run, run_data
+    from node.organiser.run_length import RunLength, parse_tokens
     from protocol.blobs import BlobStore
     from protocol.identity import Identity
 
@@ -137,6 +144,7 @@ def init(
         seed=seed,
         max_chars=max_chars,
         is_open=is_open,
+        length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
         overrides={"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or []),
     )
     store = BlobStore(place.blobs)
@@ -152,7 +160,7 @@ def init(
         f"Optimizer {made.inner.optimizer}, learning rate {made.inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
         "",
         *data_lines(made, sources.results, store),
-        *short_estimate_lines(made),
+        *short_estimate_lines(made, source_epochs=max(1.0, *(result.epochs for result in sources.results))),
         "",
         f"Wrote {manifest}. Next: `llm-node bootstrap {shlex.quote(str(manifest))} --http 0.0.0.0:8080`",
     )

@@ -12,7 +12,7 @@ from typing import ParamSpec, TypeVar, cast
 import torch
 from torch import Tensor
 
-from averaging.replica import Update
+from averaging.slice import Update
 from kernels import lattice
 from node.training.trainer import Trainer
 from tests.benchmarks.speedup_runs.peers import CheckedCompute
@@ -21,8 +21,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 NOISE_MOTIONS = 2.0
-"""The norm of the noise, in multiples of the distance that a round of training moves the weights."""
-HONEST_ROUNDS = 30
+"""The norm of the noise, in multiples of the distance that a period of training moves the weights."""
+HONEST_ROUNDS = 150
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,7 +30,7 @@ class Round:
     """What an attacker knows at the end of a round.
 
     Args:
-        start: its weights when the round began, [N].
+        start: the round's slice of its weights after its last turn, [N].
         progress: the change by its training, [N].
         limit: the distance up to which an honest peer does not clip an update.
         usual_distance: the usual distance between two honest peers.
@@ -85,20 +85,21 @@ ATTACKS: dict[str, Attack] = {
 class AttackerCompute(CheckedCompute):
     """Replaces the update at the end of each round."""
 
-    def __init__(self, step_s: float, attack: Attack) -> None:
-        super().__init__(step_s)
+    def __init__(self, sequence_s: float, *, sequence_tokens: int, attack: Attack) -> None:
+        super().__init__(sequence_s, sequence_tokens=sequence_tokens)
         self._attack = attack
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         trainer = getattr(function, "__self__", None)
         if not isinstance(trainer, Trainer) or function.__name__ != "end_round":
             return await super().run(function, *args, **kwargs)
-        start = trainer.replica.base.clone()
+        start = trainer.replica.slice_of(cast(int, args[0]) - 1).base.clone()
         honest = cast(Update, await super().run(function, *args, **kwargs))
         return cast(T, self._forge(trainer, honest, start))
 
     def _forge(self, trainer: Trainer, honest: Update, start: Tensor) -> Update:
-        progress, admission = trainer.replica.base - start, trainer.replica.admission
+        own = trainer.replica.slice_of(honest.round)
+        progress, admission = own.base - start, own.admission
         if not progress.any():
             return honest
         known = Round(
@@ -109,11 +110,11 @@ class AttackerCompute(CheckedCompute):
             usual_distance=statistics.median(admission.state_dict()["distances"] or [0.0]),
         )
         weights = self._attack(known)
-        if torch.allclose(weights, trainer.replica.base):
+        if torch.allclose(weights, own.base):
             return honest
         # Round coarsely enough that honest peers can read the weights.
         steps = lattice.steps_of(torch.frombuffer(honest.payload, dtype=torch.uint8), len(start))
         moved = lattice.in_blocks(weights - start).square().mean(1).sqrt()
         payload = lattice.encode(weights, torch.maximum(steps / lattice.STEP_PER_DISTANCE, 1.7 * moved))
         tokens = 2**62 if self._attack is false_tokens else honest.tokens
-        return replace(honest, payload=payload.numpy().data, tokens=tokens)
+        return replace(honest, payload=payload.numpy().data, tokens=tokens, encode_for=None)

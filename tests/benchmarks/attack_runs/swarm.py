@@ -28,9 +28,9 @@ class AttackedSwarm(RowSwarm):
         """The outcomes at honest peers, for the updates of honest peers and of attackers."""
 
     @property
-    def num_checks(self) -> int:
-        """The forward passes that all honest peers have needed for loss checks."""
-        return sum(compute.num_checks for compute in self._computes)
+    def checked_tokens(self) -> int:
+        """The tokens of the forward passes that all honest peers have needed for loss checks."""
+        return sum(compute.checked_tokens for compute in self._computes)
 
     @property
     def num_tokens(self) -> int:
@@ -42,7 +42,11 @@ class AttackedSwarm(RowSwarm):
 
     def _compute(self, number: int) -> CheckedCompute:
         if number >= NUM_HONEST and self._attack is not None:
-            return AttackerCompute(self._round_s / self._row.steps[number], self._attack)
+            return AttackerCompute(
+                self._period_s / self._row.speeds[number],
+                sequence_tokens=self._setup.manifest.inner.sequence_tokens,
+                attack=self._attack,
+            )
         self._computes.append(super()._compute(number))
         return self._computes[-1]
 
@@ -51,6 +55,6 @@ class AttackedSwarm(RowSwarm):
             number < NUM_HONEST
             and isinstance(event, ExchangeEnded)
             and event.partner
-            and event.round < self._row.rounds
+            and event.round < self._setup.manifest.sync.total_rounds
         ):
             (self.of_honest if event.partner in self._honest else self.of_attackers)[event.outcome] += 1

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 from unittest.mock import patch
 
-from model.data.batches import RoundBatches
+from torch import Tensor
+
 from node.__main__ import main as node_main
 from node.training.trainer import Trainer
 from node.training.training_state import StepStats
@@ -66,8 +67,8 @@ def padded_main(step_s: float, log: Path) -> None:
     steps = PaddedSteps(step_s, log)
 
     class PaddedTrainer(Trainer):
-        def step(self, batches: RoundBatches, **_: object) -> Iterator[StepStats | None]:
-            yield steps.run(lambda: [*super(PaddedTrainer, self).step(batches)][-1])
+        def step(self, sequences: Tensor, **_: object) -> Iterator[StepStats | None]:
+            yield steps.run(lambda: [*super(PaddedTrainer, self).step(sequences)][-1])
 
     # With the same priority as hivemind's peers, so that other programs slow down both equally.
     with patch("node.peer.whole_model.Trainer", PaddedTrainer), patch("node.machine.compute.NICENESS", os.nice(0)):

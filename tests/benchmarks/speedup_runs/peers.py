@@ -18,14 +18,17 @@ from node.events.training import (
 )
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.swarm.service import Resources
+from node.swarm.service import HEARTBEAT_S, Resources, Service
 from node.training.trainer import Trainer
+from node.training.training_state import StepStats
 from protocol.directory import validate_entry
-from protocol.identity import Identity
+from protocol.identity import Identity, PeerId
 from protocol.invitations import Ticket
+from protocol.manifest import UPLINK_BYTES_PER_S
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from tests.benchmarks.speedup_runs.setup import Result, Setup
+from protocol.wire import MIN_BYTES_PER_S
+from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
 from tests.node.virtual_swarm import StepCompute
 from tests.protocol.samples import ticket
 from tests.protocol.uplinks import SharedUplinks
@@ -33,12 +36,11 @@ from tests.protocol.uplinks import SharedUplinks
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LATENCY_S = 0.05
-CURVE_POINTS = 8
-FINAL_ROUNDS = 5
-"""Peers need at most this many further rounds to agree on the final model."""
-LOSS_CHECK_STEPS = 1 / 12
-"""Time of one loss check, in steps: as with the 10m preset, a forward pass over a quarter of a step's tokens."""
+LATENCY_S = 0.05 * ROUND_S / 60.0
+TURN_S = 0.15
+CURVE_POINTS = 5
+LOSS_CHECK_STEPS = 1 / 48
+"""Time of one loss check, as a share of the smallest step, as with the 300m preset."""
 
 
 def train_peers(setup: Setup) -> Result:
@@ -49,7 +51,15 @@ def train_peers(setup: Setup) -> Result:
 def train_swarm(swarm: "RowSwarm") -> Result:
     """Run a swarm in virtual time."""
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
-    with mock.patch("node.training.rounds.EVALUATION_SHARE", 0.0):
+    # The slowest transfer that peers tolerate is scaled like the links.
+    slowest = MIN_BYTES_PER_S * swarm.uplink_bytes_per_s / UPLINK_BYTES_PER_S
+    with (
+        mock.patch("node.training.rounds.EVALUATION_SHARE", 0.0),
+        mock.patch.object(Service, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in each round
+        mock.patch("protocol.wire.MIN_BYTES_PER_S", slowest),
+        mock.patch("protocol.blob_transfer.MIN_BYTES_PER_S", slowest),
+        mock.patch("protocol.blob_transfer.DONOR_BYTES_PER_S", 4 * slowest),
+    ):
         return run_virtual(swarm.train())
 
 
@@ -59,66 +69,81 @@ def identity_of(number: int) -> Identity:
 
 
 class CheckedCompute(StepCompute):
-    """Also adds the time of the partners' loss checks to the next step."""
+    """A step takes `sequence_s` for each of its sequences, and the time of the loss checks since the last one."""
 
-    def __init__(self, step_s: float) -> None:
-        super().__init__(step_s, call_s=0.01)
+    def __init__(self, sequence_s: float, *, sequence_tokens: int) -> None:
+        super().__init__(sequence_s, call_s=0.002)
+        self._sequence_tokens = sequence_tokens
         self._owed_s = 0.0
-        self.num_checks = 0
-        """Forward passes for loss checks."""
+        self.checked_tokens = 0
+        """The tokens of all forward passes for loss checks."""
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         trainer = getattr(function, "__self__", None)
         if not isinstance(trainer, Trainer) or function.__name__ != "apply":
             return await super().run(function, *args, **kwargs)
-        with mock.patch.object(trainer.replica, "_loss", wraps=trainer.replica._loss) as loss:
+        with mock.patch.object(trainer, "_using_slice", wraps=trainer._using_slice) as check:
             result = function(*args, **kwargs)
-        self.num_checks += loss.call_count
-        self._owed_s += loss.call_count * LOSS_CHECK_STEPS * self._step_s
+        self.checked_tokens += check.call_count * trainer.sample_tokens
+        self._owed_s += check.call_count * LOSS_CHECK_STEPS * trainer.manifest.inner.step_sequences * self._step_s
         return result
 
     async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         owed_s, self._owed_s = self._owed_s, 0.0
         await asyncio.sleep(owed_s)
-        return await super().timed(function, *args, **kwargs)
+        result = function(*args, **kwargs)
+        seconds = self._step_s  # a pass of a pipeline stage
+        if function is next:  # a part of a step; the last one has the time of all
+            seconds *= result.tokens / self._sequence_tokens if isinstance(result, StepStats) else 0.0
+        await asyncio.sleep(seconds)
+        return result, seconds
 
 
 class RowSwarm:
     """The peers of one row."""
 
     def __init__(self, setup: Setup) -> None:
-        self._setup, self._row, self._round_s = setup, setup.row, setup.manifest.sync.round_s
-        self._network = SharedUplinks(lambda peer: setup.row.uplink_bytes_per_s, latency_s=LATENCY_S)
+        self._setup = setup
+        self._row = row = setup.row
+        self._period_s = setup.manifest.period_s
+        self.uplink_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
+        last_peers = [identity_of(number).peer_id for number in reversed(range(len(row.speeds)))]
+        self._link_shares = dict(zip(last_peers, row.link_shares, strict=False))
+        self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, turn_s=TURN_S)
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()
         self._sent_bytes = 0
 
+    def _uplink_of(self, peer: PeerId) -> float:
+        return self._link_shares.get(peer, 1.0) * self.uplink_bytes_per_s
+
     async def train(self) -> Result:
         curve = []
         async with asyncio.TaskGroup() as tasks:
-            for number in range(len(self._row.steps)):
+            for number in range(len(self._row.speeds)):
                 tasks.create_task(self._live(number))
             for point in range(1, CURVE_POINTS):
-                round = point * self._row.rounds // CURVE_POINTS
-                await self._sleep_until(round + 0.5)
-                curve.append((round, self._loss()))
-        num_rounds = asyncio.get_running_loop().time() / self._round_s
-        assert not self._row.offline_share or num_rounds < self._row.rounds + FINAL_ROUNDS, "the run has paused"
-        loss = self._loss()
+                period = point * self._row.periods // CURVE_POINTS
+                await self._sleep_until(period + 0.5)
+                curve.append((period, self._setup.loss(self.weights())))
+        clock = self._peers[0].session.clock
+        paused_s = asyncio.get_running_loop().time() - clock.position * self._setup.manifest.sync.round_s
+        assert paused_s < self._period_s, "the run has paused, so it has had more time than the other rows"
+        loss = self._setup.loss(self.weights())
         return Result(
             loss=loss,
-            bytes_per_peer=self._sent_bytes / len(self._row.steps),
-            curve=[*curve, (self._row.rounds, loss)],
+            bytes_per_peer=self._sent_bytes / len(self._row.speeds),
+            curve=[*curve, (self._row.periods, loss)],
             exchanges=dict(self._exchanges),
         )
 
-    def _loss(self) -> float:
-        """The loss of the first peer's weights; with stages, of the first peer of each stage."""
+    def weights(self) -> dict[str, Tensor]:
+        """The first peer's weights; with stages, those of the first peer of each stage."""
         weights: dict[str, Tensor] = {}
         for _, peer in sorted(self._peers.items(), reverse=True):
             if peer.trainer is not None:
                 weights |= peer.trainer.flat.views(peer.trainer.result)
-        return self._setup.loss(weights)
+        return weights
 
     async def _live(self, number: int) -> None:
         """Run one peer. It leaves for each of its absences, and then joins again with its checkpoint."""
@@ -132,14 +157,14 @@ class RowSwarm:
         await self._take_part(number)
 
     def _absences(self, number: int) -> list[tuple[float, float]]:
-        """The beginning and the end of each absence, in rounds: one in each half of the run.
+        """The beginning and the end of each absence, in periods: one in each half of the run.
 
         The peers leave at equal intervals, in a random order. If all were offline at once, the run would pause and so
         last longer than the other rows.
         """
         if not self._row.offline_share:
             return []
-        num_peers, half = len(self._row.steps), self._row.rounds / 2
+        num_peers, half = len(self._row.speeds), self._row.periods / 2
         length, absences = self._row.offline_share * half, []
         for first in (0.0, half):
             place = random.Random(f"{self._row.seed}/{first}").sample(range(num_peers), num_peers)[number]
@@ -173,15 +198,18 @@ class RowSwarm:
                 self._sent_bytes += transport.traffic.sent_bytes
 
     def _compute(self, number: int) -> CheckedCompute:
-        return CheckedCompute(self._round_s / self._row.steps[number])
+        sequence_tokens = self._setup.manifest.inner.sequence_tokens
+        return CheckedCompute(self._period_s / self._row.speeds[number], sequence_tokens=sequence_tokens)
 
     def _ticket(self, number: int) -> Ticket:
         """The invitation of a peer. All use the trusted link that `llm-node bootstrap` prints."""
         return ticket()
 
     def _count(self, number: int, event: NodeEvent) -> None:
-        if isinstance(event, ExchangeEnded) and event.round < self._row.rounds:  # not the final averaging
+        if (
+            isinstance(event, ExchangeEnded) and event.round < self._setup.manifest.sync.total_rounds
+        ):  # not the final averaging
             self._exchanges[event.outcome] += 1
 
-    async def _sleep_until(self, round: float) -> None:
-        await asyncio.sleep(round * self._round_s - asyncio.get_running_loop().time())
+    async def _sleep_until(self, period: float) -> None:
+        await asyncio.sleep(period * self._period_s - asyncio.get_running_loop().time())

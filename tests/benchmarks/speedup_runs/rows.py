@@ -1,13 +1,19 @@
-"""The swarms that the benchmark `speedup` trains, and their settings."""
+"""The swarms that the benchmark `speedup` trains, and their settings.
+
+All peers are *at home*: their uplink is to the row's model what 20 Mbit/s are to a model of 300M parameters. So the
+product chooses the partners and slices that it would choose for that model (see setup.py). Speeds and lengths are given
+per period, which is five rounds.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from protocol.manifest import UPLINK_BYTES_PER_S
 from tests.benchmarks import small_model
 
-ROUNDS = 80
+PERIODS = 80
+FAST = 64
+"""The speed of a fast peer, in sequences per period."""
 TINY_MODEL = {
     "model.vocab_size": 512,
     "model.hidden_size": 64,
@@ -16,11 +22,13 @@ TINY_MODEL = {
     "model.num_heads": 2,
     "model.num_kv_heads": 2,
     "inner.sequence_tokens": 64,
-    "inner.step_sequences": 8,
-    "inner.lr": 7e-3,
 }
-"""140,000 parameters. No preset is this small, so the learning rate is given. A single peer does as well with it as
-with 1e-2, and worse with 5e-3."""
+"""140,000 parameters."""
+LARGE_STEPS = {"inner.step_sequences": 8, "inner.steps_grow": True}
+SMALL_STEPS = {"inner.step_sequences": 1, "inner.steps_grow": True}
+"""No preset is this small, so the smallest step is given. A fast peer could take 8 or 64 of them in a period."""
+_RATE = 7e-3
+"""For Muon and 8 sequences. A single peer does as well with it as with 1e-2, and worse with 5e-3."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,79 +36,104 @@ class Row:
     """One swarm.
 
     Args:
-        steps: for each peer, the inner steps that it can take in a round.
+        speeds: for each peer, the sequences that it can train on in a period.
         method: peers: real peers; diloco and synchronous: the reference versions in references.py.
-        model: as for `llm-node init --model`.
-        shape: settings of the manifest that define the model and the size of a step.
+        text: Python's standard library, or torch's C++ headers.
+        is_fine_tuning: whether to start from the model that the row `pretrained` has trained.
+        shape: settings of the manifest that define the model.
         settings: further settings of the manifest. All others have their defaults.
         offline_share: the share of the run in which each peer is offline.
+        link_shares: the uplinks of the last peers, as shares of the others'.
+        curve: the name of the rows of a single peer that this row is compared with; empty for none.
     """
 
-    steps: tuple[float, ...]
+    speeds: tuple[float, ...]
     method: Literal["peers", "diloco", "synchronous"] = "peers"
-    rounds: int = ROUNDS
-    model: str = "1m"
+    periods: int = PERIODS
+    text: Literal["python", "c++"] = "python"
+    is_fine_tuning: bool = False
     shape: Mapping[str, Any] = field(default_factory=TINY_MODEL.copy)
-    settings: Mapping[str, Any] = field(default_factory=dict)
+    settings: Mapping[str, Any] = field(default_factory=lambda: LARGE_STEPS | {"inner.lr": _RATE})
     heldout_tokens: int = 65_537
     offline_share: float = 0.0
-    uplink_bytes_per_s: float = UPLINK_BYTES_PER_S
+    link_shares: tuple[float, ...] = ()
+    curve: str = "single"
     seed: int = 0
 
     @property
     def relative_work(self) -> float:
-        """The steps of all peers together, divided by those of `single1`."""
-        return sum(self.steps) / 8 * self.rounds / ROUNDS * (1.0 - self.offline_share)
+        """Roughly the time that this row takes, in units of `single1`. Each peer's exchanges cost time too."""
+        return sum(speed / FAST + 0.7 * (len(self.speeds) > 1) for speed in self.speeds) * self.periods / PERIODS
 
 
-_CROWD = (8,) * 2 + (2,) * 8 + (1,) * 8
-_EQUAL8 = Row(steps=(8,) * 8)
+def _alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
+    """One fast peer that trains 1, 2, 4, … times as long as `swarm`, each time with the best learning rate that was tried."""
+    return {
+        f"{swarm.curve}{length}": replace(
+            swarm,
+            speeds=(FAST,),
+            periods=length * swarm.periods,
+            settings={**swarm.settings, "inner.steps_grow": False, "inner.lr": rate},
+        )
+        for length, rate in rates.items()
+    }
 
-SINGLE_PEER = {
-    f"single{length}": Row(steps=(8,), rounds=length * ROUNDS, settings={"inner.lr": rate})
-    for length, rate in {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}.items()
+
+_EQUAL8 = Row(speeds=(FAST,) * 8)
+_GPU8 = replace(_EQUAL8, settings=SMALL_STEPS | {"inner.lr": _RATE / 8**0.5})
+_ADAMW8 = replace(_EQUAL8, settings=LARGE_STEPS | {"inner.optimizer": "adamw"}, curve="adamw_single")
+_TUNE8 = replace(
+    _EQUAL8,
+    periods=PERIODS // 2,
+    text="c++",
+    is_fine_tuning=True,
+    shape={"inner.sequence_tokens": 64},
+    settings=LARGE_STEPS | {"inner.lr": 3e-3},  # the best for one peer, as the default is for SmolLM2
+    curve="tune_single",
+)
+_WIDER = replace(
+    _EQUAL8,
+    periods=PERIODS // 2,
+    text="c++",
+    shape={f"model.{name}": value for name, value in small_model.MODEL.model_dump().items()}
+    | {"inner.sequence_tokens": small_model.SEQUENCE_TOKENS},
+    settings=LARGE_STEPS,
+    heldout_tokens=16_385,
+    curve="single_1m_",
+)
+
+PRETRAINED = Row(speeds=(FAST,), periods=4 * PERIODS, settings=_ADAMW8.settings, curve="")
+"""The model that is fine-tuned. It was trained with AdamW, as most published models were."""
+
+CURVES = {
+    "single": _alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
+    "adamw_single": _alone(_ADAMW8, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
+    "tune_single": _alone(_TUNE8, {1: 3e-3, 2: 3e-3, 4: 3e-3, 8: 3e-3}),
+    "single_1m_": _alone(_WIDER, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
 }
-"""One peer that trains 1, 2, 4 and 8 times as long as the swarms, each time with the best learning rate that was tried."""
 
 DEFAULT = {
-    "fast2": Row(steps=(8, 8)),
+    "fast2": replace(_GPU8, speeds=(FAST, FAST)),
     "equal8": _EQUAL8,
-    "crowd": Row(steps=_CROWD),
+    "gpu8": _GPU8,
+    "crowd": replace(_GPU8, speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8),
+    "tune8": _TUNE8,
+    "adamw8": _ADAMW8,
+}
+_FIXED = {"inner.step_sequences": 8, "inner.lr": 14e-3}
+FULL = DEFAULT | {
     "churn": replace(_EQUAL8, offline_share=1 / 3),
-    "diloco8": replace(_EQUAL8, method="diloco", settings={"inner.lr": 14e-3, "inner.weight_decay": 0.04}),
-    "synchronous8": replace(_EQUAL8, method="synchronous", settings={"inner.lr": 14e-3}),
-}
-FULL = DEFAULT | {"equal32": Row(steps=(8,) * 32)}
-
-OTHER_SETTINGS = {
-    "crowd_1m": Row(
-        steps=_CROWD,
-        rounds=30,
-        shape={f"model.{name}": value for name, value in small_model.MODEL.model_dump().items()}
-        | {"inner.sequence_tokens": small_model.SEQUENCE_TOKENS, "inner.step_sequences": small_model.SEQUENCES},
-        heldout_tokens=8192,
-    ),
-    "adamw4": Row(steps=(8,) * 4, settings={"inner.optimizer": "adamw", "inner.lr": 1.5e-3}),
-    "adamw4_high_rate": Row(steps=(8,) * 4, settings={"inner.optimizer": "adamw", "inner.lr": 3e-3}),
-    "short32": Row(steps=(8,) * 32, rounds=24),
-    "lora4": Row(
-        steps=(2,) * 4,
-        rounds=16,
-        model="HuggingFaceTB/SmolLM2-135M",
-        shape={"inner.lora_rank": 8, "inner.sequence_tokens": 64, "inner.step_sequences": 2},
-        settings={"sync.snapshot_rounds": 1000},  # checking snapshots would take longer than the training
-        heldout_tokens=1025,
-    ),
+    "laptops": replace(_GPU8, speeds=(250,) + (2.5,) * 6, periods=PERIODS // 2, curve=""),  # as with an RTX 4090
+    "slow_links": replace(_EQUAL8, link_shares=(0.15, 0.15)),
+    "equal32": replace(_EQUAL8, speeds=(FAST,) * 32),
+    "equal8_1m": _WIDER,
     "stages8": Row(
-        steps=(200,) * 8,  # single passes; an iteration needs about twenty
-        rounds=24,
-        settings={"pipeline.stages": 2, "pipeline.microbatches": 2},
+        speeds=(200,) * 8,  # a sequence is one pass here; an iteration needs about twenty
+        periods=24,
+        link_shares=(50.0,) * 8,  # activations do not shrink with the model as the weights do; the slices stay the same
+        settings=LARGE_STEPS | {"inner.lr": _RATE, "pipeline.stages": 2, "pipeline.microbatches": 2},
+        curve="",
     ),
-    "slow_links4": Row(
-        steps=(8,) * 4,
-        settings={"sync.round_s": 16.0, "sync.snapshot_rounds": 1000},
-        uplink_bytes_per_s=6000.0,  # one payload takes three quarters of a round
-    ),
+    "diloco8": replace(_EQUAL8, method="diloco", settings=_FIXED | {"inner.weight_decay": 0.04}),
+    "synchronous8": replace(_EQUAL8, method="synchronous", settings=_FIXED),
 }
-"""Checks that the averaging rule also works beyond the settings that it was tuned on. Their losses cannot be compared with
-those of SINGLE_PEER."""

@@ -3,15 +3,18 @@
 import json
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+import torch
 from torch import Tensor
 
 from model.data.reading.stdlib import iter_stdlib
 from model.data.shards import decode_tokens
-from node.organiser.new_run import RunRequest, make_run
+from model.formats.huggingface_export import built_files, export_huggingface
+from node.organiser.new_run import RunRequest, make_run, planned_run
 from node.training.recipe import Recipe
 from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
@@ -24,29 +27,52 @@ PEERS_HELDOUT_TOKENS = 2049
 """Peers check snapshots on this part of the held-out set. On all of it, they would spend more time than on training."""
 DOCUMENT_CHARS = 1000
 """`init` holds out whole documents. With whole source files, the loss would depend on a few files and vary with the seed."""
+ROUND_S = 12.0
+"""Instead of a minute, with links that are five times as fast. The results are the same, but there are fewer heartbeats."""
+HOME_MODEL = "300m"
 
 
-def _write_text(folder: Path) -> Path:
-    """Write Python's standard library into `folder`, cut into short documents."""
+def _documents(text: str) -> Iterator[str]:
+    if text == "python":
+        return iter_stdlib()
+    headers = sorted(Path(torch.__path__[0], "include", "torch").rglob("*.h"))
+    return (path.read_text(errors="replace") for path in headers)
+
+
+def _write_text(folder: Path, text: str) -> Path:
+    """Write the text of a row into `folder`, cut into short documents."""
     folder.mkdir()
-    pieces = (text[at : at + DOCUMENT_CHARS] for text in iter_stdlib() for at in range(0, len(text), DOCUMENT_CHARS))
-    (folder / "stdlib.jsonl").write_text("".join(json.dumps({"text": piece}) + "\n" for piece in pieces))
+    pieces = (each[at : at + DOCUMENT_CHARS] for each in _documents(text) for at in range(0, len(each), DOCUMENT_CHARS))
+    (folder / "text.jsonl").write_text("".join(json.dumps({"text": piece}) + "\n" for piece in pieces))
     return folder
 
 
-class Setup:
-    """The signed manifest and the data of a row, made as by `llm-node init`. The data is stored in `folder`."""
+def _at_home(model: str, overrides: dict[str, Any], periods: int) -> dict[str, Any]:
+    """The settings with the uplink on which a slice of this model takes the same share of a round as one of HOME_MODEL."""
+    home, own = planned_run(HOME_MODEL), planned_run(model, overrides=overrides)
+    scale = own.num_trained_per_peer / home.num_trained_per_peer * home.sync.round_s / ROUND_S
+    link = {"sync.round_s": ROUND_S, "sync.uplink_mbit": scale * home.sync.uplink_mbit}
+    return overrides | link | {"sync.total_rounds": periods * home.num_slices}
 
-    def __init__(self, row: Row, folder: Path) -> None:
+
+class Setup:
+    """The signed manifest and the data of a row, made as by `llm-node init`. The data is stored in `folder`.
+
+    Args:
+        pretrained: the folder of the model that a row fine-tunes.
+    """
+
+    def __init__(self, row: Row, folder: Path, *, pretrained: Path | None = None) -> None:
         self.row, self.folder, self.store = row, folder, BlobStore(folder / "blobs")
+        model = str(pretrained) if row.is_fine_tuning else "1m"
         request = RunRequest(
             name="speedup",
             organiser=ORGANISER.peer_id,
-            model=row.model,
-            data=[str(_write_text(folder / "text"))],
+            model=model,
+            data=[str(_write_text(folder / "text", row.text))],
             heldout_tokens=row.heldout_tokens,
             seed=row.seed,
-            overrides={**row.shape, **row.settings, "sync.total_rounds": row.rounds},
+            overrides=_at_home(model, {**row.shape, **row.settings}, row.periods),
         )
         made = make_run(request, self.store)
         heldout = decode_tokens(self.store.read(BlobId(made.data.heldout)), made.model.vocab_size)
@@ -71,6 +97,12 @@ class Setup:
         """The held-out loss of the whole model with these weights, in nats per token."""
         return self._judge.evaluate(weights)
 
+    def export(self, weights: Mapping[str, Tensor], folder: Path) -> None:
+        """Write a model with these weights, which other rows can fine-tune."""
+        tokenizer = self.store.read(self.manifest.tokenizer_blob)
+        files = built_files(self.manifest.model, tokenizer=tokenizer, end_of_text=self.manifest.tokenizer.end_of_text)
+        export_huggingface(folder, weights=weights, files=files)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
@@ -79,7 +111,7 @@ class Result:
     Args:
         loss: held-out loss of the final model, in nats per token.
         bytes_per_peer: all that a peer has sent on average, including snapshots.
-        curve: pairs of round and held-out loss.
+        curve: pairs of period and held-out loss.
         exchanges: number of exchanges by outcome.
     """
 

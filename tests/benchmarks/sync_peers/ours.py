@@ -17,14 +17,13 @@ from pathlib import Path
 import torch
 import uvloop
 
-from averaging.averager import Averager
-from averaging.replica import Replica
+from averaging.averager import Averager, ExchangeLimits
 from kernels.huge_pages import in_huge_pages
 from protocol.identity import Identity, PeerId, RunId
 from protocol.libp2p.streams import Libp2pStream
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.transport import Stream
-from tests.averaging.replicas import TrustingAdmission
+from tests.averaging.replicas import OneSlice, TrustingAdmission
 from tests.benchmarks.sync_peers.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
 from tests.protocol.nodes import transport_in
 
@@ -51,12 +50,11 @@ class OurCommands:
         """Create a replica with the same initial weights as the other peer."""
         theta = in_huge_pages(torch.empty(numel))  # as for a real model
         theta.copy_(initial_weights(numel))
-        self._replica = Replica(theta, admission=TrustingAdmission())
+        self._replica = OneSlice(theta, admission=TrustingAdmission())
         self._averager = Averager(
             transport=self._transport,
             identity=self._identity,
             run=RunId("b7" * 32),
-            payload_bytes=self._replica.payload_bytes,
         )
         await self._averager.__aenter__()
 
@@ -69,10 +67,11 @@ class OurCommands:
         update = await asyncio.to_thread(self._replica.pack, round=round, tokens=1000)
         times.append(time.monotonic())
         deadline_s = asyncio.get_running_loop().time() + DEADLINE_S
-        (result,) = await self._averager.exchange(update, candidates=[self._partner], deadline_s=deadline_s)
+        limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=DEADLINE_S)
+        (result,) = await self._averager.exchange(update, candidates=[self._partner], limits=limits)
         times.append(time.monotonic())
         assert result.remote is not None, f"the exchange failed: {result.outcome}"
-        await asyncio.to_thread(self._replica.apply, [result.remote])
+        await asyncio.to_thread(self._replica.apply, update, [result.remote])
         times.append(time.monotonic())
         return {
             "times_s": times,

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 import torch
 
-from model.data.batches import RoundBatches, heldout_batches
+from model.data.batches import Windows, heldout_batches
 from protocol.errors import DataError
 
 TOKENS = np.arange(1000, dtype="<u2")
 
 
 def test_an_epoch_contains_each_window_once() -> None:
-    batches = RoundBatches(TOKENS, seed=1, sequence_tokens=10)
+    batches = Windows(TOKENS, seed=1, sequence_tokens=10)
     windows = batches.next(batches.num_sequences)
     assert windows.dtype == torch.int64
     assert windows.shape == (98, 11)
@@ -24,14 +24,14 @@ def test_an_epoch_contains_each_window_once() -> None:
 
 
 def test_epochs_differ_in_order_and_start_of_the_windows() -> None:
-    batches = RoundBatches(TOKENS, seed=1, sequence_tokens=10)
+    batches = Windows(TOKENS, seed=1, sequence_tokens=10)
     epochs = [batches.next(batches.num_sequences)[:, 0].tolist() for _ in range(6)]
     assert len({tuple(epoch) for epoch in epochs}) == 6
     assert len({min(epoch) for epoch in epochs}) > 2
 
 
 def test_a_sample_depends_only_on_its_seed_and_does_not_change_the_order() -> None:
-    one, other = (RoundBatches(TOKENS, seed=1, sequence_tokens=10) for _ in range(2))
+    one, other = (Windows(TOKENS, seed=1, sequence_tokens=10) for _ in range(2))
     sample = one.sample(50, seed=7)
     assert torch.equal(one.next(8), other.next(8))
     assert torch.equal(other.sample(50, seed=7), sample)
@@ -42,7 +42,7 @@ def test_a_sample_depends_only_on_its_seed_and_does_not_change_the_order() -> No
 def test_a_secret_draw_has_each_piece_of_the_text_in_only_one_sequence(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = itertools.count()
     monkeypatch.setattr("secrets.randbits", lambda bits: next(seeds))
-    batches = RoundBatches(TOKENS, seed=1, sequence_tokens=10)
+    batches = Windows(TOKENS, seed=1, sequence_tokens=10)
     assert torch.equal(batches.draw_secretly(90), torch.arange(990).view(90, 11))
     counts = [len(batches.draw_secretly(9)) for _ in range(100)]
     assert np.mean(counts) == pytest.approx(9, abs=1)
@@ -50,19 +50,19 @@ def test_a_secret_draw_has_each_piece_of_the_text_in_only_one_sequence(monkeypat
 
 
 def test_the_cursor_restores_the_position_in_the_data() -> None:
-    batches = RoundBatches(TOKENS, seed=5, sequence_tokens=10)
+    batches = Windows(TOKENS, seed=5, sequence_tokens=10)
     batches.next(130)
     cursor = batches.cursor
     expected = batches.next(20)
-    resumed = RoundBatches(TOKENS, seed=5, sequence_tokens=10)
+    resumed = Windows(TOKENS, seed=5, sequence_tokens=10)
     resumed.cursor = cursor
     assert torch.equal(resumed.next(20), expected)
-    assert not torch.equal(RoundBatches(TOKENS, seed=6, sequence_tokens=10).next(20), expected)
+    assert not torch.equal(Windows(TOKENS, seed=6, sequence_tokens=10).next(20), expected)
 
 
 @pytest.mark.parametrize("size", [11, 12, 20, 21, 22, 31])
 def test_a_shard_with_few_windows_repeats_them(size: int) -> None:
-    batches = RoundBatches(TOKENS[:size], seed=0, sequence_tokens=10)
+    batches = Windows(TOKENS[:size], seed=0, sequence_tokens=10)
     windows = batches.next(40)
     assert windows.shape == (40, 11)
     assert int(windows.max()) < size
@@ -70,7 +70,7 @@ def test_a_shard_with_few_windows_repeats_them(size: int) -> None:
 
 def test_data_shorter_than_one_window_is_refused() -> None:
     with pytest.raises(DataError, match="too short"):
-        RoundBatches(TOKENS[:10], seed=0, sequence_tokens=10)
+        Windows(TOKENS[:10], seed=0, sequence_tokens=10)
     with pytest.raises(DataError, match="too short"):
         list(heldout_batches(TOKENS[:10], sequence_tokens=10, num_sequences=2))
 

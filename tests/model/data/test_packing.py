@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from model.data.batches import RoundBatches, heldout_batches, num_targets
+from model.data.batches import Windows, heldout_batches, num_targets
 from model.data.packing import pack
 from model.data.shards import Tokens
 from protocol.errors import DataError
@@ -46,7 +46,7 @@ def test_plain_text_between_conversations_is_trained() -> None:
 def test_training_testing_and_secret_draws_use_each_packed_sequence_once() -> None:
     tokens = stored(*[5] * 12)
     expected = sorted(pack(tokens, 11).tolist())
-    batches = RoundBatches(tokens, seed=1, sequence_tokens=10)
+    batches = Windows(tokens, seed=1, sequence_tokens=10)
     for _ in range(3):
         assert sorted(batches.next(6).tolist()) == expected
     assert sorted(batches.draw_secretly(batches.num_separate).tolist()) == expected
@@ -58,4 +58,4 @@ def test_training_testing_and_secret_draws_use_each_packed_sequence_once() -> No
 
 def test_tokens_without_an_answer_are_refused() -> None:
     with pytest.raises(DataError, match="no answer"):
-        RoundBatches(stored(2, 2, 2, 2), seed=0, sequence_tokens=4)
+        Windows(stored(2, 2, 2, 2), seed=0, sequence_tokens=4)

@@ -1,11 +1,9 @@
 """The format of shards, the index of shards, and which peer trains on which shard."""
 
-from collections import Counter
-
 import numpy as np
 import pytest
 
-from model.data.shards import ShardIndex, assigned_shard, decode_tokens, token_dtype
+from model.data.shards import ShardIndex, decode_tokens, token_dtype
 from protocol.errors import DataError
 
 INDEX = ShardIndex((("ab" * 32, 7), ("cd" * 32, 1 << 40)))
@@ -48,11 +46,3 @@ def test_tokens_that_are_not_trained_must_be_in_the_vocabulary_too() -> None:
 def test_a_malformed_index_is_refused(data: bytes) -> None:
     with pytest.raises(DataError, match="index"):
         ShardIndex.unpack(data)
-
-
-def test_shards_are_assigned_evenly_and_the_same_in_every_version() -> None:
-    # Another number here would mean that peers of published runs train on other data than before.
-    assert assigned_shard("run", "peer", 3, 0, 1000) == 21
-    drawn = Counter(assigned_shard("run", f"peer{i}", r, r % 3, 8) for i in range(20) for r in range(100))
-    assert set(drawn) == set(range(8))
-    assert max(drawn.values()) < 1.25 * 2000 / 8

@@ -14,14 +14,15 @@ from tests.node.runs import Run, changed
 def test_the_description_of_a_run(run: Run) -> None:
     manifest = run[0].manifest
     lines = run_lines(manifest)
-    assert len(lines) == 5
+    assert len(lines) == 6
     assert all(len(line) <= 80 for line in lines)
     assert lines[0] == f"Run tiny, signed by {manifest.organiser}"
     tokens = count(manifest.data.train_tokens)  # depends on the version of Python, whose sources are the text
     assert lines[1] == f"Model: 18.9k parameters, 1 layer, width 32; data: {tokens} tokens (files)"
-    assert lines[2] == f"6 rounds of 3 s; up to 4 partners each; run id {manifest.run_id[:8]}…"
-    assert lines[3] == "Traffic: up to 11.2 GB a day each way, of which 281 MB per partner"
-    assert re.fullmatch(r"Download at the start: about 2\d\d kB; disk space: up to 32\d MB", lines[4])
+    assert lines[2] == "Length: 18 s of training (6 rounds)"
+    assert lines[3] == f"Rounds of 3 s; up to 4 partners each; run id {manifest.run_id[:8]}…"
+    assert lines[4] == "Traffic: up to 11.2 GB a day each way, of which 281 MB per partner"
+    assert re.fullmatch(r"Download at the start: about 2\d\d kB; disk space: up to 32\d MB", lines[5])
     signed, _ = changed(run, model__num_layers=4, pipeline__stages=4, pipeline__skip_ratio=0.25)
     assert run_lines(signed.manifest)[2] == "Split into 4 stages; a peer trains one, a micro-batch visits 3"
     assert "activations" in run_lines(signed.manifest)[-2]
@@ -32,7 +33,7 @@ def test_the_description_of_a_run(run: Run) -> None:
 )
 def test_the_traffic_per_day_is_given_for_every_number_of_partners(run: Run, partners: int | str, total: str) -> None:
     signed, _ = changed(run, sync__partners=partners)
-    assert run_lines(signed.manifest)[3].startswith(f"Traffic: up to {total} a day each way")
+    assert run_lines(signed.manifest)[4].startswith(f"Traffic: up to {total} a day each way")
 
 
 def summary(**changes: object) -> Summary:

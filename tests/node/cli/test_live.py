@@ -79,6 +79,7 @@ def test_the_panel_shows_the_progress_of_the_peer_and_its_exchanges(peer: Peer) 
     total = peer.manifest.sync.total_rounds
     for expected in (
         f"7 of {total}",
+        "0.00 epochs · ",
         "3 steps · exchange in 3 s",
         "3.250 training · 3.012 (first 5.687) held-out",
         "43 tokens/s · 192 tokens contributed",
@@ -111,7 +112,7 @@ def test_the_panel_fits_the_terminal_and_keeps_its_height(peer: Peer, width: int
         lines = text(view, peer, width)
         heights.add(len(lines))
         assert all(len(line) <= width for line in lines)
-    assert heights == {12}
+    assert heights == {13}
 
 
 def test_markup_and_control_characters_in_the_name_of_a_peer_have_no_effect(peer: Peer) -> None:

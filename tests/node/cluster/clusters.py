@@ -27,13 +27,11 @@ def cluster_of(num_ranks: int) -> Iterator[Cluster]:
 
 
 def trainer_on(cluster: Cluster | None, run: Run, **recipe: Any) -> WholeTrainer:
-    """A trainer after the warm-up of the learning rate; in a single process if `cluster` is None."""
+    """A trainer; in a single process if `cluster` is None."""
     manifest, store = run[0].manifest, run[1]
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
     given: dict[str, Any] = {"heldout": heldout, "store": store, "recipe": Recipe(**recipe)}
-    trainer = Trainer(manifest, **given) if cluster is None else ClusterTrainer(manifest, cluster=cluster, **given)
-    trainer.position = 1.0
-    return trainer
+    return Trainer(manifest, **given) if cluster is None else ClusterTrainer(manifest, cluster=cluster, **given)
 
 
 def train(trainer: WholeTrainer, run: Run, seeds: range) -> list[float]:
@@ -43,4 +41,4 @@ def train(trainer: WholeTrainer, run: Run, seeds: range) -> list[float]:
 
 def assert_same_state(found: WholeTrainer, expected: WholeTrainer) -> None:
     """Weights, optimizer state and averaging state agree to 1e-5."""
-    torch.testing.assert_close(found.checkpoint(None)[0], expected.checkpoint(None)[0], atol=1e-5, rtol=0)
+    torch.testing.assert_close(found.checkpoint()[0], expected.checkpoint()[0], atol=1e-5, rtol=0)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.net
 
 
 def continued(trainer: WholeTrainer, earlier: WholeTrainer) -> WholeTrainer:
-    trainer.restore(*earlier.checkpoint(None))
+    trainer.restore(*earlier.checkpoint())
     return trainer
 
 
@@ -41,7 +41,7 @@ def test_a_checkpoint_fits_any_number_of_ranks_and_a_lost_rank_ends_the_peer(tmp
         process, _ = (each for each in multiprocessing.active_children() if each.daemon)
         process.kill()
         process.join()
-        for fails in (lambda: train(second, run, range(1)), lambda: second.checkpoint(None)):
+        for fails in (lambda: train(second, run, range(1)), lambda: second.checkpoint()):
             with pytest.raises(UserError, match=r"^another rank of this peer has ended[^\n]*last checkpoint$"):
                 fails()
     assert not [each for each in multiprocessing.active_children() if each.daemon]

@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import distributed as dist
 
-from averaging.replica import RemoteUpdate
+from averaging.slice import RemoteUpdate
 from node.cluster.commands import Cluster
 from node.cluster.sharded_model import ShardedModel
 from tests.node.cluster.clusters import assert_same_state, cluster_of, train, trainer_on
 from tests.node.peer.test_published_models import run_from
-from tests.node.runs import Run, tiny_run, write_conversations
+from tests.node.runs import Run, in_slices, tiny_run, write_conversations
 from tests.node.training.trainers import batches_of
 from tests.protocol.samples import identity
 
@@ -97,21 +97,24 @@ def test_each_rank_holds_half_of_the_parameters_gradient_and_optimizer_state(two
     assert two.run(held_bytes) == pytest.approx([whole_bytes / 2] * 2, rel=0.01)
 
 
-def test_averaging_and_loss_checks_keep_the_steps_taken_meanwhile(two: Cluster, run: Run) -> None:
+@pytest.mark.parametrize("num_slices", [1, 3])
+def test_averaging_and_loss_checks_keep_the_steps_taken_meanwhile(two: Cluster, run: Run, num_slices: int) -> None:
+    run = in_slices(run, num_slices)
     partner = trainer_on(None, run)
     train(partner, run, range(7, 9))
-    sent = partner.end_round(1)
+    sent = partner.end_round(2)
+    partner.end_training()
     trainers = trainer_on(None, run), trainer_on(two, run)
     losses = []
     for trainer in trainers:
         train(trainer, run, range(2))
-        trainer.end_round(1)
+        own = trainer.end_round(2)
         train(trainer, run, range(2, 3))
         losses.append(trainer.evaluate(partner.flat.views(partner.result)))
         train(trainer, run, range(3, 4))
         # So many tokens cause a loss check.
-        update = RemoteUpdate(peer=identity(2).peer_id, round=0, tokens=9 * sent.tokens, payload=sent.payload)
-        assert trainer.apply([update]).kind == "averaged"
+        update = RemoteUpdate(peer=identity(2).peer_id, round=1, tokens=9 * sent.tokens, payload=sent.payload)
+        assert trainer.apply(own, [update]).kind == "averaged"
         train(trainer, run, range(4, 5))
     assert losses == pytest.approx([partner.evaluate()] * 2, abs=1e-5)
     assert_same_state(*trainers)
@@ -120,7 +123,9 @@ def test_averaging_and_loss_checks_keep_the_steps_taken_meanwhile(two: Cluster, 
 def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(two: Cluster, run: Run) -> None:
     alone, together = trainer_on(None, run), trainer_on(two, run, micro_batch_size=1)
     train(together, run, range(1))
-    parts = together.step(batches_of(run[0].manifest, run[1]), must_pause=lambda: True)
+    parts = together.step(
+        batches_of(run[0].manifest, run[1]).next(together.step_size.sequences), must_pause=lambda: True
+    )
     assert next(parts) is None
     together.adopt(together.read_snapshot(alone.snapshot()), 0)
     assert [stats and stats.tokens for stats in parts] == [0]
@@ -147,4 +152,4 @@ def test_the_other_ranks_stay_when_signals_ask_the_peer_to_leave(two: Cluster, r
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         os.kill(process.pid, number)
     train(together, run, range(1))
-    assert "optimizer.0.exp_avg" in together.checkpoint(None)[0]
+    assert "optimizer.0.exp_avg" in together.checkpoint()[0]

@@ -1,11 +1,8 @@
-"""Chinchilla's law and the speed-up."""
-
-import re
-from pathlib import Path
+"""Chinchilla's law."""
 
 import pytest
 
-from node.estimate.scaling import MEASURED_SPEEDUPS, best_num_parameters, speedup, suitable_tokens
+from node.estimate.scaling import best_num_parameters, suitable_tokens
 
 
 @pytest.mark.parametrize("flops", [1e16, 1e20, 5.76e23])
@@ -20,11 +17,3 @@ def test_the_best_size_has_the_lowest_loss_for_its_budget(flops: float) -> None:
 
 def test_the_budget_of_chinchilla_gives_about_its_size() -> None:
     assert best_num_parameters(5.76e23) == pytest.approx(70e9, rel=0.1)
-
-
-def test_the_speedups_are_those_of_the_benchmark() -> None:
-    table = (Path(__file__).parents[3] / "docs" / "benchmarks.md").read_text()
-    rows = re.findall(r"\| `(?:fast2|equal8)` \| (\d+) equal \| [\d.]+ \| ([\d.]+) ", table)
-    assert {1: 1.0} | {int(peers): float(value) for peers, value in rows} == MEASURED_SPEEDUPS
-    assert {peers: speedup(peers) for peers in MEASURED_SPEEDUPS} == pytest.approx(MEASURED_SPEEDUPS)
-    assert 5.9 < speedup(16) < 2 * 5.9

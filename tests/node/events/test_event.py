@@ -28,6 +28,7 @@ VALUES: dict[str, Any] = {
     "fallback": True,
     "freed_bytes": 1_234_567,
     "iteration_s": 6.04,
+    "last_loss": 3.5,
     "loss": 3.25,
     "outcome": "averaged",
     "partner": identity(1).peer_id,

@@ -85,9 +85,9 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
 ) -> None:
     rates: list[float] = []
 
-    def note_rate(optimizer: Any, rate: float) -> None:
+    def note_rate(optimizer: Any, rate: float, *, smoothing: float) -> None:
         rates.append(rate)
-        set_learning_rate(optimizer, rate)
+        set_learning_rate(optimizer, rate, smoothing=smoothing)
 
     monkeypatch.setattr(node.training.training_state, "set_learning_rate", note_rate)
     swarm = swarm_of(run, tmp_path)

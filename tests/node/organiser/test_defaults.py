@@ -5,8 +5,12 @@ from pathlib import Path
 import pytest
 
 from kernels.lattice import payload_bytes
-from node.organiser.new_run import make_run
+from model.presets import PRESETS
+from node.organiser.defaults import inner_spec
+from node.organiser.new_run import make_run, planned_run
+from node.training.initial_model import model_shapes
 from protocol.blobs import BlobStore
+from protocol.manifest import UPLINK_BYTES_PER_S
 from tests.node.organiser.requests import request
 from tests.node.runs import TINY
 
@@ -20,25 +24,41 @@ def test_by_default_the_tokens_per_step_do_not_depend_on_the_sequence_length(cor
     assert short.step_sequences == 4 * long.step_sequences
 
 
-@pytest.mark.parametrize(("partners", "least"), [(1, 1), (3, 3), ("auto", 2)])
-def test_by_default_a_home_connection_can_send_the_weights_in_half_a_round(
-    corpus: Path, store: BlobStore, monkeypatch: pytest.MonkeyPatch, partners: int | str, least: int
+@pytest.mark.parametrize("model", PRESETS)
+@pytest.mark.parametrize(("partners", "stages"), [(1, 1), (3, 1), ("auto", 1), ("auto", 4)])
+def test_a_round_lasts_a_minute_and_a_home_link_sends_the_largest_slices_in_half_of_it(
+    model: str, partners: int | str, stages: int
 ) -> None:
-    others = {name: value for name, value in TINY.items() if name not in ("sync.round_s", "sync.snapshot_rounds")}
-    others["sync.partners"] = partners
-    assert make_run(request(corpus, overrides=others), store).sync.round_s == 60.0
-    monkeypatch.setattr("node.organiser.defaults.UPLINK_BYTES_PER_S", 100.0)
-    made = make_run(request(corpus, overrides=others), store)
-    needed_s = 2 * least * made.payload_bytes / 100.0
-    assert made.payload_bytes == pytest.approx(payload_bytes(made.model.num_parameters), rel=0.01)
-    assert needed_s <= made.sync.round_s < needed_s + 60.0
-    for run in (made, make_run(request(corpus, overrides=others | {"sync.round_s": 30.0}), store)):
-        assert 3 * 4 * run.model.num_parameters / 100.0 <= run.sync.snapshot_rounds * run.sync.round_s / 3.0
+    run = planned_run(model, overrides={"sync.partners": partners, "pipeline.stages": stages})
+    parts = [model_shapes(run, stage) for stage in (range(stages) if stages > 1 else [None])]
+    largest = max(sum(each.numel() for each in part.parameters()) for part in parts)
+    assert (run.sync.round_s, run.num_trained_per_peer) == (60.0, largest)
+    all_s = run.num_partners * payload_bytes(largest) / UPLINK_BYTES_PER_S
+    assert 30.0 * (run.num_slices - 1) < all_s <= 30.0 * run.num_slices
+    assert 3 * 4 * largest / UPLINK_BYTES_PER_S <= run.sync.snapshot_rounds * run.sync.round_s / 4.0
 
 
-def test_muon_is_the_default_optimizer_of_narrow_models_and_adamw_of_wide_ones(corpus: Path, store: BlobStore) -> None:
-    narrow = {key: value for key, value in TINY.items() if key != "inner.optimizer"}
-    wide = narrow | {"model.hidden_size": 1088, "model.num_heads": 17, "model.num_kv_heads": 17}
-    chosen = narrow | {"inner.optimizer": "adamw"}
-    for settings, expected in ((narrow, "muon"), (wide, "adamw"), (chosen, "adamw")):
-        assert make_run(request(corpus, overrides=settings), store).inner.optimizer == expected
+@pytest.mark.parametrize("model", PRESETS)
+def test_muon_is_the_default_optimizer_of_every_new_model(model: str) -> None:
+    assert planned_run(model).inner.optimizer == "muon"
+
+
+def test_steps_grow_unless_the_organiser_sets_their_size() -> None:
+    assert planned_run("10m").inner.steps_grow
+    assert not planned_run("10m", overrides={"inner.step_sequences": 8}).inner.steps_grow
+
+
+@pytest.mark.parametrize(
+    ("preset", "changes", "expected"),
+    [
+        ("25m", {}, ("adamw", 1e-4, 100)),
+        ("8b", {}, ("adamw", 1.4e-5, 100)),
+        ("25m", {"lora_rank": 16}, ("muon", 3e-3, 16)),
+        ("8b", {"lora_rank": 16, "optimizer": "adamw"}, ("adamw", 1.4e-4, 100)),
+    ],
+)
+def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
+    preset: str, changes: dict[str, object], expected: tuple[str, float, int]
+) -> None:
+    inner = inner_spec(PRESETS[preset], changes, is_pretrained=True)
+    assert (inner.optimizer, inner.lr, inner.warmup_steps) == expected

@@ -10,10 +10,12 @@ import torch
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.results.trained_model import load_trained
 from node.state.approved import read_approved
+from node.training.training_state import TrainingState
 from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError, first_leaf
+from tests.node.organiser.stories import approved_round, exported, has_weights, kept, story, swarm_of, until
 from tests.node.peer.outcomes import NAMES, assert_one_model
-from tests.node.runs import Run, changed
+from tests.node.runs import Run, changed, in_slices
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
 
@@ -34,6 +36,60 @@ def test_peers_learn_together_and_save_the_same_final_model(
         saved = load_newest(swarm.folder(name) / "checkpoints")
         assert saved is not None
         assert torch.equal(saved.tensors["replica.base"], swarm.weights(name))
+
+
+@pytest.mark.parametrize("num_peers", [1, 4])
+def test_peers_that_exchange_slices_learn_and_end_with_one_model(run: Run, tmp_path: Path, num_peers: int) -> None:
+    swarm = VirtualSwarm(in_slices(changed(run, sync__total_rounds=7), 3), tmp_path)
+    names = "abcd"[:num_peers]
+    swarm.train(*names)
+    assert_one_model(swarm, *names)
+    for name, summary in swarm.summaries.items():
+        trainer = swarm.peers[name].trainer
+        assert trainer is not None
+        assert torch.equal(trainer.result, trainer.flat.theta), "the last training of each slice is in the result"
+        assert summary.exchanges_failed == 0
+        assert summary.exchanges_ok >= (num_peers > 1) * 7
+        assert summary.val_loss_end < summary.val_loss_start - 0.3  # type: ignore[operator]
+
+
+@virtual
+async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_with_the_best_checkpoint(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def spoil(trainer: TrainingState) -> None:
+        trainer.flat.theta.mul_(0.3)
+        trainer.replica.base.copy_(trainer.flat.theta)
+
+    monkeypatch.setattr(TrainingState, "end_training", spoil)
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b")
+    assert_one_model(swarm, "a", "b")
+    (chosen,) = swarm.events("organiser", "earlier_model")
+    assert chosen["loss"] == min(each.approved.loss or 0.0 for each in kept(swarm)) < chosen["last_loss"]
+    assert approved_round(swarm) == 6
+    assert has_weights(swarm, "a", exported(swarm))
+    assert has_weights(swarm, "a", exported(swarm, round=chosen["round"]))
+    saved = load_newest(swarm.folder("b") / "checkpoints")
+    assert saved is not None
+    assert torch.equal(saved.tensors["replica.base"], swarm.weights("a"))
+
+
+@virtual
+async def test_after_a_sudden_finish_the_peers_and_the_organiser_have_the_same_and_best_model(
+    run: Run, tmp_path: Path
+) -> None:
+    """With this learning rate, the weights of a single round are noisy."""
+    swarm = swarm_of(run, tmp_path, inner__lr=0.1)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b")
+        await until(lambda: approved_round(swarm) >= 12)
+        swarm.controls().finish(in_s=1.0)
+    assert_one_model(swarm, "a", "b")
+    assert has_weights(swarm, "a", exported(swarm))
+    assert kept(swarm)[-1].approved.loss == min(each.approved.loss or 0.0 for each in kept(swarm))
+    assert approved_round(swarm) == swarm.peers["a"].session.total_rounds
 
 
 def test_peers_agree_on_a_model_even_if_measuring_its_loss_takes_longer_than_a_round(run: Run, tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from node.machine.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
-from tests.node.runs import Run, changed, tiny_run
+from tests.node.runs import Run, changed, in_slices, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
 
@@ -88,6 +88,22 @@ async def test_a_peer_leaves_before_it_exceeds_its_quota(run: Run, tmp_path: Pat
         swarm.stop()
     assert summary.is_out_of_quota
     assert 2e5 < summary.sent_bytes + summary.received_bytes < 3e5
+
+
+@virtual
+async def test_a_peer_with_a_quota_takes_part_less_often_and_averages_every_slice(run: Run, tmp_path: Path) -> None:
+    """The quota would allow 12 exchanges, and the run has 30 rounds."""
+    sliced = in_slices(changed(run, sync__total_rounds=30, sync__snapshot_rounds=1000), 4)
+    swarm = VirtualSwarm(sliced, tmp_path)
+    swarm.with_limits = {"a"}
+    quota_gb = 12 * 2e-9 * sliced[0].manifest.payload_bytes
+    change_limits(Home.at(swarm.folder("a")).limits, {"monthly_gb": quota_gb})
+    async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", "b", step_s=3.0, max_rounds=20)
+    rounds = [each["round"] for each in swarm.events("a", "exchange") if each["outcome"] in ("averaged", "clipped")]
+    assert not swarm.summaries["a"].is_out_of_quota
+    assert len(rounds) <= 7
+    assert {round % 4 for round in rounds} == {0, 1, 2, 3}
 
 
 @virtual

@@ -1,6 +1,7 @@
 """Runs that continue from a published model, with all its weights or with adapters only."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from model.optim import InnerOptimizer
 from model.tokenizer import train_tokenizer
 from node.machine.home import Home, keep_manifest
 from node.organiser.new_run import RunRequest, make_run
+from node.organiser.run_length import RunLength
 from node.pipeline.trainer import StageTrainer
 from node.results.export import export_model
 from node.results.export_options import ExportOptions
@@ -116,6 +118,27 @@ def test_peers_begin_with_the_loss_of_the_published_model(tmp_path: Path, rank: 
     assert Trainer(signed.manifest, heldout=heldout, store=store).evaluate() == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.parametrize(
+    ("changes", "epochs"),
+    [
+        ({}, 3.0),
+        ({"length": RunLength(epochs=1)}, 1.0),
+        ({"length": RunLength(days=1)}, None),
+        ({"overrides": {"sync.total_rounds": 0}}, None),
+        ({"from_scratch": True}, None),
+        ({"data": ["local"], "heldout": "stdlib"}, None),
+    ],
+)
+def test_fine_tuning_takes_three_epochs_by_default(
+    tmp_path: Path, changes: dict[str, Any], epochs: float | None
+) -> None:
+    model = str(published(tmp_path))
+    request = RunRequest(
+        name="tuned", organiser=ORGANISER.peer_id, model=model, data=["stdlib"], max_chars=20_000, heldout_tokens=1100
+    )
+    assert make_run(replace(request, **changes), BlobStore(tmp_path / "blobs")).num_epochs == epochs
+
+
 @pytest.mark.net
 @pytest.mark.parametrize("rank", [0, pytest.param(4, marks=pytest.mark.slow)])
 def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) -> None:
@@ -123,7 +146,7 @@ def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) 
     from transformers import AutoModelForCausalLM
 
     model = str(published(tmp_path))
-    settings = SETTINGS | {"sync.total_rounds": 4, "inner.warmup_rounds": 0.0, "inner.lora_rank": rank}
+    settings = SETTINGS | {"sync.total_rounds": 4, "inner.warmup_steps": 0, "inner.lora_rank": rank}
     with RealSwarm(tmp_path, settings, model=model) as swarm:
         bootstrap = swarm.bootstrap()
         peers = [swarm.join(f"peer-{number}", f"--peer={bootstrap.link}") for number in range(3)]
@@ -241,7 +264,7 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
     keep_manifest(folder, signed)
     if stages == 1:
         trainer = Trainer(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
-        tensors, meta = trainer.checkpoint(None)
+        tensors, meta = trainer.checkpoint()
         save_checkpoint(folder / "checkpoints", tensors, meta, generation=1)
     else:
         states = [StageTrainer(signed.manifest, stage=stage, store=store).snapshot() for stage in range(stages)]

@@ -12,9 +12,9 @@ def polls_until_moving(number: int, records: Records, *, fitting: tuple[int, ...
     """The number of polls of the directory after which a peer moves; None if it does not move."""
     stage = records[peer_id(number)].stage
     assert stage is not None
-    manifest = staged_manifest(3, skip_ratio=0.0, total_rounds=100)
+    manifest = staged_manifest(3, skip_ratio=0.0)
     balance = Balance(manifest, peer=peer_id(number), stage=stage, fitting=fitting)
-    return next((poll for poll in range(1, 100) if balance.poll(records) is not None), None)
+    return next((poll for poll in range(1, 100) if balance.poll(records, total_rounds=100) is not None), None)
 
 
 @pytest.mark.parametrize("stages", [(0, 0, 1, 1, 2, 2), (0, 0, 1, 1, 2), (0, 1, 2)])

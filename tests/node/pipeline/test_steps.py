@@ -234,7 +234,7 @@ def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
     swarm, start, trainers = VirtualSwarm(two_stages, tmp_path), Joining.start, list[weakref.ref[Any]]()
     left_over: list[object] = []
 
-    def poll(self: Balance, records: Any) -> int | None:
+    def poll(self: Balance, records: Any, **_options: int) -> int | None:
         is_first = self._peer == swarm.peers["a"].session.announcement.peer and not swarm.events("a", "moving")
         return 1 - self._stage if is_first and records[self._peer].round >= 2 else None
 

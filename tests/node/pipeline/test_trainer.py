@@ -14,7 +14,7 @@ from tests.node.pipeline.workers import SHAPE, run_forward, two_workers
 
 def test_a_stage_with_little_memory_trains_without_optimizer_state() -> None:
     first, trainer = two_workers()[0], StageTrainer(staged_manifest(2), stage=1, saves_memory=True)
-    trainer.position, before = 1.0, trainer.flat.theta.clone()
+    before = trainer.flat.theta.clone()
     _, visit, gradient = run_forward(first, trainer.worker, microbatches(1)[0])
     trainer.worker.backward(visit, gradient)
     trainer.worker.commit(visit)

@@ -14,7 +14,6 @@ def chat_home(tmp_path_factory: pytest.TempPathFactory) -> Home:
     data = write_conversations(folder / "chats.jsonl")
     signed, store = run = tiny_run(folder, data=data, inner__sequence_tokens=64)
     trainer = trainer_of(signed.manifest, store)
-    trainer.position = 1.0  # after the warm-up of the learning rate
     batches = batches_of(signed.manifest, store)
     for _ in range(60):
         step(trainer, batches)

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from averaging.averager import Averager
-from averaging.replica import Update
+from averaging.slice import Update
 from averaging.transfer import ExchangeResult
 from model.presets import PRESETS
 from node.events.pipeline import HopFailed, IterationDone

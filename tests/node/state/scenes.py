@@ -71,7 +71,7 @@ class SyncScene:
     async def start(self) -> int | None:
         """Start the tested peer."""
         checkpoints = Checkpoints(self.folder / "checkpoints", compute=self.session.compute, events=self.events)
-        return (await Joining(self.snapshots, checkpoints).start()).cursor
+        return (await Joining(self.snapshots, checkpoints).start()).resumed_round
 
     def weights(self, factor: float) -> bytes:
         """A snapshot of the tested peer's weights times `factor`. With a large factor, the loss is bad."""

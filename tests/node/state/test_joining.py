@@ -22,7 +22,7 @@ from tests.protocol.samples import set_link, virtual
 
 def save_own_checkpoint(trainer: Trainer, folder: Path) -> None:
     (folder / "checkpoints").mkdir()
-    save_checkpoint(folder / "checkpoints", *trainer.checkpoint(None), generation=1)
+    save_checkpoint(folder / "checkpoints", *trainer.checkpoint(), generation=1)
 
 
 @virtual
@@ -238,12 +238,12 @@ async def test_after_missed_rounds_a_partner_that_has_moved_on_is_not_refused(
 ) -> None:
     async with among(run, trainer, tmp_path, 4) as scene:
         for node in scene.nodes[1:]:
-            trainer.replica.admission.judge(node.peer, 1.0, own=1.0)
+            trainer.replica.slices[0].admission.judge(node.peer, 1.0, own=1.0)
         trainer.round = 5
         save_own_checkpoint(trainer, tmp_path)
         await scene.publish({1: [], 2: [], 3: []}, round=swarm_round)
         await scene.start()
-        assert trainer.replica.admission.judge(scene.nodes[1].peer, 10.0, own=1.0).kind == verdict
+        assert trainer.replica.slices[0].admission.judge(scene.nodes[1].peer, 10.0, own=1.0).kind == verdict
 
 
 @virtual

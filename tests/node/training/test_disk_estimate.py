@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.training.batches import MAX_STORED_BYTES
 from node.training.disk_estimate import check_free_disk, first_download_bytes, max_disk_bytes
+from node.training.shard_supply import MAX_STORED_BYTES
 from protocol.blobs import BlobStore
 from protocol.errors import UserError, first_leaf
 from tests.node.runs import Run, changed, tiny_run

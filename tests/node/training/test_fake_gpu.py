@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch._subclasses import FakeTensor, FakeTensorMode
 
-from model.data.batches import RoundBatches
+from model.data.batches import Windows
 from model.lora import add_adapters
 from node.pipeline.trainer import StageTrainer
 from node.training.recipe import Recipe
@@ -69,9 +69,9 @@ def test_a_whole_model_has_all_tensors_on_the_right_device(dtypes: list[str], sa
     tokens, device = np.zeros(1000, dtype=np.uint16), torch.device("cuda", 0)
     recipe = Recipe(device=device, dtypes=dtypes, saves_memory=saves_memory)
     trainer = Trainer(staged_manifest(1), heldout=tokens, recipe=recipe)
-    [*trainer.step(RoundBatches(tokens, seed=0, sequence_tokens=TOKENS))]
+    [*trainer.step(Windows(tokens, seed=0, sequence_tokens=TOKENS).next(trainer.step_size.sequences))]
     trainer.evaluate(trainer.flat.views(trainer.result))
-    trainer.replica._move_to(trainer.replica.base.clone())
+    trainer.replica.slices[0]._move_to(trainer.replica.base.clone())
     assert {trainer.flat.theta.device, trainer.gradients.vector.device} == {device}
     assert trainer.replica.base.device.type == "cpu"
 

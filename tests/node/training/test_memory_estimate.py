@@ -80,7 +80,10 @@ def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
 def test_the_outer_momentum_and_all_payloads_are_expected(run: Run) -> None:
     manifest = run[0].manifest
     replica = new_replica(torch.zeros(manifest.num_trained))
-    needed = sum(tensor.nbytes for tensor in replica.state_dict().values()) + (1 + 4) * replica.payload_bytes
+    needed = (
+        sum(tensor.nbytes for tensor in (replica.base, *replica.state_dict().values()))
+        + (1 + 4) * replica.payload_bytes
+    )
     assert MemoryEstimate(manifest)._averaging_bytes * manifest.num_trained == pytest.approx(needed, rel=0.02)
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from model.data.batches import RoundBatches
+from model.data.batches import Windows
 from node.organiser.new_run import RunRequest, make_run
 from node.training.privacy import MAX_NORM, NoisyGradient, check_noise, epsilon
 from protocol.blobs import BlobStore
@@ -59,7 +59,7 @@ def test_the_noise_has_the_stated_strength() -> None:
 @pytest.mark.parametrize("bit", [32, 62, 255])
 def test_noise_and_drawn_sequences_depend_on_a_key_of_256_bits(monkeypatch: pytest.MonkeyPatch, bit: int) -> None:
     """torch's generator for CPUs uses only 32 bits of its seed, so all seeds could be tried."""
-    batches = RoundBatches(np.arange(10_000, dtype=np.uint16), seed=0, sequence_tokens=10)
+    batches = Windows(np.arange(10_000, dtype=np.uint16), seed=0, sequence_tokens=10)
 
     def outcome(key: int) -> tuple[torch.Tensor, torch.Tensor]:
         monkeypatch.setattr("secrets.randbits", lambda bits: key % (1 << bits))

@@ -1,37 +1,16 @@
-"""The round loop: its data, its evaluations, and exchanges that must not delay training."""
+"""The round loop: its evaluations, and exchanges that must not delay training."""
 
 import asyncio
 from pathlib import Path
 
 import pytest
 
-from model.data.batches import RoundBatches
 from node.training.batches import ShardSource
 from node.training.rounds import RoundLoop
 from protocol.simulated.links import LinkSpec
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
-
-
-def test_a_fast_peer_uses_several_shards_in_a_round(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    opened, fetched, real = [], [], ShardSource.batches
-
-    async def batches(self: ShardSource, round: int, part: int) -> RoundBatches:
-        opened.append((round, part))
-        found = await real(self, round, part)
-        found.cursor = found.num_sequences - 8  # enough for two steps
-        return found
-
-    async def prefetch(_self: ShardSource, round: int, part: int = 0) -> None:
-        fetched.append((round, part))
-
-    monkeypatch.setattr(ShardSource, "batches", batches)
-    monkeypatch.setattr(ShardSource, "prefetch", prefetch)
-    swarm = VirtualSwarm(changed(run, sync__round_s=5.5, sync__total_rounds=2), tmp_path)
-    swarm.train("a")
-    assert opened == [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (1, 2)]
-    assert {*opened} <= {(0, 0), *fetched}
 
 
 def test_a_slow_machine_measures_the_held_out_loss_only_after_some_rounds(run: Run, tmp_path: Path) -> None:
@@ -57,7 +36,7 @@ def test_a_peer_with_a_slow_connection_says_so_and_exchanges_less_often(run: Run
     swarm.network.default_link = LinkSpec(latency_s=0.01, bytes_per_s=payload_bytes / 10.0)
     swarm.train("a", "b")
     (warning,) = swarm.events("a", "connection_slow")
-    assert warning["mbit_per_s"] == pytest.approx(8e-6 * payload_bytes / 3.0, abs=0.01)
+    assert warning["mbit_per_s"] == pytest.approx(8e-6 * payload_bytes / (0.75 * 3.0), abs=0.01)
     tried = [fields["round"] for fields in swarm.events("a", "exchange") if fields["outcome"] == "timeout"]
     assert len([round for round in tried if 8 <= round < 30]) <= 3
 
@@ -76,11 +55,11 @@ def test_one_round_with_many_timeouts_does_not_pause_the_exchanges(
 async def test_a_peer_can_leave_while_it_waits_for_data(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def never(_self: ShardSource, _round: int, _part: int) -> RoundBatches:
+    async def never(_self: ShardSource, _num_sequences: int) -> None:
         await asyncio.sleep(1e9)
         raise AssertionError
 
-    monkeypatch.setattr(ShardSource, "batches", never)
+    monkeypatch.setattr(ShardSource, "next", never)
     swarm = VirtualSwarm(run, tmp_path)
     async with asyncio.TaskGroup() as tasks:
         living = tasks.create_task(swarm.live("a"))

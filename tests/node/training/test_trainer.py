@@ -33,7 +33,7 @@ def test_a_peer_with_little_memory_learns_without_optimizer_state(
     signed, store = tiny_run(tmp_path)
     trainer, batches = trainer_of(signed.manifest, store, saves_memory=True), batches_of(signed.manifest, store)
     assert trainer.flat.theta.dtype == trainer.gradients.vector.dtype == (torch.bfloat16 if on_gpu else torch.float32)
-    trainer.position, untrained = 1.0, trainer.evaluate()  # after the warm-up of the learning rate
+    untrained = trainer.evaluate()
     for _ in range(20):
         step(trainer, batches)
     trainer.end_round(1)
@@ -50,7 +50,7 @@ def test_a_peer_with_little_memory_learns_without_optimizer_state(
 def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path, inner__step_sequences=2)
     trainer = trainer_of(signed.manifest, store, micro_batch_size=1)
-    parts = trainer.step(batches_of(signed.manifest, store), must_pause=lambda: True)
+    parts = trainer.step(batches_of(signed.manifest, store).next(2), must_pause=lambda: True)
     assert next(parts) is None
     trainer.adopt(trainer.read_snapshot(trainer.snapshot()), 1)
     weights = trainer.flat.theta.clone()
@@ -58,6 +58,17 @@ def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(tmp_path: Path)
     assert stats is not None
     assert stats.tokens == 0
     assert torch.equal(trainer.flat.theta, weights)
+
+
+@pytest.mark.parametrize("num_sequences", [1, 9])
+def test_a_step_counts_the_tokens_of_any_number_of_sequences(tmp_path: Path, num_sequences: int) -> None:
+    """But with noise the number is secret."""
+    signed, store = tiny_run(tmp_path)
+    sequences = batches_of(signed.manifest, store).next(num_sequences)
+    for noise, expected in ((0.0, num_sequences), (1.0, signed.manifest.inner.step_sequences)):
+        trainer = trainer_of(signed.manifest, store, noise=noise)
+        list(trainer.step(sequences))
+        assert trainer.tokens == expected * signed.manifest.inner.sequence_tokens
 
 
 @pytest.mark.gpu

@@ -29,6 +29,12 @@ def test_the_estimate_agrees_with_the_run_that_init_makes(home: Path, tmp_path: 
     assert "Far too little data" in shown
 
 
+def test_a_length_in_tokens_gives_the_days_and_may_be_too_short() -> None:
+    assert estimated("--tokens=2B")["swarm"]["tokens"] == pytest.approx(2e9)
+    assert "too short to gain from a swarm" in estimated("--tokens=2B", "--kind=rtx4090")["warnings"][0]
+    assert "only one of them" in refused("estimate", "--tokens=2B", "--days=1")
+
+
 def test_enough_data_gets_no_warning() -> None:
     assert len(short_estimate_lines(planned_run("1m"))) == 2
 
@@ -36,18 +42,15 @@ def test_enough_data_gets_no_warning() -> None:
 def test_tokens_follow_from_the_given_speed() -> None:
     found = estimated("--tflops=6", "--peers=2", "--days=1")
     assert found["swarm"]["tokens"] == pytest.approx(2 * 86_400 * 1e12 / found["run"]["num_parameters"])
-    assert found["swarm"]["speedup"] == pytest.approx(2.0)
     assert found["warnings"] == []
 
 
-def test_assumptions_and_extrapolations_are_marked_and_fit_a_terminal() -> None:
+def test_assumptions_are_marked_and_fit_a_terminal() -> None:
     shown = done("estimate", "--kind=rtx4090", "--peers=50", "--model=1b")
     assert "no GPU was measured" in " ".join(shown.split())
-    assert "(extrapolated from our `speedup` benchmark" in " ".join(shown.split())
+    assert "on a tiny model; more peers were not" in " ".join(shown.split())
     assert max(map(len, shown.splitlines())) <= 80
     assert len(shown.splitlines()) < 24
-    assert not estimated("--peers=8")["swarm"]["is_speedup_extrapolated"]
-    assert estimated("--peers=8", "--days=1", "--set=sync.round_s=86400")["swarm"]["is_speedup_extrapolated"]
 
 
 def test_this_machine_can_be_measured() -> None:
@@ -56,10 +59,10 @@ def test_this_machine_can_be_measured() -> None:
     assert kind["flops"] > 0
 
 
-def test_the_suggested_round_mends_a_slow_uplink() -> None:
+def test_the_suggested_setting_mends_a_slow_uplink() -> None:
     slow = ("--model=25m", "--uplink-mbit=0.5")
     [warning] = estimated(*slow)["warnings"]
-    setting = next(word for word in warning.split() if word.startswith("sync.round_s="))
+    setting = next(word for word in warning.split() if word.startswith("sync.uplink_mbit="))
     assert estimated(*slow, f"--set={setting}")["warnings"] == []
 
 
@@ -68,7 +71,7 @@ def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
     split = estimated("--model=1b", "--kind=rtx3060", "--stages=4")
     assert split["peer"]["memory_bytes"] < whole["peer"]["memory_bytes"]
     assert split["swarm"]["is_uplink_bound"]
-    assert split["swarm"]["is_speedup_extrapolated"]
+    assert split["swarm"]["speedup"] is None
     assert split["peer"]["daily_traffic_bytes"] == pytest.approx(2.5e6 * 86_400, rel=0.1)
 
 

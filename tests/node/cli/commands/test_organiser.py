@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from model.data.batches import RoundBatches
+from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
 from model.tokenizer import Tokenizer
 from node.machine.home import Home
@@ -142,7 +142,7 @@ def test_every_shard_has_something_to_train(tmp_path: Path, monkeypatch: pytest.
     manifest, _ = init(tmp_path, f"--data={write_conversations(tmp_path / 'train.jsonl')}", f"--data={pairs}")
     store = BlobStore(Home.at(tmp_path / "home").blobs)
     for blob, _ in ShardIndex.unpack(store.read(BlobId(str(manifest.data.index)))).entries:
-        assert RoundBatches(decode_tokens(store.read(BlobId(blob)), 300), seed=0, sequence_tokens=16).num_sequences
+        assert Windows(decode_tokens(store.read(BlobId(blob)), 300), seed=0, sequence_tokens=16).num_sequences
 
 
 def test_init_says_that_max_chars_has_left_out_text(tmp_path: Path) -> None:

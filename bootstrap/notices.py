@@ -1,0 +1,58 @@
+"""Notices about the whole run, which tell its organiser what to do."""
+
+from collections.abc import Sequence
+from statistics import median
+from typing import NamedTuple
+
+from protocol.manifest import Manifest
+from protocol.records import PeerRecord
+
+MIN_RISE = 0.02
+"""A share of the best loss. Smaller changes are noise."""
+MIN_WINDOW, NUM_WINDOWS = 3, 20
+"""Losses are compared as medians of at least 3 measurements, and of a twentieth of all in a long run."""
+
+
+class RoundLoss(NamedTuple):
+    """The held-out loss after a number of rounds, in nats per token."""
+
+    round: int
+    loss: float
+
+
+def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Sequence[RoundLoss]) -> list[str]:
+    """The notices of a run that has not ended.
+
+    Args:
+        training: the records of the peers that train now.
+        losses: those of trusted peers, oldest first.
+    """
+    found = []
+    if (best := best_before_rise(losses)) is not None:
+        found.append(
+            f"The held-out loss has begun to rise; it was lowest in round {best.round}, at {best.loss:.3f}. The model may "
+            "be overfitting. The organiser can end the run with `llm-node finish`, which keeps the best checkpoint."
+        )
+    if manifest.sync.total_tokens and training and not any(record.is_trusted for record in training):
+        found.append(
+            "No trusted peer is training, so the run gets no closer to its end. The work of public peers improves the "
+            "model, but does not count towards the run's length. The organiser should start a trusted peer."
+        )
+    return found
+
+
+def best_before_rise(losses: Sequence[RoundLoss]) -> RoundLoss | None:
+    """The best measurement if the loss has been rising since then; otherwise None.
+
+    A loss that has jumped and falls again is not rising. That happens when the peer with the best weights leaves.
+    """
+    size = max(MIN_WINDOW, len(losses) // NUM_WINDOWS)
+    windows = [losses[start : start + size] for start in range(len(losses) % size, len(losses), size)]
+    medians = [median(each.loss for each in window) for window in windows]
+    if not medians:
+        return None
+    best = medians.index(min(medians))
+    halfway = (best + len(medians) - 1) // 2
+    if medians[-1] <= max((1.0 + MIN_RISE) * medians[best], medians[halfway]):
+        return None
+    return min(windows[best], key=lambda each: each.loss)

@@ -1,0 +1,67 @@
+"""The size of a peer's inner steps, with the learning rate and the β's that match it.
+
+A swarm gains little if its peers take hundreds of small steps between two averages: their weights drift apart in the
+noise. So a peer takes about STEPS_PER_PERIOD steps in a period, and a faster peer takes larger ones. They are at least
+`inner.step_sequences`, because the optimizer's own time would dominate otherwise. They are at most what suits the model,
+and so small that the run has MIN_STEPS of them.
+
+The learning rate grows with the square root of the size (arXiv 2205.10287). If the organiser has fixed a smaller size
+than this peer would choose, the β's rise, so that the moment estimates still cover as many tokens.
+"""
+
+import math
+from dataclasses import dataclass
+
+from protocol.manifest import Manifest
+
+STEPS_PER_PERIOD = 8
+MIN_STEPS = 500
+"""A model learns little in fewer steps, however large they are."""
+MAX_LEARNING_RATE_FACTOR = 4.0
+"""The square root holds only while noise dominates the gradient."""
+MAX_SMOOTHING = 5.0
+"""With this, β₁ is 0.98. Higher values were not measured."""
+_REFERENCE_PARAMETERS, _REFERENCE_TOKENS, _EXPONENT = 42e6, 262_144, 0.4
+"""A power law through nanochat's best step sizes: 262k tokens at 42M parameters, 524k at 235M, 1M at 918M."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepSize:
+    """How a peer takes its next inner step.
+
+    Args:
+        lr_factor: for `inner.lr`, which holds for steps of `inner.step_sequences`.
+        smoothing: the optimizer's moment estimates cover this many times as many steps as usual; at least 1.
+    """
+
+    sequences: int
+    lr_factor: float = 1.0
+    smoothing: float = 1.0
+
+
+def choose_step_size(manifest: Manifest, *, tokens_per_s: float, num_rounds: float) -> StepSize:
+    """The step for a peer of this speed.
+
+    Args:
+        tokens_per_s: 0 if it is not measured yet.
+        num_rounds: the expected length of the whole run; infinite if it has no end.
+    """
+    inner = manifest.inner
+    step_s = min(manifest.period_s / STEPS_PER_PERIOD, num_rounds * manifest.sync.round_s / MIN_STEPS)
+    wanted = min(
+        max(round(tokens_per_s * step_s / inner.sequence_tokens), inner.step_sequences), _suitable_sequences(manifest)
+    )
+    ratio = wanted / inner.step_sequences
+    if inner.steps_grow:
+        return StepSize(sequences=wanted, lr_factor=min(ratio**0.5, MAX_LEARNING_RATE_FACTOR))
+    return StepSize(sequences=inner.step_sequences, smoothing=min(ratio, MAX_SMOOTHING))
+
+
+def largest_step_sequences(manifest: Manifest) -> int:
+    """The most sequences that a step of this run can have."""
+    return _suitable_sequences(manifest) if manifest.inner.steps_grow else manifest.inner.step_sequences
+
+
+def _suitable_sequences(manifest: Manifest) -> int:
+    tokens = _REFERENCE_TOKENS * math.pow(manifest.model.num_parameters / _REFERENCE_PARAMETERS, _EXPONENT)
+    return max(int(tokens / manifest.inner.sequence_tokens), manifest.inner.step_sequences)

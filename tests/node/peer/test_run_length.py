@@ -1,0 +1,164 @@
+"""Complete peers in runs with a length in tokens."""
+
+import asyncio
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.training.schedule import Schedule
+from protocol.ledger import Ledger
+from protocol.records import MAX_BLOCK, LedgerState
+from tests.node.organiser.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
+from tests.node.runs import Run, tiny_run
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import virtual
+
+STEP_TOKENS = 64
+
+
+def swarm_for(run: Run, folder: Path, *, num_steps: int, **settings: Any) -> VirtualSwarm:
+    return swarm_of(run, folder, sync__total_tokens=num_steps * STEP_TOKENS, **settings)
+
+
+def ledger_of(swarm: VirtualSwarm, name: str) -> Ledger:
+    return swarm.peers[name].session.ledger
+
+
+async def until_used(swarm: VirtualSwarm, name: str, share: float) -> None:
+    await until(lambda: name in swarm.peers and ledger_of(swarm, name).used_share >= share)
+
+
+def common_end(swarm: VirtualSwarm, *names: str) -> int:
+    """The round in which all these peers have finished the run."""
+    assert all(swarm.summaries[name].finished for name in names)
+    (last_round,) = {swarm.peers[name].progress.round for name in names}
+    return last_round
+
+
+def steps_of(swarm: VirtualSwarm, *names: str) -> int:
+    return sum(len(swarm.events(name, "step")) for name in names)
+
+
+@virtual
+async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_round(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=150)
+    async with swarm.organiser(), story() as tasks:
+        for name, step_s in (("a", 1.0), ("b", 2.0), ("c", 5.0)):
+            swarm.start(tasks, name, step_s=step_s)
+        await until_used(swarm, "a", 0.3)
+        expected_rounds = swarm.peers["c"].session.expected_rounds
+    last_round = common_end(swarm, "a", "b", "c")
+    assert 150 <= steps_of(swarm, "a", "b", "c") <= 165
+    assert expected_rounds == pytest.approx(last_round, abs=3)
+    assert approved_round(swarm) == swarm.controls().file.read().data_end_round == last_round
+    assert swarm.events("a", "length_reached")[-1] == {"total_rounds": last_round}
+    for name in "abc":
+        trainer = swarm.peers[name].trainer
+        assert trainer is not None
+        assert trainer.lr_share == pytest.approx(0.1)
+        assert swarm.summaries[name].agreed
+
+
+@virtual
+async def test_without_the_organiser_the_progress_survives_a_time_in_which_all_peers_are_offline(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=80)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=2.0)
+        await until_used(swarm, "a", 0.5)
+        swarm.stop()
+    await asyncio.sleep(1000.0)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=2.0)
+    common_end(swarm, "a", "b")
+    assert 76 <= steps_of(swarm, "a", "b") <= 90
+
+
+@virtual
+async def test_a_newcomer_in_an_empty_swarm_goes_on_from_the_approved_checkpoint(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=60)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a")
+        await until(lambda: approved_round(swarm) >= 3)
+        swarm.stop()
+        await asyncio.sleep(200.0)
+        done = Ledger(ledger_of(swarm, "a").lots)
+        done.merge(kept(swarm)[-1].approved.ledger)
+        await swarm.live("b")
+    assert done.used_share > 0.3
+    assert steps_of(swarm, "b") == pytest.approx(60 * (1 - done.used_share), abs=2)
+
+
+@virtual
+async def test_a_rollback_takes_back_the_progress_and_the_end(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=60)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=2.0)
+        await until(lambda: swarm.controls().file.read().data_end_round)
+        steps_before = steps_of(swarm, "a", "b")
+        swarm.controls().roll_back(kept(swarm)[0].approved.round)
+        await until(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
+        for name in "ab":
+            assert ledger_of(swarm, name).used_share < 0.5
+            assert not swarm.peers[name].session.total_rounds
+    assert common_end(swarm, "a", "b") == approved_round(swarm)
+    assert steps_of(swarm, "a", "b") - steps_before > 30
+
+
+@virtual
+async def test_finish_ends_a_run_before_its_tokens_are_used(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=1000)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=2.0)
+        await until(lambda: approved_round(swarm) >= 1)
+        swarm.controls().finish(in_s=2 * ROUND_S)
+    assert common_end(swarm, "a") == swarm.controls().file.read().last_round
+
+
+@virtual
+async def test_a_public_peer_that_claims_everything_neither_ends_the_run_nor_moves_the_schedule(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=40, inner__warmup_steps=1000)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "p", step_s=2.0, invited=public_ticket(swarm))
+        await swarm.until("p", "step")
+        claim = LedgerState(block=MAX_BLOCK, warmup_steps=1000, last_round=1)
+        swarm.peers["p"].session.announcement.ledger = lambda: claim
+        await asyncio.sleep(20.0)
+        assert not ledger_of(swarm, "p").num_used
+        swarm.start(tasks, "a", step_s=2.0)
+        await swarm.until("a", "step")
+        assert Schedule(swarm.peers["a"].session).begin_step() < 0.6
+        assert not swarm.controls().file.read().data_end_round
+    assert steps_of(swarm, "a") == pytest.approx(40, abs=1), "the public peer's tokens come on top"
+    common_end(swarm, "a", "p")
+
+
+@virtual
+async def test_a_new_peer_does_not_repeat_the_warm_up(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, inner__warmup_steps=12)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=2.0)
+        await until(lambda: steps_of(swarm, "a") == 8)
+        assert Schedule(swarm.peers["a"].session).begin_step() == 9 / 12, "steps of several peers do not add up"
+        await until(lambda: steps_of(swarm, "a") == 14)
+        swarm.start(tasks, "c", step_s=2.0)
+        await swarm.until("c", "training")
+        assert Schedule(swarm.peers["c"].session).begin_step() == 1.0
+        assert swarm.peers["c"].session.expected_rounds == math.inf
+        swarm.stop()
+
+
+def test_all_stages_follow_the_ledger_and_end_in_the_same_round(tmp_path: Path) -> None:
+    run = tiny_run(tmp_path, model__num_layers=2, pipeline__stages=2, pipeline__microbatches=2)
+    swarm = swarm_for(run, tmp_path, num_steps=40)
+    swarm.train("a", "b", "c", step_s=0.3)
+    common_end(swarm, "a", "b", "c")
+    assert {summary.stage for summary in swarm.summaries.values()} == {0, 1}
+    tokens = sum(summary.tokens for summary in swarm.summaries.values() if summary.stage == 0)
+    assert tokens == pytest.approx(40 * STEP_TOKENS, rel=0.3)
+    assert all(peer.trainer is not None and peer.trainer.lr_share < 0.3 for peer in swarm.peers.values())
