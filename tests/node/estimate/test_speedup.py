@@ -20,7 +20,7 @@ def test_the_figures_are_those_of_the_benchmark() -> None:
     table = (Path(__file__).parents[3] / "docs" / "benchmarks.md").read_text()
     rows = {name: float(value) for name, value in re.findall(r"\| `(\w+)` \| [^|]+ \| [\d.]+ \| ([\d.]+) ", table)}
     eight = min(rows["equal8"], rows["gpu8"])
-    assert MUON.speedups == {1: 1.0, 2: rows["fast2"], 8: eight}
+    assert MUON.speedups == {1: 1.0, 2: rows["fast2"], 8: eight, 32: rows["equal32"]}
     assert ADAMW.speedups == {1: 1.0, 8: rows["adamw8"]}
     assert FINE_TUNING.speedups == {1: 1.0, 8: rows["tune8"]}
 
