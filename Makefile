@@ -19,7 +19,7 @@ INSTALL = install_quietly() { \
 	    Collecting*) printf .;; "Installing collected"*) printf '\n  unpacking';; esac; done; \
 	  echo; test -f $(LOG).ok; }; install_quietly
 SHOW_LOG = { cat $(LOG); echo "The installation failed. pip's output is above, and in $(LOG)"; exit 1; }
-.venv/running: pyproject.toml constraints.txt kernels/outer_step.c node/pipeline/planning/simulate.c
+.venv/running: pyproject.toml constraints.txt kernels/outer_step.c kernels/int8.c node/pipeline/planning/simulate.c
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "llm-node needs Python 3.11 or newer, but $(PYTHON) is `$(PYTHON) --version`; name another: make PYTHON=python3.11"; exit 1; }
 	@echo "Installing into .venv: a minute if pip has the packages in its cache, a few minutes if it must download them"
@@ -45,7 +45,7 @@ test: .venv/testing            ## all tests except those marked slow or gpu; som
 test-all: .venv/testing        ## the slow tests too
 	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
 
-test-gpu: .venv/testing        ## the tests that need a CUDA device
+test-gpu: .venv/testing        ## the tests that need a real GPU; `make test` runs most of them on a stand-in
 	@$(BIN)/python -m pytest -m gpu $(ARGS)
 
 check: .venv/testing           ## code style, types, and imports between packages
@@ -54,7 +54,7 @@ check: .venv/testing           ## code style, types, and imports between package
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
-NAMES ?= attack churn compression data epochs limits partial pipeline scale schedule speedup sync training utilisation web
+NAMES ?= attack churn compression data epochs gpu_step limits partial pipeline precision scale schedule speedup sync training utilisation web
 bench: .venv/testing           ## the benchmarks, or some: make bench NAMES="sync scale"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 

@@ -31,6 +31,7 @@ class FlatParameters:
         kinds = {(parameter.device, parameter.dtype) for parameter in parameters.values()}
         if len(kinds) > 1:
             raise ValueError("parameters must have one type and be on one device")
+        self._parameters = parameters
         self._shapes = {name: parameter.shape for name, parameter in parameters.items()}
         numel = sum(shape.numel() for shape in self._shapes.values())
         device, dtype = kinds.pop()
@@ -38,6 +39,13 @@ class FlatParameters:
         for name, view in self.views(self.theta).items():
             view.copy_(parameters[name].detach())
             parameters[name].data = view
+
+    def new_gradient(self) -> Tensor:
+        """A vector of zeros that is laid out like θ. The `grad` of each parameter becomes a view of it."""
+        vector = torch.zeros_like(self.theta)
+        for name, view in self.views(vector).items():
+            self._parameters[name].grad = view
+        return vector
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:
         """The parameters by name as views of any vector that is laid out like θ.

@@ -17,7 +17,7 @@ _SENTENCES: dict[Reason, str] = {
     "owner": "Its owner has paused it.",
     "schedule": "It is outside the hours that its owner has chosen.",
     "battery": "It waits until it is plugged in again.",
-    "load": "It waits while other programs need the CPU.",
+    "load": "It waits while other programs need the CPU or the memory.",
     "quota": "It has used the traffic that its owner allows in a month.",
     "disk": "The run needs more disk space than its owner allows.",
     "rate": "The run needs a faster connection than its owner allows.",

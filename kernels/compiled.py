@@ -1,4 +1,4 @@
-"""Compiles small functions of tensors in the background, while training goes on with their plain versions.
+"""Compiles small functions for CPUs in the background, while training goes on with their plain versions.
 
 Between its matrix products, a layer runs many short operations, each of which reads and writes whole arrays.
 `torch.compile` merges them. But it would stop training until it is done, and it needs a C++ compiler that may be missing.
@@ -6,6 +6,7 @@ Between its matrix products, a layer runs many short operations, each of which r
 So a function marked `compilable` counts its calls. `Compiler` passes the frequent calls to another process, which compiles
 the function for exactly these shapes and types. The compiled version is used only if it gives the same results as the plain
 one and is faster on this machine. Calls with other shapes stay plain, so training never waits for the compiler.
+GPUs compile whole layers instead (model/compiling.py).
 """
 
 import contextlib
@@ -24,7 +25,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen
-from typing import Any, NamedTuple, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple, TypeVar, TypeVarTuple, cast
 
 import torch
 from torch import Tensor
@@ -46,7 +47,6 @@ class _Layout(NamedTuple):
     shape: torch.Size
     stride: tuple[int, ...]
     dtype: torch.dtype
-    device: torch.device
     requires_grad: bool
 
 
@@ -65,13 +65,15 @@ _compiled: dict[_Call, Callable[..., Any]] = {}
 def compilable(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]:
     """Let `Compiler` replace this function.
 
-    It must be defined at the top level of a module, and return a tensor or a tuple of tensors. These may depend only on its
-    arguments, not on autocast. It may overwrite its arguments, and must accept random ones. Arguments that are not tensors
-    must be hashable.
+    It must be defined at the top level of a module, take a tensor first, and return a tensor or a tuple of tensors. These
+    may depend only on its arguments, not on autocast. It may overwrite its arguments, and must accept random ones.
+    Arguments that are not tensors must be hashable.
     """
 
     @functools.wraps(function)
     def run(*arguments: *Arguments) -> T:
+        if torch.compiler.is_compiling() or not cast(tuple[Tensor, ...], arguments)[0].is_cpu:
+            return function(*arguments)
         call = _Call(run, tuple(map(_layout, arguments)), torch.get_num_threads())
         _counts[call] += 1
         result: T = _compiled.get(call, function)(*arguments)
@@ -83,7 +85,7 @@ def compilable(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]
 def _layout(x: object) -> object:
     if not isinstance(x, Tensor):
         return x
-    return _Layout(x.shape, x.stride(), x.dtype, x.device, x.requires_grad and torch.is_grad_enabled())
+    return _Layout(x.shape, x.stride(), x.dtype, x.requires_grad and torch.is_grad_enabled())
 
 
 @dataclass(frozen=True)
@@ -93,11 +95,11 @@ class Compiler:
     Args:
         folder: keeps the compiled code, so that a later start needs less time. It is deleted if compiling fails.
             If several processes have the same folder, only one compiles at a time.
-        has_memory: tells whether there is enough free memory now to compile for a device.
+        has_memory: tells whether there is enough free memory now to compile.
     """
 
     folder: Path
-    has_memory: Callable[[torch.device], bool]
+    has_memory: Callable[[], bool]
 
     @contextlib.contextmanager
     def running(self, report: Callable[[int], object] = int) -> Iterator[None]:
@@ -120,11 +122,10 @@ class Compiler:
         while not stopped.wait(POLL_S):
             if not (calls := [call for call in _frequent_calls() if call not in tried]):
                 continue
-            device = next(each.device for each in calls[0].arguments if isinstance(each, _Layout))
             try:
                 with self.folder.with_suffix(".lock").open("w") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    if self.has_memory(device) and self._compile(calls, stopped):
+                    if self.has_memory() and self._compile(calls, stopped):
                         tried.update(calls)
                         report(len(_compiled))
             except BlockingIOError:  # another process is compiling
@@ -218,8 +219,6 @@ def _try(function: Callable[..., Any], call: _Call) -> tuple[float, list[Tensor]
     results = [found] if isinstance(found := function(*arguments), Tensor) else [*found]
     if trained:
         results += torch.autograd.grad(results, trained, [each.detach().relu() for each in results])
-    if results[0].is_cuda:
-        torch.cuda.synchronize(results[0].device)
     return time.perf_counter() - started_s, [each.detach().float() for each in results]
 
 
@@ -228,7 +227,7 @@ def _random_arguments(call: _Call) -> tuple[object, ...]:
     of the others are large enough that a softmax has clear peaks."""
 
     def make(layout: _Layout) -> Tensor:
-        x = torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype, device=layout.device)
+        x = torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype)
         return (x.normal_(std=4.0) if x.is_floating_point() else x.random_(2)).requires_grad_(layout.requires_grad)
 
     torch.manual_seed(0)

@@ -3,8 +3,8 @@
 Each linear layer of the decoder computes W·x + SCALE·B·(A·x). W is not trained. A and B have a small common dimension,
 the rank. B starts at zero, so the model's first outputs are those of the published model.
 
-W is stored in 16 bits per value, or in 4 if there is little memory (NF4, arXiv 2305.14314). For each product it is
-converted to the dtype of the computation, and the result is then discarded.
+W is stored in 16 bits per value, in 8 if the peer computes in int8, or in 4 if there is little memory (NF4, arXiv
+2305.14314). For a product in another dtype it is converted, and the result is then discarded.
 """
 
 import copy
@@ -15,21 +15,27 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from kernels import int8
+from kernels.int8 import Rounded
+from model.layers.linear import Linear
+from model.layers.precision import product_dtype
 from model.transformer import Transformer
 
 SCALE = 2.0
 """Factor of the adapters' part. `peft` calls it `lora_alpha / r`."""
 _BLOCK = 64
-FROZEN_WEIGHT_BYTES = {16: 2.0, 4: 0.5 + 4 / _BLOCK}
-"""Bytes per weight that is not trained, in 16 and in 4 bits. In 4 bits, 64 weights share a factor in fp32."""
+FROZEN_WEIGHT_BYTES = {16: 2.0, 8: 1.0, 4: 0.5 + 4 / _BLOCK}
+"""Bytes per weight that is not trained, by its bits. In 4 bits, 64 weights share a factor in fp32."""
 
 
-class AdaptedLinear(nn.Linear):
+class AdaptedLinear(Linear):
     """A linear layer with frozen weights and a trained adapter.
 
     Args:
-        frozen_bits: 4 to compress the frozen weights; 16 to leave them as they are.
+        frozen_bits: 4 or 8 to compress the frozen weights; 16 to leave them as they are.
     """
+
+    weight_scales: Tensor | None
 
     def __init__(self, layer: nn.Linear, rank: int, *, frozen_bits: int) -> None:
         nn.Module.__init__(self)
@@ -39,6 +45,10 @@ class AdaptedLinear(nn.Linear):
         self.lora_A = nn.Parameter(torch.zeros(rank, layer.in_features, device=device))
         self.lora_B = nn.Parameter(torch.zeros(layer.out_features, rank, device=device))
         self._compression: Any = None
+        self.register_buffer("weight_scales", None, persistent=False)
+        if frozen_bits == 8:
+            values, self.weight_scales = int8.rounded(layer.weight.data.float())
+            self.weight = nn.Parameter(values, requires_grad=False)
         if frozen_bits == 4 and layer.weight.numel() % _BLOCK == 0:
             from bitsandbytes.functional import quantize_4bit  # takes seconds to load and is seldom needed
 
@@ -49,6 +59,8 @@ class AdaptedLinear(nn.Linear):
 
     def frozen_weight(self, dtype: torch.dtype) -> Tensor:
         """The fixed weight [out, in] in the given type."""
+        if self.weight_scales is not None:
+            return int8.restored(Rounded(self.weight, self.weight_scales)).to(dtype)
         if self._compression is None:
             return self.weight.to(dtype)
         from bitsandbytes.functional import dequantize_4bit
@@ -59,10 +71,13 @@ class AdaptedLinear(nn.Linear):
         blocks: Tensor = dequantize_4bit(self.weight, state)
         return blocks.view(self.out_features, self.in_features)
 
-    def forward(self, input: Tensor) -> Tensor:
-        """Transform `input` [..., in_features]."""
-        fixed: Tensor = _FrozenProduct.apply(input, self)  # type: ignore[no-untyped-call]
-        return fixed + F.linear(F.linear(input, self.lora_A), SCALE * self.lora_B, self.bias)
+    def forward(self, input: Tensor, rounded: Rounded | None = None) -> Tensor:
+        """See `Linear.forward`. The adapter, and frozen weights of 4 bits, never use int8."""
+        if self.uses_int8 and self._compression is None:
+            frozen = self._int8_product(input, rounded, self.weight, self.weight_scales)
+        else:
+            frozen = _FrozenProduct.apply(input, self)  # type: ignore[no-untyped-call]
+        return frozen + F.linear(F.linear(input, self.lora_A), SCALE * self.lora_B, self.bias)
 
 
 class _FrozenProduct(torch.autograd.Function):
@@ -72,9 +87,7 @@ class _FrozenProduct(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, input: Tensor, layer: AdaptedLinear) -> Tensor:
         ctx.layer = layer
-        device = input.device.type
-        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else input.dtype
-        return F.linear(input, layer.frozen_weight(dtype))
+        return F.linear(input, layer.frozen_weight(product_dtype(input)))
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:

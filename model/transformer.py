@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from model.compiling import LayerCompiler
 from model.layers.attention import Attention, KeyValueCache
 from model.layers.checkpointing import checkpointed
 from model.layers.feed_forward import FeedForward
@@ -31,8 +32,9 @@ class DecoderLayer(nn.Module):
     checkpointing = False
     """Whether this layer uses activation checkpointing. Then the forward pass keeps only the layer's input."""
 
-    def __init__(self, config: ModelSpec, layer: int) -> None:
+    def __init__(self, config: ModelSpec, layer: int, compiler: LayerCompiler) -> None:
         super().__init__()
+        self._compiler = compiler
         self.self_attn = Attention(config, layer)
         self.mlp = FeedForward(config)
         self.input_layernorm = RMSNorm(config.hidden_size, config.norm_eps)
@@ -40,9 +42,13 @@ class DecoderLayer(nn.Module):
 
     def forward(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden` [B, T, W]."""
+
+        def compute(hidden: Tensor) -> Tensor:
+            return self._compiler.call(DecoderLayer.compute, self, hidden, tables, cache)
+
         if self.checkpointing and torch.is_grad_enabled():
-            return checkpointed(lambda x: self.compute(x, tables, None), hidden, self.parameters())
-        return self.compute(hidden, tables, cache)
+            return checkpointed(compute, hidden, self.parameters())
+        return compute(hidden)
 
     def compute(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden`, and keep what the backward pass needs."""
@@ -83,11 +89,11 @@ def stage_layers(num_layers: int, num_stages: int) -> tuple[range, ...]:
 class _Modules(nn.Module):
     """The modules of a stage that Hugging Face's classes keep under the name `model`."""
 
-    def __init__(self, config: ModelSpec, layers: range, *, has_ends: bool) -> None:
+    def __init__(self, config: ModelSpec, layers: range, compiler: LayerCompiler, *, has_ends: bool) -> None:
         super().__init__()
         if has_ends:
             self.embed_tokens = _empty_embedding(config)
-        self.layers = nn.ModuleDict({str(layer): DecoderLayer(config, layer) for layer in layers})
+        self.layers = nn.ModuleDict({str(layer): DecoderLayer(config, layer, compiler) for layer in layers})
         if has_ends:
             self.norm = RMSNorm(config.hidden_size, config.norm_eps)
 
@@ -116,7 +122,10 @@ class Stage(nn.Module):
         super().__init__()
         self.config = config
         self.number = number
-        self.model = _Modules(config, stage_layers(config.num_layers, num_stages)[number], has_ends=number == 0)
+        self.compiler = LayerCompiler()
+        """Turn it on to compile the layers and the loss."""
+        layers = stage_layers(config.num_layers, num_stages)[number]
+        self.model = _Modules(config, layers, self.compiler, has_ends=number == 0)
         if number == 0 and not config.tie_embeddings:
             self.lm_head = nn.Linear(config.hidden_size, config.vocab_size, bias=False)
         tables = rotary_tables(config)
@@ -156,7 +165,7 @@ class Stage(nn.Module):
             hidden: output of the last stage of the path, [B, T, W].
             targets: int64 [B, T]. Negative ones do not count.
         """
-        return head_loss(self.model.norm(hidden).flatten(0, 1), self.head_weight, targets.reshape(-1))
+        return head_loss(self.model.norm(hidden).flatten(0, 1), self.head_weight, targets.reshape(-1), self.compiler)
 
 
 class Transformer(Stage):

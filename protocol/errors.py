@@ -105,3 +105,19 @@ def escaped(text: str) -> str:
     """`text` in at most 300 printable characters. An unknown key may contain line breaks or terminal commands."""
     text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode("ascii") for char in text)
     return text if len(text) <= 300 else text[:299] + "…"
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether torch or Python could not allocate memory. For a group, this must hold for all its errors."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_out_of_memory, error.exceptions))
+    if isinstance(error, MemoryError | OutOfMemoryError) or type(error).__name__ == "OutOfMemoryError":  # torch's
+        return True
+    signs = (
+        "DefaultCPUAllocator",
+        "out of memory",  # all GPUs
+        "ALLOC_FAILED",  # cuBLAS and hipBLAS
+        "OUT_OF_DEVICE_MEMORY",  # XPU
+        "Invalid buffer size",  # MPS
+    )
+    return isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)

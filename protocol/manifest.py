@@ -174,8 +174,7 @@ class InnerSpec(Section):
     """How each peer trains between two exchanges of weights."""
 
     optimizer: Literal["adamw", "muon"] = "muon"
-    """muon learns most per token. Peers with little memory use a stateless optimizer instead, unless only adapters
-    are trained."""
+    """muon learns most per token."""
     lr: float = Field(gt=0.0, le=1.0)
     """Peak learning rate of a peer that trains alone, with steps of step_sequences. Peers raise it by themselves for larger
     steps, and when others join."""

@@ -69,7 +69,11 @@ def test_the_wheel_has_every_file_of_the_packages_and_both_extensions(wheel: Pat
         str(path.relative_to(ROOT)) for path in paths if path.suffix not in (".pyc", ".so") and path.name[0] != "."
     }
     suffix = sysconfig.get_config_var("EXT_SUFFIX")
-    assert files_in(wheel) == sources | {f"kernels/_outer_step{suffix}", f"node/pipeline/planning/_simulate{suffix}"}
+    assert files_in(wheel) == sources | {
+        f"kernels/_outer_step{suffix}",
+        f"kernels/_int8{suffix}",
+        f"node/pipeline/planning/_simulate{suffix}",
+    }
 
 
 def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, tmp_path: Path) -> None:

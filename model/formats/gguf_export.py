@@ -20,7 +20,7 @@ from model.layers.rotary import stretched
 from protocol.errors import DataError
 from protocol.manifest import Dtype, ModelSpec
 
-Precision = Dtype | Literal["q8_0", "q4_0"]
+TensorType = Dtype | Literal["q8_0", "q4_0"]
 
 _TYPE_NAMES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16", "q8_0": "Q8_0", "q4_0": "Q4_0"}
 _NAMES = {
@@ -50,7 +50,7 @@ def write_gguf(
     config: ModelSpec,
     weights: Mapping[str, Tensor],
     tokenizer: GgufTokenizer,
-    precision: Precision,
+    precision: TensorType,
     texts: Mapping[str, str],
 ) -> None:
     """Write the file.
@@ -127,7 +127,7 @@ def _gguf_name(name: str) -> str:
     return f"{layer}{_NAMES[parts[-2]]}.{parts[-1]}"
 
 
-def _precision_of(name: str, shape: torch.Size, wanted: Precision) -> Precision:
+def _precision_of(name: str, shape: torch.Size, wanted: TensorType) -> TensorType:
     if len(shape) == 1:
         return "float32"
     if wanted not in ("q8_0", "q4_0"):
@@ -137,7 +137,7 @@ def _precision_of(name: str, shape: torch.Size, wanted: Precision) -> Precision:
     return wanted if name.startswith("model.layers.") else "q8_0"  # errors of the head change the logits directly
 
 
-def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: Precision) -> None:
+def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: TensorType) -> None:
     kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
     block_values, block_bytes = gguf.GGML_QUANT_SIZES[kind]
     num_bytes = shape.numel() // block_values * block_bytes
@@ -149,7 +149,7 @@ def _with_adjacent_pairs(weight: Tensor, head_dim: int) -> Tensor:
     return weight.reshape(-1, 2, head_dim // 2, weight.shape[1]).transpose(1, 2).flatten(0, 2)
 
 
-def _encoded(name: str, weight: Tensor, precision: Precision) -> np.ndarray[Any, Any]:
+def _encoded(name: str, weight: Tensor, precision: TensorType) -> np.ndarray[Any, Any]:
     if precision == "q8_0" or precision == "q4_0":
         kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
         return np.concatenate([gguf.quantize(rows.numpy(), kind) for rows in torch.split(weight, _ROWS_PER_STEP)])

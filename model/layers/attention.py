@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from model.layers.linear import Linear
 from model.layers.norm import RMSNorm
 from model.layers.rotary import RotaryTables, rotate
 from model.memory import ATTENTION_BLOCK, MAX_BLOCKED_TOKENS
@@ -49,10 +50,10 @@ class Attention(nn.Module):
         kv_width = config.num_kv_heads * config.head_dim
         query_width = config.num_heads * config.head_dim
         has_bias = config.family == "qwen2"
-        self.q_proj = nn.Linear(width, query_width, bias=has_bias)
-        self.k_proj = nn.Linear(width, kv_width, bias=has_bias)
-        self.v_proj = nn.Linear(width, kv_width, bias=has_bias)
-        self.o_proj = nn.Linear(query_width, width, bias=False)
+        self.q_proj = Linear(width, query_width, bias=has_bias)
+        self.k_proj = Linear(width, kv_width, bias=has_bias)
+        self.v_proj = Linear(width, kv_width, bias=has_bias)
+        self.o_proj = Linear(query_width, width, bias=False)
         has_norms = config.family == "qwen3"
         self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
         self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
@@ -60,14 +61,18 @@ class Attention(nn.Module):
     def forward(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
         """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
         batch, tokens, _ = hidden.shape
-        split = (batch, tokens, -1, self._head_dim)
         q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
-        queries = rotate(self.q_proj(hidden).view(split), tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
-        keys = rotate(self.k_proj(hidden).view(split), tables.cos, tables.sin, k_weight, self._eps).transpose(1, 2)
-        values = self.v_proj(hidden).view(split).transpose(1, 2)
+        rounded = self.q_proj.round_input(hidden)
+        queries, keys, values = (
+            each(hidden, rounded).unflatten(-1, (-1, self._head_dim))
+            for each in (self.q_proj, self.k_proj, self.v_proj)
+        )
+        queries = rotate(queries, tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
+        keys = rotate(keys, tables.cos, tables.sin, k_weight, self._eps).transpose(1, 2)
+        values = values.transpose(1, 2)
         if cache is not None:
             keys, values = cache.extend(self._layer, keys, values)
-        if cache is None and hidden.device.type == "cpu" and tokens <= MAX_BLOCKED_TOKENS:
+        if cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
             mixed = _BlockedAttention.apply(queries, keys, values)  # type: ignore[no-untyped-call]
         else:
             mixed = _torch_attention(queries, keys, values)
@@ -82,8 +87,9 @@ def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
     mask = None
     if past and tokens > 1:  # a new token attends to all cached tokens, to earlier new ones and to itself
         mask = torch.ones(tokens, past + tokens, dtype=torch.bool, device=queries.device).tril(past)
-    if queries.device.type != "cpu" and queries.dtype == torch.float32:
-        # GPUs have no fast fp32 kernel for shared keys. With torch's slow one, memory grows with T².
+    if not queries.is_cpu and queries.dtype != torch.bfloat16:
+        # Only FlashAttention takes shared keys. It has no fp32, and GPUs that need fp16 lack it. With torch's slow
+        # kernel, memory would grow with T².
         keys, values = (each.repeat_interleave(queries.shape[1] // each.shape[1], dim=1) for each in (keys, values))
     is_causal = past == 0 and tokens > 1
     shares_keys = keys.shape[1] < queries.shape[1]

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from kernels.compiled import compilable
+from model.layers.linear import Linear
 from protocol.manifest import ModelSpec
 
 
@@ -22,11 +23,12 @@ class FeedForward(nn.Module):
 
     def __init__(self, config: ModelSpec) -> None:
         super().__init__()
-        self.gate_proj = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
-        self.up_proj = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
-        self.down_proj = nn.Linear(config.intermediate_size, config.hidden_size, bias=False)
+        self.gate_proj = Linear(config.hidden_size, config.intermediate_size, bias=False)
+        self.up_proj = Linear(config.hidden_size, config.intermediate_size, bias=False)
+        self.down_proj = Linear(config.intermediate_size, config.hidden_size, bias=False)
 
     def forward(self, hidden: Tensor) -> Tensor:
         """Transform `hidden` [B, T, W]."""
-        out: Tensor = self.down_proj(_gate(self.gate_proj(hidden), self.up_proj(hidden)))
+        rounded = self.gate_proj.round_input(hidden)
+        out: Tensor = self.down_proj(_gate(self.gate_proj(hidden, rounded), self.up_proj(hidden, rounded)))
         return out

@@ -9,6 +9,7 @@ N positions, V vocabulary, W width.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,14 +18,17 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from kernels.compiled import compilable
+from model.compiling import LayerCompiler
 from model.layers.precision import product_dtype
-from model.memory import CHUNK_POSITIONS
+from model.memory import chunk_positions
 
 _CHUNK_ROWS = 1024
-"""Rows of a 16-bit weight or gradient that are converted to fp32 at once. On CPUs, 8192 take a quarter longer."""
+"""Rows of a 16-bit weight or gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
+_FP16_SHRINK = 256.0
+"""The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
 
 
-def head_loss(hidden: Tensor, weight: Tensor, targets: Tensor) -> Tensor:
+def head_loss(hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler | None = None) -> Tensor:
     """Mean cross entropy of `hidden @ weight.T` against the targets.
 
     Args:
@@ -37,11 +41,11 @@ def head_loss(hidden: Tensor, weight: Tensor, targets: Tensor) -> Tensor:
     """
     if not torch.is_grad_enabled():
         weight = weight.detach()  # otherwise its gradient would be computed
-    is_counted = targets >= 0
-    if is_masked := not bool(is_counted.all()):
+    # A CPU skips the positions that do not count. To do that on a GPU, we would have to wait for their number.
+    if targets.is_cpu and not bool((is_counted := targets >= 0).all()):
         hidden = hidden[is_counted]
         targets = targets[is_counted]
-    loss: Tensor = _ChunkedLoss.apply(hidden, weight, targets, is_masked)  # type: ignore[no-untyped-call]
+    loss: Tensor = _ChunkedLoss.apply(hidden, weight, targets, compiler or LayerCompiler())  # type: ignore[no-untyped-call]
     return loss
 
 
@@ -49,44 +53,56 @@ class _ChunkedLoss(torch.autograd.Function):
     """Loss and gradients, computed chunk by chunk in the forward pass. The backward pass only scales the gradients."""
 
     @staticmethod
-    def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, is_masked: bool) -> Tensor:
-        num_positions = hidden.shape[0]
-        device = hidden.device.type
+    def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler) -> Tensor:
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
         dtype = product_dtype(hidden)
         factor = weight if dtype == torch.float32 else weight.to(dtype)
-        pieces = torch.split(factor, len(factor) if factor.dtype == dtype else _CHUNK_ROWS)
-        with torch.autocast(device, enabled=False):  # it would convert the weight again for every chunk
-            for start in range(0, num_positions, CHUNK_POSITIONS):
-                chunk = slice(start, start + CHUNK_POSITIONS)
+        size = chunk_positions(len(weight), is_cpu=hidden.is_cpu)
+        pieces = torch.split(factor, len(factor) if factor.dtype == dtype else _CHUNK_ROWS if hidden.is_cpu else size)
+        with torch.autocast(hidden.device.type, enabled=False):  # it would convert the weight again for every chunk
+            for start in range(0, len(hidden), size):
+                chunk = slice(start, start + size)
                 rows = hidden[chunk].to(dtype)
-                # With a mask, the last chunk has another length each time, so compiling for it would not pay.
-                compute = _plain_loss_and_gradient if is_masked and len(rows) < CHUNK_POSITIONS else _loss_and_gradient
-                loss, grad_logits = compute(_logits(rows, pieces), targets[chunk, None])
+                # The last chunk may have another length each time, so compiling it for a CPU would not pay.
+                compute = _loss_and_gradient if hidden.is_cpu and len(rows) == size else _plain_loss_and_gradient
+                loss, grad_logits = compiler.call(compute, _logits(rows, pieces), targets[chunk, None])
                 total += loss
                 if grad_hidden is not None:
-                    parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
-                    grad_hidden[chunk] = sum(
-                        (part @ piece.to(dtype)).float() for part, piece in zip(parts, pieces, strict=True)
-                    )
-                if grad_weight is not None and dtype == torch.float32:
-                    grad_weight.addmm_(grad_logits.t(), rows)
-                elif grad_weight is not None:
-                    # On a CPU, `+=` makes an fp32 copy of the product, so add it in small pieces.
-                    size = _CHUNK_ROWS if device == "cpu" else len(weight)
-                    for some, part in zip(*(torch.split(x, size) for x in (grad_weight, grad_logits.t())), strict=True):
-                        some += part @ rows
+                    grad_hidden[chunk] = _times_pieces(grad_logits, pieces)
+                if grad_weight is not None:
+                    _add_product(grad_weight, grad_logits.t(), rows)
+                del grad_logits  # before the next chunk needs as much memory
         ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype))
-        ctx.num_positions = num_positions
-        return total / num_positions
+        ctx.num_positions = (targets >= 0).sum()
+        mean: Tensor = total / ctx.num_positions
+        return mean
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         # In place, because the gradient of the weight is large.
         scale = grads[0] / ctx.num_positions
         return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None
+
+
+def _times_pieces(grad_logits: Tensor, pieces: Sequence[Tensor]) -> Tensor:
+    """[N, V] times the head's weight [V, W], whose consecutive rows are `pieces`."""
+    parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
+    products = (part @ piece.to(part.dtype) for part, piece in zip(parts, pieces, strict=True))
+    return functools.reduce(Tensor.add_, products)
+
+
+def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
+    """Add `left @ right` to the fp32 matrix `total`."""
+    if left.dtype == torch.float32:
+        total.addmm_(left, right)
+        return
+    shrink = _FP16_SHRINK if left.dtype == torch.float16 else 1.0
+    right = right if shrink == 1.0 else right / shrink
+    size = _CHUNK_ROWS if total.is_cpu else len(total)  # a CPU makes an fp32 copy of what it adds
+    for some, part in zip(torch.split(total, size), torch.split(left, size), strict=True):
+        some.add_(part @ right, alpha=shrink)
 
 
 def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
@@ -101,11 +117,14 @@ def _loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]
 
 
 def _plain_loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """The summed loss of logits [N, V] for int64 targets [N, 1], and its gradient, which overwrites the logits."""
+    """The summed loss of logits [N, V] for int64 targets [N, 1], and its gradient, which may overwrite the logits.
+    Negative targets do not count."""
+    is_counted = targets >= 0
+    targets = targets.clamp(min=0)
     values = logits.float()
     above_target = values.amax(dim=-1, keepdim=True) - values.gather(1, targets)
     probabilities = torch.softmax(values, dim=-1, out=values)
     # The target's probability may underflow, so use log p_target = log p_max − (logit_max − logit_target).
-    loss = (above_target - probabilities.amax(dim=-1, keepdim=True).log()).sum()
+    loss = ((above_target - probabilities.amax(dim=-1, keepdim=True).log()) * is_counted).sum()
     of_targets = (probabilities.gather(1, targets) - 1.0).to(logits.dtype)
-    return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets)
+    return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets).mul_(is_counted)

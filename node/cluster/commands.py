@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from torch import distributed as dist
 
 from node.cluster.rank import Rank
+from node.cluster.rank_model import RankPlan
 from node.cluster.torchrun import Place
 from protocol.errors import UserError
-
-if TYPE_CHECKING:
-    from node.cluster.sharded_model import ShardingPlan
 
 T = TypeVar("T")
 
@@ -40,14 +38,14 @@ class Cluster:
         """
         self._own = Rank(self.place)
 
-    def load(self, plan: ShardingPlan) -> None:
-        """Let each rank make its `ShardedModel`, which has no weights yet."""
+    def load(self, plan: RankPlan) -> None:
+        """Let each rank make its `RankModel`, which has no weights yet."""
         if self._own is None:
             self.connect()
         self._command(Rank.load, plan)
 
     def run(self, method: Callable[..., T], *args: Any, **only_here: Any) -> T:
-        """Call a method of `ShardedModel` on all ranks, and return the result of rank 0.
+        """Call a method of `RankModel` on all ranks, and return the result of rank 0.
 
         Args:
             args: small arguments for all ranks; must be picklable.
@@ -77,5 +75,9 @@ class Cluster:
                 dist.broadcast_object_list([method, args], 0, group=self._own.command_group)
                 return method(self._own, *args, **only_here)
             except Exception as error:  # it is raised below, and by all later commands
-                self._failure = self._own.explain(error)
+                self._failure = self._explain(error)
         raise self._failure
+
+    def _explain(self, error: Exception) -> Exception:
+        assert self._own is not None
+        return self._own.explain(error)

@@ -1,20 +1,29 @@
 """A cluster of the GPUs of this machine, for which the peer starts the other ranks itself."""
 
+from __future__ import annotations
+
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnProcess
+from pathlib import Path
 
 from torch import distributed as dist
 
 from node.cluster.commands import Cluster
 from node.cluster.rank import RankLostError, follow, ignore_stop_signals
+from node.cluster.rank_model import RankPlan
 from node.cluster.torchrun import Place
 from node.machine.compute import end_with_parent
-from protocol.errors import UserError
+from protocol.errors import OutOfMemoryError, UserError
+
+_OUT_OF_MEMORY_EXIT_CODE = 75
+_EXIT_S = 2.0
+"""The most time between the break of a rank's connections and the end of its process."""
 
 
 class LocalCluster(Cluster):
@@ -22,6 +31,8 @@ class LocalCluster(Cluster):
 
     Unlike those of torchrun, these ranks find each other through a file and listen only on the loopback interface,
     because a volunteer's machine may have no firewall.
+
+    After memory has run out on any rank, `unload` ends the other processes, and `load` starts them again.
 
     Args:
         gpus: the number of each rank's GPU.
@@ -43,9 +54,32 @@ class LocalCluster(Cluster):
                     started.recv()
             except EOFError:
                 raise UserError(
-                    "the process for another GPU ended at its start; choose a single GPU with --device cuda:0"
+                    "the process for another GPU ended at its start; choose a single GPU with --device"
                 ) from None
         super().connect()
+
+    def load(self, plan: RankPlan) -> None:
+        self._recover()
+        super().load(plan)
+
+    def unload(self) -> None:
+        self._recover()
+        super().unload()
+
+    def _recover(self) -> None:
+        if isinstance(self._failure, OutOfMemoryError):
+            self._end_ranks()
+            self._failure = None
+
+    def _explain(self, error: Exception) -> Exception:
+        explained = super()._explain(error)
+        deadline_s = time.monotonic() + _EXIT_S
+        if isinstance(explained, RankLostError):
+            for rank, process in enumerate(self._processes, start=1):
+                process.join(max(0.0, deadline_s - time.monotonic()))
+                if process.exitcode == _OUT_OF_MEMORY_EXIT_CODE:
+                    return OutOfMemoryError(f"memory ran out on rank {rank}; close other programs that use its GPU")
+        return explained
 
     def _start(self, rank: int) -> Connection:
         """Start a rank; returns a connection on which it reports that it runs."""
@@ -60,12 +94,18 @@ class LocalCluster(Cluster):
 
     def close(self) -> None:
         super().close()
+        self._end_ranks()
+        self._folder.cleanup()
+
+    def _end_ranks(self) -> None:
         for process in self._processes:
             process.kill()
             process.join()
+        self._processes.clear()
         if dist.is_initialized():  # a command has failed
             dist.destroy_process_group()
-        self._folder.cleanup()
+        self._own = None
+        Path(self._folder.name, "meeting").unlink(missing_ok=True)  # it has the addresses of the old processes
 
 
 def _main(place: Place, started: Connection) -> None:
@@ -77,5 +117,7 @@ def _main(place: Place, started: Connection) -> None:
         follow(place)
     except RankLostError:  # rank 0 reports it
         sys.exit(1)
+    except OutOfMemoryError:
+        os._exit(_OUT_OF_MEMORY_EXIT_CODE)  # at once, because a normal exit may wait for the other ranks
     except UserError as error:
         sys.exit(f"llm-node: {error}")

@@ -4,17 +4,17 @@ AdamW treats each value separately, so it runs on these rows unchanged. So does 
 whole matrices. Each rank gathers a different matrix, orthogonalises it, and scatters the result.
 """
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 from torch import distributed as dist
 
-from model.optim import CLIP_NORM, InnerOptimizer, orthogonalised
+from model.moments import MEAN, MEAN_SQUARE, MOMENTUM, Moments
+from model.muon import orthogonalised
+from model.optim import CLIP_NORM, Group, InnerOptimizer
+from node.cluster.rank_model import OptimizerState
 from node.cluster.rows import gather_rows, scatter_rows
-
-OptimizerState = dict[int, dict[str, Tensor]]
 
 
 class ShardedOptimizer(InnerOptimizer):
@@ -23,21 +23,20 @@ class ShardedOptimizer(InnerOptimizer):
     Args:
         groups: as for `InnerOptimizer`, with this rank's rows as parameters.
         shapes: the shape of the whole parameter for each of these.
-        dtype: in which Muon orthogonalises.
     """
 
     def __init__(
         self,
-        groups: Iterable[dict[str, Any]],
+        groups: Iterable[Group],
         *,
         shapes: Mapping[Tensor, torch.Size],
         ranks: dist.ProcessGroup,
-        dtype: torch.dtype,
+        muon_dtype: torch.dtype,
+        state_bits: int,
     ) -> None:
-        super().__init__(groups)
+        super().__init__(groups, muon_dtype=muon_dtype, state_bits=state_bits)
         self._shapes = shapes
         self._ranks = ranks
-        self._dtype = dtype
 
     @torch.no_grad()
     def step(self) -> None:
@@ -58,42 +57,52 @@ class ShardedOptimizer(InnerOptimizer):
         dist.all_reduce(squares, group=self._ranks)
         torch.nn.utils.clip_grads_with_norm_(parameters, CLIP_NORM, squares.sqrt())
 
-    def _step_matrices(self, matrices: list[Tensor], group: dict[str, Any]) -> None:
+    def _step_matrices(self, matrices: list[Tensor], group: Group) -> None:
         """Take Muon's step for at most one matrix per rank."""
-        updates = [self._next_momentum(matrix, group) for matrix in matrices]
+        updates = [self._next_momenta([matrix], group)[0] for matrix in matrices]
         wholes = [
             gather_rows(update, self._shapes[matrix][0], target=rank, group=self._ranks)
             for rank, (matrix, update) in enumerate(zip(matrices, updates, strict=True))
         ]
-        wholes = [None if each is None else orthogonalised(each, dtype=self._dtype) for each in wholes]
+        wholes = [None if each is None else orthogonalised(each[None], dtype=self.muon_dtype)[0] for each in wholes]
         for rank, (matrix, update, whole) in enumerate(zip(matrices, updates, wholes, strict=True)):
             shape = self._shapes[matrix]
             scatter_rows(update, shape[0], whole=whole, source=rank, group=self._ranks)
-            self._add_update(matrix, update, group, longest_side=max(shape))
+            self._add_updates([matrix], update[None], group, longest_side=max(shape))
 
     def gather_state(self) -> OptimizerState:
-        """On rank 0, the `state_dict` that a single process would have, in main memory."""
+        """On rank 0, the `state_dict` that a single process would have, in main memory. It has 32 bits, because the
+        blocks of 8-bit values differ between the ranks."""
         parameters = self._parameters()
         found: OptimizerState = {}
         for index, state in self.state_dict().items():
-            num_rows = self._shapes[parameters[index]][0]
-            for key, own in state.items():
-                whole = gather_rows(own, num_rows, target=0, group=self._ranks) if own.ndim else own
+            rows = parameters[index]
+            for key in self._keys(rows):
+                whole: Tensor | None = state[key]
+                if key != "step":
+                    own = self._moments.read(state, key).view(rows.shape)
+                    whole = gather_rows(own, self._shapes[rows][0], target=0, group=self._ranks)
                 if whole is not None:
                     found.setdefault(index, {})[key] = whole.cpu()
         return found
 
-    def scatter_state(self, keys: Mapping[int, list[str]], saved: OptimizerState | None) -> None:
-        """Restore the `state_dict` of a single process. Only rank 0 has it as `saved`; the others know its `keys`."""
+    def scatter_state(self, indices: Sequence[int], saved: OptimizerState | None) -> None:
+        """Restore the `state_dict` of a single process. Only rank 0 has it as `saved`; the others know its keys."""
         parameters = self._parameters()
-        for index, names in keys.items():
+        in_fp32 = Moments(torch.device("cpu"), bits=32)
+        for index in indices:
             rows = parameters[index]
-            state = self.state[rows] = {}
-            for key in names:
-                whole = None if saved is None else saved[index][key]
+            wholes = {} if saved is None else in_fp32.converted(saved[index])
+            own = {}
+            for key in self._keys(rows):
                 if key == "step":
-                    state[key] = rows.new_zeros(()) if whole is None else whole.to(rows.device)
-                    dist.broadcast(state[key], 0, group=self._ranks)
+                    own[key] = wholes.get(key, torch.zeros(())).to(rows.device)
+                    dist.broadcast(own[key], 0, group=self._ranks)
                 else:
-                    state[key] = torch.empty_like(rows)
-                    scatter_rows(state[key], self._shapes[rows][0], whole=whole, source=0, group=self._ranks)
+                    own[key] = torch.empty_like(rows)
+                    scatter_rows(own[key], self._shapes[rows][0], whole=wholes.get(key), source=0, group=self._ranks)
+            self.load_state_dict({index: own})
+
+    def _keys(self, rows: Tensor) -> tuple[str, ...]:
+        uses_muon = any(each is rows for group in self.param_groups if group["uses_muon"] for each in group["params"])
+        return (MOMENTUM,) if uses_muon else ("step", MEAN, MEAN_SQUARE)

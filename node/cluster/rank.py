@@ -1,8 +1,8 @@
 """One process of a cluster, which runs the commands of rank 0.
 
 The ranks are connected twice. Commands travel through gloo. Ranks wait for them without a time limit and without using
-a GPU, because rank 0 may download, average or pause for any time. Tensors travel through NCCL between GPUs, and
-through gloo between CPUs. That happens only within a command, so it has a time limit.
+a GPU, because rank 0 may download, average or pause for any time. Tensors travel through the GPUs' own
+library, such as NCCL, and through gloo between CPUs. That happens only within a command, so it has a time limit.
 """
 
 from __future__ import annotations
@@ -11,17 +11,18 @@ import signal
 import sys
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import distributed as dist
 
+from node.cluster.rank_model import RankModel, RankPlan
+from node.cluster.replicated_model import ReplicatedModel
 from node.cluster.torchrun import Place
-from node.machine.compute import is_out_of_memory, lower_priority, release_freed_memory, reuse_freed_memory
-from protocol.errors import UserError
-
-if TYPE_CHECKING:
-    from node.cluster.sharded_model import ShardedModel, ShardingPlan
+from node.machine.compute import lower_priority, release_freed_memory, reuse_freed_memory
+from node.machine.devices import all_gpus, is_cpu, select_device
+from node.training.layer_trial import ComputeMode, LayerTrial
+from protocol.errors import OutOfMemoryError, UserError, is_out_of_memory
 
 PATIENCE = timedelta(minutes=10)
 """How long a rank waits for another at the start, and within a command."""
@@ -42,7 +43,7 @@ class Rank:
     def __init__(self, place: Place) -> None:
         self._place = place
         self._group: dist.ProcessGroup | None = None
-        self._model: ShardedModel | None = None
+        self._model: RankModel | None = None
         try:
             dist.init_process_group(
                 "gloo", init_method=place.address, rank=place.rank, world_size=place.num_ranks, timeout=PATIENCE
@@ -54,27 +55,43 @@ class Rank:
                 "GLOO_SOCKET_IFNAME to the network interface that connects the machines"
             ) from None
 
-    def load(self, plan: ShardingPlan) -> None:
-        """Make room for this rank's share of a model."""
-        from node.cluster.sharded_model import ShardedModel  # FSDP takes seconds to load, and few peers need it
-
+    def load(self, plan: RankPlan) -> None:
+        """Make room for this rank's copy or share of a model."""
         device = torch.device("cpu")
-        if plan.device_type == "cuda":
-            if self._place.gpu >= torch.cuda.device_count():
+        if not is_cpu(plan.device_type):
+            if self._place.gpu >= (num_gpus := len(all_gpus())):
                 raise UserError(
-                    f"rank {self._place.rank} has no GPU, because its machine has only {torch.cuda.device_count()}; "
+                    f"rank {self._place.rank} has no GPU, because its machine has only {num_gpus}; "
                     "lower --nproc-per-node"
                 )
-            device = torch.device("cuda", self._place.gpu)
-            torch.cuda.set_device(device)
+            device = torch.device(plan.device_type, self._place.gpu)
+            select_device(device)
+            self._check_device(plan, device)
         torch.set_num_threads(plan.num_threads)
         if self._group is None:
-            self._group = dist.new_group(backend="nccl" if device.type == "cuda" else "gloo", timeout=PATIENCE)
-        self._model = ShardedModel(plan, device=device, group=self._group)
+            self._group = dist.new_group(backend=dist.get_default_backend_for_device(device), timeout=PATIENCE)
+        kind: type[RankModel] = ReplicatedModel
+        if plan.is_sharded:
+            from node.cluster.sharded_model import ShardedModel  # FSDP takes seconds to load, and few peers need it
+
+            kind = ShardedModel
+        self._model = kind(plan, device=device, group=self._group)
+
+    def _check_device(self, plan: RankPlan, device: torch.device) -> None:
+        """Rank 0 has chosen the precision on its own GPU. The others must compute correctly in it, too."""
+        if not self._place.rank or self._group is not None:
+            return
+        mode = ComputeMode(plan.precision, plan.compiles_layers)
+        trial = LayerTrial(plan.manifest.model, device, sequence_tokens=plan.manifest.inner.sequence_tokens)
+        if (problem := trial.check(mode).problem) and not trial.has_compiling_failed:
+            raise UserError(
+                f"the GPU of rank {self._place.rank} cannot train in {mode} ({problem}); join without that GPU, or with "
+                "another --precision and --no-compile"
+            )
 
     def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Call a method of the loaded model."""
-        return method(self._model, *args, **kwargs)
+        """Call a method of `RankModel` as the loaded model's class defines it, or another function with that model."""
+        return getattr(type(self._model), method.__name__, method)(self._model, *args, **kwargs)
 
     def unload(self) -> None:
         """Delete the model, and give its memory back."""
@@ -89,9 +106,9 @@ class Rank:
     def explain(self, error: Exception) -> Exception:
         """The error for the owner if a command has failed with `error`; `error` itself if it is a bug."""
         if is_out_of_memory(error):
-            return UserError(
+            return OutOfMemoryError(
                 f"memory ran out on rank {self._place.rank} ({_reason(error)}); join again with a smaller "
-                "--micro-batch-size, with --save-memory, or with more GPUs"
+                "--micro-batch-size, with --save-memory, or with more GPUs (with torchrun, --max-restarts starts it again)"
             )
         if isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error).lower()):
             return RankLostError(

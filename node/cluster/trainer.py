@@ -11,7 +11,6 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,10 +18,9 @@ from torch import Tensor
 from model.data.batches import num_targets
 from model.data.shards import Tokens
 from model.evaluate import LossSum
-from model.optim import InnerOptimizer, fast_dtype
+from model.optim import Group, InnerOptimizer
 from node.cluster.commands import Cluster
-from node.cluster.optimizer import OptimizerState
-from node.cluster.sharded_model import ShardedModel, ShardingPlan
+from node.cluster.rank_model import OptimizerState, RankModel, RankPlan
 from node.training.initial_model import initial_model
 from node.training.recipe import Recipe
 from node.training.step_size import largest_step_sequences
@@ -37,7 +35,7 @@ logger = logging.getLogger(__name__)
 class ClusterTrainer(WholeTrainer):
     """Trains a whole model on all ranks of `cluster`. The other arguments are those of `Trainer`.
 
-    Of the ways to save memory, it uses only activation checkpointing. It uses the first dtype of the recipe, and no noise.
+    It has no noise, and no smaller weights (see `Savings`).
     All methods may raise the errors of `Cluster.run`.
     """
 
@@ -45,66 +43,66 @@ class ClusterTrainer(WholeTrainer):
         self, manifest: Manifest, *, cluster: Cluster, heldout: Tokens, store: BlobStore | None, recipe: Recipe
     ) -> None:
         assert not recipe.noise
+        assert not recipe.savings.small_weights
         self._cluster = cluster
-        self._recipe = recipe
         self._stale: set[str] = set()
         """The parameters of which the ranks have newer values than θ."""
         model = initial_model(manifest, None, store)
         weights = dict(model.named_parameters())
-        plan = ShardingPlan(
+        plan = RankPlan(
             manifest=manifest,
             device_type=recipe.device.type,
             num_threads=torch.get_num_threads(),
-            precision=self.dtype,
-            muon_dtype=fast_dtype(recipe.device),
+            precision=recipe.precision,
             stored_dtypes={name: weight.dtype for name, weight in weights.items()},
-            checkpointing=recipe.saves_memory,
+            savings=recipe.savings,
+            is_sharded=recipe.is_sharded,
+            compiles_layers=recipe.compiles_layers,
         )
         cluster.load(plan)
         self._scatter(weights)
         for frozen in (weight for weight in weights.values() if not weight.requires_grad):
             frozen.data = frozen.new_empty(0)  # only the ranks need it
-        super().__init__(manifest, model, heldout=heldout, keeps_ema=recipe.keeps_ema)
+        super().__init__(manifest, model, heldout=heldout, recipe=recipe)
         if (num_sequences := largest_step_sequences(manifest)) < cluster.place.num_ranks:
             logger.warning("a step has only %d sequences, so further ranks do not make training faster", num_sequences)
 
     @property
     def devices(self) -> str:
-        return f"{self._cluster.place.num_ranks} × {self._recipe.device.type}"
-
-    @property
-    def dtype(self) -> str:
-        return self._recipe.dtypes[0]
+        return f"{self._cluster.place.num_ranks} × {self.recipe.device.type}{' (sharded)' * self.recipe.is_sharded}"
 
     @property
     def _batch_sequences(self) -> int:
         """One micro-batch for each rank."""
-        return self._cluster.place.num_ranks * (self._recipe.micro_batch_size or self.manifest.inner.step_sequences)
+        return self._cluster.place.num_ranks * (self.recipe.micro_batch_size or self.manifest.inner.step_sequences)
 
     def step(self, sequences: Tensor, *, must_pause: Callable[[], bool] = lambda: False) -> Iterator[StepStats | None]:
         inner = self.manifest.inner
         optimizer = self.optimizer
-        scale = 1.0 / num_targets(sequences)
-        loss = 0.0
-        self._cluster.run(ShardedModel.clear_gradient)
-        for number, part in enumerate(torch.split(sequences, self._batch_sequences)):
-            if number and must_pause():
-                yield None
-            if self.optimizer is not optimizer:  # every replacement of the weights begins with a new optimizer
-                yield StepStats(loss=math.nan, tokens=0)
-                return
-            loss += self._cluster.run(ShardedModel.add_gradient, part.clone(), scale)  # a view would send all parts
+        num_tokens = num_targets(sequences)
+        is_done = False
+        while not is_done:
+            summed_loss = 0.0
+            self._cluster.run(RankModel.clear_gradient)
+            for number, part in enumerate(torch.split(sequences, self._batch_sequences)):
+                if number and must_pause():
+                    yield None
+                if self.optimizer is not optimizer:  # every replacement of the weights begins with a new optimizer
+                    yield StepStats(loss=math.nan, tokens=0)
+                    return
+                summed_loss += self._cluster.run(RankModel.add_gradient, part.clone())  # a view would send all parts
+            is_done = self._cluster.run(RankModel.end_gradient, num_tokens)
         tokens = len(sequences) * inner.sequence_tokens
         self.take_step(tokens)
         self._stale = set(self.flat.names_in(ALL_WEIGHTS))
-        yield StepStats(loss=loss, tokens=tokens)
+        yield StepStats(loss=summed_loss / num_tokens, tokens=tokens)
 
     def _new_optimizer(self) -> InnerOptimizer:
         return _ClusterOptimizer(super()._new_optimizer().param_groups, self._cluster)
 
     def _loss(self, batches: Iterable[Tensor]) -> LossSum:
         return LossSum.total(
-            LossSum(self._cluster.run(ShardedModel.summed_loss, batch.clone()), num_targets(batch)) for batch in batches
+            LossSum(self._cluster.run(RankModel.summed_loss, batch.clone()), num_targets(batch)) for batch in batches
         )
 
     @contextlib.contextmanager
@@ -115,7 +113,7 @@ class ClusterTrainer(WholeTrainer):
 
     def _load_theta(self, span: slice) -> None:
         if names := [name for name in self.flat.names_in(span) if name in self._stale]:
-            self._cluster.run(ShardedModel.gather_weights, names, into=self.flat.views(self.flat.theta))
+            self._cluster.run(RankModel.gather_weights, names, into=self.flat.views(self.flat.theta))
             self._stale -= set(names)
 
     def _store_theta(self, span: slice) -> None:
@@ -123,25 +121,23 @@ class ClusterTrainer(WholeTrainer):
         self._scatter({name: views[name] for name in self.flat.names_in(span)})
 
     def _scatter(self, weights: Mapping[str, Tensor]) -> None:
-        self._cluster.run(ShardedModel.scatter_weights, [*weights], weights=weights)
+        self._cluster.run(RankModel.scatter_weights, [*weights], weights=weights)
 
 
 class _ClusterOptimizer(InnerOptimizer):
     """A proxy for the optimizers of all ranks, with their settings but no state. Creating it resets their state."""
 
-    def __init__(self, groups: Iterable[dict[str, Any]], cluster: Cluster) -> None:
+    def __init__(self, groups: Iterable[Group], cluster: Cluster) -> None:
         super().__init__(groups)
         self._cluster = cluster
-        cluster.run(ShardedModel.reset_optimizer)
+        cluster.run(RankModel.reset_optimizer)
 
     def step(self) -> None:
         settings = [{key: group[key] for key in ("lr", "smoothing", "weight_decay")} for group in self.param_groups]
-        self._cluster.run(ShardedModel.take_step, settings)
+        self._cluster.run(RankModel.take_step, settings)
 
     def state_dict(self) -> OptimizerState:
-        return self._cluster.run(ShardedModel.gather_optimizer)
+        return self._cluster.run(RankModel.gather_optimizer)
 
     def load_state_dict(self, saved: Mapping[int, Mapping[str, Tensor]]) -> None:
-        self._cluster.run(
-            ShardedModel.scatter_optimizer, {index: [*state] for index, state in saved.items()}, saved=saved
-        )
+        self._cluster.run(RankModel.scatter_optimizer, [*saved], saved=saved)

@@ -12,14 +12,14 @@ from model.presets import PRESETS
 from node.cluster.memory import ClusterEstimate
 from node.doctor.finding import Finding
 from node.limits.sensors import Sensors
-from node.machine.devices import all_devices, best_device, has_own_memory, num_cores
+from node.machine.devices import all_devices, all_gpus, gpu_model, gpu_software, has_own_memory, is_cpu, num_cores
 from node.machine.home import Home
 from node.machine.memory import free_on, memory_for_training
 from node.organiser.new_run import planned_run
 from node.peer.options import PeerOptions
 from node.training.disk_estimate import least_disk_bytes, max_disk_bytes
 from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
-from node.training.speed_trial import measure_flops
+from node.training.speed_trial import measure_speed
 from node.units import gibibytes, size
 from protocol.errors import OutOfMemoryError, UserError
 from protocol.manifest import Manifest
@@ -30,30 +30,30 @@ USUAL_PRESET = "10m"
 
 def check_devices(usable: list[str]) -> Iterator[Finding]:
     """Train for a moment on the CPU and on each GPU. The devices that work are appended to `usable`."""
-    kind = best_device()
-    gpus = [] if kind == "cpu" else [f"{kind}:{number}" for number in range(torch.accelerator.device_count())]
+    gpus = list(map(str, all_gpus()))
     for device in ["cpu", *gpus]:
         check = "cpu" if device == "cpu" else "gpu"
         try:
-            flops = measure_flops(device)
+            flops, precision = measure_speed(torch.device(device))
         except UserError as error:
             is_fatal = device == "cpu" and not isinstance(error, OutOfMemoryError)
             yield Finding.of_problem(check, "failure" if is_fatal else "warning", error)
         else:
             usable.append(device)
-            yield Finding(check, "ok", f"{_name(device)}, {flops / 1e12:.2g} TFLOPS; {_largest_presets(device)}")
+            speed = f"{flops / 1e12:.2g} TFLOPS in {precision}"
+            yield Finding(check, "ok", f"{_name(device)}, {speed}; {_largest_presets(device)}")
     if not gpus and shutil.which("nvidia-smi"):
-        remedy = "update the driver" if torch.version.cuda else "install a torch build for CUDA"
+        remedy = (
+            "update the driver" if any("CUDA" in each for each in gpu_software()) else "install a torch build for CUDA"
+        )
         yield Finding("gpu", "warning", "NVIDIA's driver is installed, but torch finds no GPU", remedy)
 
 
 def _name(device: str) -> str:
-    if device == "cpu":
+    if is_cpu(device):
         return f"{num_cores()} core{'s' * (num_cores() > 1)}"
-    if not has_own_memory(device):
-        return device
-    torch.cuda.empty_cache()
-    return f"{device}, {torch.cuda.get_device_name(device)}, {gibibytes(free_on(device, 0))} free"
+    free = f", {gibibytes(free_on(device, 0))} free" if has_own_memory(device) else ""
+    return f"{device}, {gpu_model(device)}{free}"
 
 
 def _largest_presets(device: str) -> str:
@@ -66,17 +66,18 @@ def _largest_presets(device: str) -> str:
 
 def _largest_preset(device: str, fits: Callable[[MemoryEstimate], bool]) -> str:
     def is_too_large(name: str) -> bool:
-        return not fits(PeerOptions(device=device).estimate_memory(planned_run(name)))
+        return not fits(PeerOptions(device=device, precision="auto").estimate_memory(planned_run(name)))
 
     return ["none", *PRESETS][bisect.bisect_left(list(PRESETS), True, key=is_too_large)]
 
 
 def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: bool) -> Finding:
     """Whether the model fits on the `devices`. Like `join`, this prefers all GPUs together, and then one GPU."""
-    estimates = [PeerOptions(device=device).estimate_memory(manifest) for device in sorted(devices, key="cpu".__eq__)]
+    options = (PeerOptions(device=device, precision="auto") for device in sorted(devices, key=is_cpu))
+    estimates = [each.estimate_memory(manifest) for each in options]
     estimates = estimates or [PeerOptions().estimate_memory(manifest)]
     if sum(map(has_own_memory, devices)) > 1 and manifest.pipeline.stages == 1:
-        num_gpus = len(all_devices("cuda"))
+        num_gpus = len(all_devices(torch.device(estimates[0].device).type))
         if num_gpus > 1:
             estimates.insert(0, ClusterEstimate(**vars(estimates[0]), num_ranks=num_gpus, num_local_ranks=num_gpus))
     estimate = next((each for each in estimates if each.problem() is None), estimates[-1])

@@ -29,6 +29,8 @@ _EXTRAS = {
 }
 _ROOT = Path(__file__).parents[2]
 _KERNELS = {"outer_step": _ROOT / "kernels", "simulate": _ROOT / "node" / "pipeline" / "planning"}
+if platform.machine() == "x86_64" and sys.platform == "linux":
+    _KERNELS["int8"] = _ROOT / "kernels"
 
 
 def check_packages() -> Finding:

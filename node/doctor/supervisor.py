@@ -22,6 +22,8 @@ from node.machine.home import Home
 
 CHECK_TIMEOUT_S = 90.0
 """Only ends a check that hangs. The first import of torch can take a minute on a slow disk."""
+REPORT_TIMEOUT_S = 1800.0
+"""A line of the report may have to wait for the compiler."""
 _REMEDY = "reinstall llm-node with a torch build for this machine, and update the GPU's driver"
 
 
@@ -35,6 +37,7 @@ class Assignment:
         addresses: all given addresses, including those in the link.
         port: the port on which the volunteer's peer listens; 0 if the machine chooses one.
         port_mapping: whether the router may be asked to forward that port.
+        is_report: whether to make the report on the hardware (report.py) instead of the usual checks.
     """
 
     home: str
@@ -43,9 +46,12 @@ class Assignment:
     addresses: list[str]
     port: int
     port_mapping: bool = True
+    is_report: bool = False
 
 
-def findings(home: Home, *, link: str, addresses: list[str], port: int, port_mapping: bool = True) -> Iterator[Finding]:
+def findings(
+    home: Home, *, link: str, addresses: list[str], port: int, port_mapping: bool = True, is_report: bool = False
+) -> Iterator[Finding]:
     """Run all checks, and yield each finding as soon as it is known. See `Assignment` for the arguments."""
     command = [sys.executable, "-P", "-m", "node.doctor.worker"]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
@@ -61,6 +67,7 @@ def findings(home: Home, *, link: str, addresses: list[str], port: int, port_map
                 addresses=addresses,
                 port=port,
                 port_mapping=port_mapping,
+                is_report=is_report,
             )
             yield from _follow(worker, assignment)
         finally:
@@ -74,7 +81,7 @@ def _follow(worker: Popen[bytes], assignment: Assignment) -> Iterator[Finding]:
     worker.stdin.write(json.dumps(asdict(assignment)).encode())
     worker.stdin.close()
     where = "while loading torch"
-    while select.select([worker.stdout], [], [], CHECK_TIMEOUT_S)[0]:
+    while select.select([worker.stdout], [], [], REPORT_TIMEOUT_S if assignment.is_report else CHECK_TIMEOUT_S)[0]:
         if not (line := worker.stdout.readline()):
             if code := worker.wait():
                 reason = signal.strsignal(-code) if code < 0 else f"exit code {code}"

@@ -21,7 +21,12 @@ async def _findings(assignment: Assignment) -> AsyncIterator[Finding]:
         return
     try:
         from node.doctor.examination import examine
+        from node.doctor.report import report
 
+        if assignment.is_report:
+            for finding in report():
+                yield finding
+            return
         async for finding in examine(assignment):
             yield finding
     except Exception as error:  # a task root

@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass
 
 from averaging.link_capacity import TIME_SHARE
+from model.layers.precision import DTYPES, Precision
 from node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from node.estimate.scaling import (
     FITTED_PARAMETERS,
@@ -88,17 +89,19 @@ class Outlook:
 def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     """What each peer needs, by the formulas of `join`."""
     kind = budget.kind
-    memory = MemoryEstimate(manifest, device=kind.device, precision=kind.precision, num_threads=kind.num_threads)
+    precision = Precision(DTYPES[kind.dtype])
+    memory = MemoryEstimate(manifest, device=kind.device, precision=precision, num_threads=kind.num_threads)
     num_stages = manifest.pipeline.stages
     stages = [0, num_stages - 1] if num_stages > 1 else [None]  # the first has the head, the last the most layers
     activations = _DAY_S * _tokens_per_s(manifest, budget) * _activation_bytes_per_token(manifest)
     return PeerNeeds(
         memory_bytes=MEMORY_MARGIN * max(map(memory.needed_bytes, stages)),
-        saving_memory_bytes=MEMORY_MARGIN * max(memory.needed_bytes(stage, saves_memory=True) for stage in stages),
+        saving_memory_bytes=MEMORY_MARGIN * max(map(memory.least_bytes, stages)),
         main_memory_bytes=MEMORY_MARGIN * max(map(memory.bytes_beside_gpu, stages)) * has_own_memory(kind.device),
         download_bytes=first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
-        daily_traffic_bytes=daily_traffic(manifest).total_bytes + activations,
+        daily_traffic_bytes=daily_traffic(manifest, tokens_per_s=_tokens_per_s(manifest, budget)).total_bytes
+        + activations,
         least_uplink_bytes_per_s=WIRE_OVERHEAD * run_needs(manifest).bytes_per_s,
     )
 
@@ -141,7 +144,7 @@ def _tokens_per_s(manifest: Manifest, budget: Budget) -> float:
     if manifest.pipeline.stages == 1:
         return computed
     uplink = budget.uplink_bytes_per_s / WIRE_OVERHEAD
-    left = max(uplink - daily_traffic(manifest).total_bytes / _DAY_S, (1 - TIME_SHARE) * uplink)
+    left = max(uplink - daily_traffic(manifest, tokens_per_s=0.0).total_bytes / _DAY_S, (1 - TIME_SHARE) * uplink)
     return min(computed, left / _activation_bytes_per_token(manifest))
 
 

@@ -9,6 +9,18 @@ from protocol.records import ExchangeNote, ExchangeOutcome
 
 
 @dataclass(frozen=True, kw_only=True)
+class CheckingGpu(NodeEvent):
+    """The GPU's results and speed are measured before it trains."""
+
+    NAME = "checking_gpu"
+
+    device: str
+
+    def sentence(self) -> str:
+        return f"Checking the results and the speed of {self.device}; with compiling, this can take a few minutes"
+
+
+@dataclass(frozen=True, kw_only=True)
 class TrainingStarted(NodeEvent):
     """Training begins, with these settings."""
 
@@ -20,15 +32,15 @@ class TrainingStarted(NodeEvent):
     precision: str
     optimizer: str
     micro_batch_size: int | None
-    activation_checkpointing: bool
+    savings: list[str]
     compiles: bool
 
     def sentence(self) -> str:
         return (
             f"Training from round {self.round} on {self.device} in {self.precision}; optimizer: {self.optimizer}; "
             f"micro-batch size: {self.micro_batch_size}"
-            + ("; with activation checkpointing" if self.activation_checkpointing else "")
-            + ("; compiling in the background" if self.compiles else "")
+            + (f"; with {', '.join(self.savings)}" if self.savings else "")
+            + ("; with compiling" if self.compiles else "")
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
 import gc
 import os
@@ -11,14 +12,14 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from multiprocessing import get_context, parent_process
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnProcess
 from typing import Any, ParamSpec, TypeVar, cast
 
-from protocol.errors import UserError
+from protocol.errors import OutOfMemoryError, first_leaf, is_out_of_memory
 
 NICENESS = 10
 """Unix niceness of the compute threads and of the processes of `run_in_process`. Higher values mean lower priority."""
@@ -90,20 +91,13 @@ class ThreadCompute(Compute):
         """Like `Compute.run`.
 
         Raises:
-            UserError: memory ran out.
+            OutOfMemoryError: memory ran out.
         """
         call = self._executor.submit(function, *args, **kwargs)
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
-        try:
+        with _translating_errors():
             return await asyncio.wrap_future(call)
-        except (MemoryError, RuntimeError) as error:
-            if not is_out_of_memory(error):
-                raise
-            problem = str(error).partition("\n")[0][:200] or "Python"
-            raise UserError(
-                f"memory ran out ({problem}); close other programs, or use a machine with more memory"
-            ) from None
 
     @property
     def is_awaited(self) -> bool:
@@ -124,7 +118,8 @@ class ThreadCompute(Compute):
 
     async def run_in_second_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._second, lambda: function(*args, **kwargs))
+        with _translating_errors():
+            return await loop.run_in_executor(self._second, lambda: function(*args, **kwargs))
 
     async def run_in_process(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         # A plain process instead of a pool: it can be killed in the middle of a call, and needs no semaphores, which a
@@ -150,15 +145,25 @@ class ThreadCompute(Compute):
         self._second.shutdown(wait=True, cancel_futures=True)
 
 
-def is_out_of_memory(error: Exception) -> bool:
-    """Whether torch or Python could not allocate memory."""
-    signs = (
-        "DefaultCPUAllocator",
-        "out of memory",  # CUDA and MPS
-        "ALLOC_FAILED",  # CUDA
-        "Invalid buffer size",  # MPS
-    )
-    return isinstance(error, MemoryError) or any(sign in str(error) for sign in signs)
+@contextlib.contextmanager
+def _translating_errors() -> Iterator[None]:
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not is_out_of_memory(error):
+            raise
+        raise OutOfMemoryError(
+            f"{out_of_memory_cause(error)}; close other programs, or use a machine with more memory"
+        ) from None
+
+
+def out_of_memory_cause(error: BaseException) -> str:
+    """What happened, in one line without a remedy. Keep this instead of the error, whose traceback keeps tensors alive."""
+    error = first_leaf(error)
+    line = str(error).partition("\n")[0]
+    if isinstance(error, OutOfMemoryError):
+        return line.rpartition("; ")[0] or line
+    return f"memory ran out ({line[:200] or 'Python'})"
 
 
 def reuse_freed_memory() -> None:
@@ -179,11 +184,8 @@ def release_freed_memory() -> None:
     """Give the memory of a deleted model back to the system: that of the GPUs, and what `reuse_freed_memory` keeps."""
     gc.collect()
     torch = sys.modules["torch"]  # this module is also used without torch
-    for device in (torch.cuda, torch.xpu):
-        if device.is_initialized():
-            device.empty_cache()
-    if torch.backends.mps.is_available():
-        torch.mps.empty_cache()
+    if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is not None:
+        torch.get_device_module(accelerator).empty_cache()  # does nothing if no GPU was used
     if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
 

@@ -13,7 +13,7 @@ import psutil
 import torch
 
 from node.machine.cgroups import control_groups
-from node.machine.devices import has_own_memory
+from node.machine.devices import free_gpu_bytes, has_own_memory, is_cpu
 
 _GROUP_FILES = (
     ("memory.max", "memory.current", ""),
@@ -36,21 +36,18 @@ def memory_for_training(limit_bytes: int = 0) -> int:
     return min(free_bytes, limit_bytes) if limit_bytes else free_bytes
 
 
-def has_memory_to_compile(device: torch.device, *, limit_bytes: int = 0) -> bool:
-    """Whether the compiler fits into the free memory, also that of a GPU. Together with this process, it must also
-    fit into `limit_bytes` unless that is 0."""
+def has_memory_to_compile(*, limit_bytes: int = 0) -> bool:
+    """Whether the compiler fits into the free main memory. Together with this process, it must also fit into
+    `limit_bytes` unless that is 0."""
     free = [free_memory_bytes(), limit_bytes - psutil.Process().memory_info().rss if limit_bytes else math.inf]
-    if has_own_memory(device):
-        free.append(torch.cuda.mem_get_info(device)[0])
     return min(free) >= _COMPILER_BYTES
 
 
 def free_on(device: torch.device | str, main_memory_bytes: int) -> int:
-    """Free memory of the device if it has its own, else `main_memory_bytes`."""
-    if not has_own_memory(device):
+    """Free memory of the device if it has its own, else as much of `main_memory_bytes` as it may use."""
+    if is_cpu(device):
         return main_memory_bytes
-    unused = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)  # torch keeps freed memory
-    return torch.cuda.mem_get_info(device)[0] + unused
+    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else main_memory_bytes))
 
 
 def free_memory_bytes(filesystem: Path = Path("/")) -> int:

@@ -24,7 +24,7 @@ class JoinOfferer:
         self._service = service
         self._controls = controls
         estimate = MemoryEstimate(controls.manifest)
-        self._model_bytes = MEMORY_MARGIN * min(estimate.needed_bytes(saves_memory=saves) for saves in (False, True))
+        self._model_bytes = MEMORY_MARGIN * estimate.least_bytes()
 
     async def poll(self) -> None:
         """Put the current offer into the status document."""

@@ -1,7 +1,7 @@
 """Loads a whole model from the snapshots of its stages and measures its loss, on a node that does not train.
 
 For the loss, the stages run one after the other, and their files are mapped into memory instead of being read. So the model
-may be larger than the machine's memory.
+may be larger than the machine's memory. A GPU with enough free memory computes in fp32, like the CPU.
 """
 
 import mmap
@@ -14,6 +14,7 @@ from model.data.batches import heldout_batches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.transformer import Stage, Transformer
+from node.machine.device_choice import run_inference
 from node.machine.memory import free_memory_bytes
 from node.state.archive import decode_stage
 from node.training.initial_model import initial_model, model_shapes
@@ -37,8 +38,8 @@ def whole_model_loss(
     Raises:
         CheckpointError: a snapshot does not fit the model, or has values that are not finite.
     """
-    frozen_bytes = 2 * manifest.model.num_parameters * min(1.0, 2 / len(parts)) if manifest.inner.lora_rank else 0
-    if frozen_bytes > free_memory_bytes():
+    num_loaded = manifest.model.num_parameters * min(1.0, 2 / len(parts))  # the first stage and one more
+    if manifest.inner.lora_rank and 2 * num_loaded > free_memory_bytes():
         for number, part in enumerate(parts):
             _weights(manifest, store, number, part)
         return None
@@ -46,12 +47,16 @@ def whole_model_loss(
     # Whole sequences are counted, because the first tokens alone may have no answer of a conversation.
     sequences = islice(heldout_batches(tokens, sequence_tokens=length, num_sequences=1), max(1, MAX_TOKENS // length))
     batches = torch.split(torch.cat([*sequences]), max(1, _BATCH_TOKENS // length))
-    first = _stage(manifest, store, 0, parts[0])
-    hidden = [first(first.embed(batch[:, :-1])) for batch in batches]
-    for number, part in enumerate(parts[1:], start=1):
-        hidden = list(map(_stage(manifest, store, number, part), hidden))
-    pairs = zip(hidden, batches, strict=True)
-    return LossSum.total(LossSum.of_batch(first.final_loss(each, batch[:, 1:]), batch) for each, batch in pairs).mean
+
+    def measure(device: torch.device) -> float:
+        first = _stage(manifest, store, 0, parts[0]).to(device)
+        hidden = [first(first.embed(batch[:, :-1].to(device))) for batch in batches]
+        for number, part in enumerate(parts[1:], start=1):
+            hidden = list(map(_stage(manifest, store, number, part).to(device), hidden))
+        means = [first.final_loss(each, batch[:, 1:].to(device)) for each, batch in zip(hidden, batches, strict=True)]
+        return LossSum.total(map(LossSum.of_batch, means, batches)).mean
+
+    return run_inference(measure, weight_bytes=(2 if manifest.inner.lora_rank else 4) * num_loaded)
 
 
 def whole_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> Transformer:

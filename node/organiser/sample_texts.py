@@ -18,6 +18,7 @@ from model.data.shards import decode_tokens
 from model.generate import generate
 from model.tokenizer import Tokenizer
 from model.transformer import Transformer
+from node.machine.device_choice import copy_to, run_inference
 from node.machine.memory import free_memory_bytes
 from node.organiser.model_check import whole_model
 from protocol.blobs import BlobStore
@@ -50,11 +51,16 @@ def write_samples(manifest: Manifest, store: BlobStore, parts: Sequence[Snapshot
     tokenizer = Tokenizer(store.read(manifest.tokenizer_blob), end_of_text=manifest.tokenizer.end_of_text)
     model = whole_model(manifest, store, parts).float().eval()
     prompts = _prompts(manifest, store, tokenizer)
-    with _at_most_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
+
+    def write(device: torch.device) -> list[Sample]:
+        writer = copy_to(model, device)
         return [
-            Sample(prompt=prompt, text=_continuation(model, tokenizer, tokens, seed=seed))
+            Sample(prompt=prompt, text=_continuation(writer, tokenizer, tokens, seed=seed))
             for seed, (prompt, tokens) in enumerate(prompts.items())
         ]
+
+    with _at_most_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
+        return run_inference(write, weight_bytes=4 * manifest.model.num_parameters)
 
 
 @contextlib.contextmanager

@@ -5,12 +5,12 @@ import logging
 from collections.abc import Iterator
 from dataclasses import replace
 
-import torch
-
 from node.cluster.commands import Cluster
 from node.cluster.local import LocalCluster
 from node.cluster.torchrun import torchrun_place
-from node.machine.devices import all_devices, best_device
+from node.machine.device_choice import usable_device
+from node.machine.devices import all_devices, all_gpus, best_device, can_form_cluster, gpu_model, is_cpu
+from node.peer.memory_budget import fits_when_idle
 from node.peer.options import PeerOptions
 from protocol.errors import UserError
 from protocol.manifest import Manifest
@@ -41,9 +41,10 @@ def open_cluster(options: PeerOptions) -> Iterator[Cluster | None]:
 
 def _gpus(wanted: str) -> list[int]:
     """The numbers of the GPUs that can train together. This uses none of their memory, because a pause may come first."""
-    if wanted not in ("auto", "cuda") or best_device() != "cuda":
+    kind = best_device()
+    if wanted not in ("auto", kind) or is_cpu(kind) or not can_form_cluster(kind):
         return []
-    return [device.index for device in all_devices("cuda")]
+    return [device.index for device in all_devices(kind)]
 
 
 def _check_for_torchrun(options: PeerOptions) -> None:
@@ -51,9 +52,10 @@ def _check_for_torchrun(options: PeerOptions) -> None:
         raise UserError("--noise needs the gradient of each sequence on one device; join without torchrun")
     if options.follows:
         raise UserError("--follow cannot start the processes of torchrun again; leave it out")
-    if (device := usable_device(options.device)) not in ("cpu", "cuda"):
+    device = usable_device(options.device)
+    if device not in ("cpu", best_device()) or not can_form_cluster(device):
         raise UserError(
-            f"the processes of torchrun cannot share the device {device}; use --device cuda or --device cpu"
+            f"the processes of torchrun cannot share the device {device}; use --device auto or --device cpu"
         )
 
 
@@ -61,7 +63,8 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     """The options with the device and the cluster that train this run.
 
     The ranks of torchrun always train together. Otherwise, this takes the first choice that has enough memory: all GPUs,
-    one GPU (which has more ways to save memory), and for `auto` the CPU.
+    one GPU (which has more ways to save memory), and for `auto` the CPU. Memory that other programs use on the GPU counts
+    as available, because the peer waits for it.
 
     Raises:
         UserError: torch cannot use the device, or torchrun has started this peer for a run with stages.
@@ -75,34 +78,30 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
                 "torchrun, once for each GPU, each with its own --device and --home"
             )
         return together
+    if is_cpu(together.device):
+        return replace(together, cluster=None)
+    has_choice = options.device in ("auto", best_device()) and len(all_gpus()) > 1
+    if has_choice:  # the first GPU may be one that is left out
+        together = replace(together, device=str(all_devices(together.device)[0]))
     choices = {"one GPU": replace(together, cluster=None)}
-    if together.device == "cpu":
-        return choices["one GPU"]
     if options.cluster is not None and not has_stages:
         choices = {"all GPUs": together} | choices
     if options.device == "auto":
         choices["the CPU"] = replace(together, cluster=None, device="cpu")
     first = next(iter(choices))
-    name = next((name for name, each in choices.items() if not each.estimate_memory(manifest).problem()), first)
+    name = next((name for name, each in choices.items() if fits_when_idle(each.estimate_memory(manifest))), first)
     if name != first:
         logger.warning("this run's model needs too much memory with %s, so %s trains", first, name)
+    if has_choice and not is_cpu(choices[name].device):
+        _name_unused_gpus(choices[name])
     return choices[name]
 
 
-def usable_device(wanted: str) -> str:
-    """The device with this name. `auto` stands for the GPUs, or for the CPU if torch cannot use them.
-
-    Raises:
-        UserError: torch cannot use the device.
-    """
-    device = best_device() if wanted == "auto" else wanted
-    try:
-        torch.zeros(1, device=device).add_(1)
-        return device
-    except (RuntimeError, AssertionError, NotImplementedError) as error:
-        if wanted == "auto":  # torch no longer supports some older GPUs
-            return "cpu"
-        reason = str(error).splitlines()[0][:100]
-        raise UserError(
-            f"cannot train on --device {device!r} ({reason}); use cpu, or install a PyTorch build for this device"
-        ) from None
+def _name_unused_gpus(options: PeerOptions) -> None:
+    used = all_devices(options.device if options.cluster is None else best_device())
+    if unused := [gpu for gpu in all_gpus() if gpu not in used]:
+        logger.warning(
+            "this peer does not use %s; for each, start another peer with its own --home and --device, such as %s",
+            ", ".join(f"{gpu} ({gpu_model(gpu)})" for gpu in unused),
+            unused[0],
+        )

@@ -1,4 +1,4 @@
-"""Chooses how this machine trains: micro-batch size, dtypes, activation checkpointing and compiling."""
+"""Chooses how this machine trains: precision, compiling, micro-batch size, and what it gives up to save memory."""
 
 import functools
 import logging
@@ -8,12 +8,15 @@ from pathlib import Path
 import torch
 
 from kernels.compiled import Compiler
-from node.machine.devices import all_devices
+from model.moments import has_bitsandbytes
+from node.cluster.memory import ClusterEstimate
+from node.machine.devices import empty_cache, has_fused_attention, is_cpu, select_device
 from node.machine.memory import has_memory_to_compile
 from node.peer.options import PeerOptions
-from node.training.dtypes import possible_dtypes
+from node.training.choose_precision import choose_precision
 from node.training.memory_estimate import MemoryEstimate
 from node.training.recipe import Recipe
+from node.training.savings import NO_SAVINGS, Savings
 from node.training.step_size import largest_step_sequences
 from protocol.errors import UserError
 
@@ -27,51 +30,72 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
 
     Args:
         stage: the stage to train; None for the whole model.
-        folder: the run's folder, for compiled code; None compiles nothing.
+        folder: the run's folder, for a CPU's compiled code; without it, a CPU compiles nothing.
 
     Raises:
-        UserError: the owner's micro-batch size does not fit into memory.
+        UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
     """
-    device = all_devices(options.device)[0]
-    estimate = replace(estimate, device=device)
+    manifest, device = estimate.manifest, torch.device(estimate.device)
     torch.set_num_threads(estimate.num_threads)
-    if device.type == "cuda":
-        torch.cuda.set_device(device)  # torch chooses some of its kernels for the current GPU
-        torch.set_float32_matmul_precision("high")  # many times faster, and precise enough for gradients
-    saves_memory = options.saves_memory
-    if not saves_memory and not estimate.fits(stage):
-        saves_memory = True
-        logger.warning("there is little free memory, so this peer saves some and trains more slowly")
-    size = _micro_batch_size(options, estimate, stage=stage, saves_memory=saves_memory)
-    dtypes = possible_dtypes(device, options.precision)
-    if not replace(estimate, precision=dtypes[-1]).fits(stage, micro_batch_size=size, saves_memory=saves_memory):
-        dtypes = dtypes[:1]
+    select_device(device)
+    precision, compiles_layers = choose_precision(
+        manifest.model,
+        device,
+        wanted=options.precision,
+        compiles=options.compiles and not is_cpu(device),
+        sequence_tokens=manifest.inner.sequence_tokens,
+    )
+    empty_cache(device)
+    estimate = replace(estimate, precision=precision, has_fused_attention=has_fused_attention(device, precision.dtype))
+    if isinstance(estimate, ClusterEstimate):
+        estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
+    savings = _choose_savings(options, estimate, stage)
+    if savings.small_weights and manifest.inner.lora_rank:  # frozen weights of 4 bits
+        precision = replace(precision, int8=False)
     compiler = None
     # The ranks of a cluster wait for each other, and only rank 0 has a folder for compiled code.
-    # On MPS, torch crashes if a second thread compiles.
-    if options.compiles and folder and not options.cluster and device.type != "mps":
+    if options.compiles and is_cpu(device) and folder and not options.cluster:
         has_memory = functools.partial(has_memory_to_compile, limit_bytes=options.memory_bytes)
         compiler = Compiler(folder / "compiled", has_memory)
     return Recipe(
         device=device,
-        dtypes=dtypes,
-        micro_batch_size=size,
-        saves_memory=saves_memory,
+        precision=precision,
+        micro_batch_size=_micro_batch_size(options, estimate, stage=stage, savings=savings),
+        savings=savings,
         keeps_ema=estimate.ema_bytes() > 0,
         noise=options.noise,
+        is_sharded=isinstance(estimate, ClusterEstimate) and estimate.is_sharded,
+        compiles_layers=compiles_layers,
         compiler=compiler,
     )
 
 
-def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, stage: int | None, saves_memory: bool) -> int:
+def _choose_savings(options: PeerOptions, estimate: MemoryEstimate, stage: int | None) -> Savings:
+    savings = estimate.most_savings(stage) if options.saves_memory else estimate.cheapest_savings(stage)
+    if savings.quantized_state and not has_bitsandbytes(torch.device(estimate.device)):
+        logger.warning("bitsandbytes does not work on %s, so the optimizer's state keeps 32 bits", estimate.device)
+        return _choose_savings(options, replace(estimate, has_bitsandbytes=False), stage)
+    if savings != NO_SAVINGS and not options.saves_memory:
+        names = " and ".join(savings.names(has_adapters=estimate.manifest.inner.lora_rank > 0))
+        logger.warning("there is little free memory, so this peer uses %s", names)
+    return savings
+
+
+def _fits_on_each_rank(estimate: ClusterEstimate) -> bool:
+    """Whether each rank has room for a whole copy, without being slowed by activation checkpointing."""
+    copies = replace(estimate, is_sharded=False)
+    return any(copies.fits(savings=savings) for savings in (NO_SAVINGS, Savings(quantized_state=True)))
+
+
+def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, stage: int | None, savings: Savings) -> int:
     if options.noise:
         return 1  # the gradient of each sequence is clipped separately
     if stage is not None:
         return estimate.manifest.pipeline.microbatch_sequences
     if not options.micro_batch_size:
-        return estimate.micro_batch_size(saves_memory=saves_memory)
+        return estimate.micro_batch_size(savings)
     size = min(options.micro_batch_size, largest_step_sequences(estimate.manifest))
-    needed_bytes = estimate.needed_bytes(micro_batch_size=size, saves_memory=saves_memory)
+    needed_bytes = estimate.needed_bytes(micro_batch_size=size, savings=savings)
     if needed_bytes > (free_bytes := estimate.bytes_for_steps()):
         raise UserError(
             f"--micro-batch-size {size} needs about {needed_bytes / 2**30:.2f} GiB of memory and "

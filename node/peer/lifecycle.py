@@ -26,9 +26,9 @@ class PeerState(Enum):
     FINISHING = auto()
     """Agreeing with the other peers on the final model, after the last round."""
     MOVING = auto()
-    """Saving a checkpoint, to load other weights afterwards: those of another stage, or of a rollback."""
+    """Saving a checkpoint, to begin a new training afterwards: of another stage, after a rollback, or with more memory."""
     PAUSED = auto()
-    """Saving a checkpoint, and then waiting without a model, because of the owner's limits."""
+    """Saving a checkpoint, and then waiting without a model, because of the owner's limits or for free memory."""
     OUT_OF_QUOTA = auto()
     """Ending, to join again when the monthly quota allows it. A pause is not enough, because a paused peer has some traffic."""
     FOLLOWING = auto()
@@ -62,11 +62,16 @@ class Trigger(Enum):
     """An error or a cancellation has ended the training."""
     MOVE_FAILED = auto()
     """The new stage cannot be trained here, so the peer returns to its previous one."""
+    MEMORY_FREED = auto()
+    """Another program has freed memory, so the peer begins a new training with more."""
+    OUT_OF_MEMORY = auto()
+    """Memory ran out, so the peer begins a new training with less."""
 
 
 TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.JOINING, Trigger.WEIGHTS_LOADED): PeerState.TRAINING,
     (PeerState.JOINING, Trigger.MOVE_FAILED): PeerState.JOINING,
+    (PeerState.JOINING, Trigger.OUT_OF_MEMORY): PeerState.JOINING,
     (PeerState.JOINING, Trigger.LIMIT_REACHED): PeerState.PAUSED,
     (PeerState.TRAINING, Trigger.LIMIT_REACHED): PeerState.PAUSED,
     (PeerState.TRAINING, Trigger.LAST_ROUND_DONE): PeerState.FINISHING,
@@ -74,6 +79,7 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.TRAINING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.TRAINING, Trigger.NEW_RUN_FOUND): PeerState.FOLLOWING,
     (PeerState.TRAINING, Trigger.OTHER_STAGE_CHOSEN): PeerState.MOVING,
+    (PeerState.TRAINING, Trigger.MEMORY_FREED): PeerState.MOVING,
     (PeerState.TRAINING, Trigger.ROLLED_BACK): PeerState.MOVING,
     (PeerState.TRAINING, Trigger.EXCLUDED): PeerState.LEAVING,
     (PeerState.TRAINING, Trigger.INTERRUPTED): PeerState.FAILED,
@@ -82,6 +88,7 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.FINISHING, Trigger.ROLLED_BACK): PeerState.MOVING,
     (PeerState.FINISHING, Trigger.INTERRUPTED): PeerState.FAILED,
     (PeerState.MOVING, Trigger.CHECKPOINT_SAVED): PeerState.JOINING,
+    (PeerState.MOVING, Trigger.OUT_OF_MEMORY): PeerState.JOINING,
     (PeerState.MOVING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.PAUSED, Trigger.PAUSE_ENDED): PeerState.JOINING,
     (PeerState.PAUSED, Trigger.OWNER_STOPPED): PeerState.LEAVING,
@@ -93,6 +100,7 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.FOLLOWING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.LEAVING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.FAILED, Trigger.MOVE_FAILED): PeerState.JOINING,
+    (PeerState.FAILED, Trigger.OUT_OF_MEMORY): PeerState.JOINING,
     (PeerState.FAILED, Trigger.OWNER_STOPPED): PeerState.LEAVING,
 }
 """The next state for each state and trigger. A pair that is not listed changes nothing."""

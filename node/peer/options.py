@@ -7,9 +7,9 @@ from pathlib import Path
 
 from node.cluster.commands import Cluster
 from node.cluster.memory import ClusterEstimate
-from node.machine.devices import num_cores
+from node.machine.devices import all_devices, has_fused_attention, num_cores
 from node.machine.memory import memory_for_training
-from node.training.dtypes import possible_dtypes
+from node.training.choose_precision import likely_precision
 from node.training.memory_estimate import MemoryEstimate
 from protocol.manifest import Manifest
 
@@ -28,10 +28,10 @@ class PeerOptions:
         device: torch device.
         cluster: the ranks that train together; None if this process trains alone.
         memory_bytes: memory that training may use; 0 for all that is free.
-        precision: the dtype of matrix products: fp32, bf16, or auto for the faster one.
+        precision: of the matrix products: fp32, bf16, fp16, int8, or auto for the fastest one.
         micro_batch_size: see `Recipe`; 0 to choose by free memory.
-        saves_memory: use activation checkpointing and an optimizer without state, even if there is enough memory.
-        compiles: compile parts of the model in the background (kernels/compiled.py).
+        saves_memory: need as little memory as possible (see `Savings`), even if more is free.
+        compiles: compile the layers for a GPU, or small functions for a CPU.
         noise: strength of the noise that protects `local_data`; 0 for none.
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
         age_s: seconds since the command was started; they are part of the time to the first step.
@@ -46,7 +46,7 @@ class PeerOptions:
     device: str = "cpu"
     cluster: Cluster | None = None
     memory_bytes: int = 0
-    precision: str = "auto"
+    precision: str = "fp32"
     micro_batch_size: int = 0
     saves_memory: bool = False
     compiles: bool = False
@@ -60,11 +60,14 @@ class PeerOptions:
 
     def estimate_memory(self, manifest: Manifest) -> MemoryEstimate:
         """The memory that a run needs with these choices, and that is free now."""
+        device = all_devices(self.device)[0]
+        precision = likely_precision(device, self.precision)
         alone = MemoryEstimate(
             manifest,
             memory_for_training(self.memory_bytes),
-            self.device,
-            precision=possible_dtypes(self.device, self.precision)[0],
+            device,
+            precision=precision,
+            has_fused_attention=has_fused_attention(device, precision.dtype),
             num_threads=self.threads or num_cores(),
             has_noise=self.noise > 0,
         )

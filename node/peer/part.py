@@ -25,14 +25,9 @@ class ModelPart(ABC):
     def devices(self) -> str:
         """The names of the devices that train, for the owner."""
 
-    @property
-    @abstractmethod
-    def dtype(self) -> str:
-        """The dtype of matrix products that was measured to be the fastest."""
-
     @abstractmethod
     async def load_weights(self, joining: Joining) -> Start:
-        """Load the weights to start from, and measure the speed of each dtype. Raises the errors of `Joining.start`."""
+        """Load the weights to start from. Raises the errors of `Joining.start`."""
 
     @abstractmethod
     def begin(self, snapshots: Snapshots, source: BatchSource) -> tuple[InnerSteps, list[Watcher]]:

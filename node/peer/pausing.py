@@ -2,6 +2,7 @@
 
 A peer that must pause first ends its exchange, so that its partners lose nothing. Then it saves a checkpoint and deletes its
 model. A peer that is still joining just stops. After the pause it gets weights in the same way as after a restart.
+A peer for which too little memory is free waits in the same way.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from node.events.limits import Paused, Resumed
 from node.events.log import EventLog
 from node.limits.monitor import POLL_S, LimitsMonitor, Pause, RunNeeds
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
+from node.peer.memory_budget import MemoryBudget
 from node.swarm.session import Session
 from node.training.disk_estimate import max_disk_bytes
 from protocol.manifest import Manifest
@@ -37,8 +39,11 @@ class Pausing:
         monitor: None for a peer without limits.
     """
 
-    def __init__(self, session: Session, lifecycle: Lifecycle, monitor: LimitsMonitor | None) -> None:
+    def __init__(
+        self, session: Session, lifecycle: Lifecycle, monitor: LimitsMonitor | None, memory: MemoryBudget
+    ) -> None:
         self._session = session
+        self._memory = memory
         self._lifecycle = lifecycle
         self._monitor = monitor
         self._interrupter: asyncio.Timeout | None = None
@@ -67,11 +72,15 @@ class Pausing:
             self._interrupter = None
 
     async def wait(self) -> bool:
-        """Wait while a pause is wanted. Call this between two trainings; returns False if the peer leaves instead."""
+        """Wait while a pause is wanted or too little memory is free. Call this between two trainings; returns False if the
+        peer leaves instead."""
         lifecycle = self._lifecycle
         events = self._session.events
         shown = None
-        while (pause := self.wanted) is not None and lifecycle.state in (PeerState.JOINING, PeerState.PAUSED):
+        while (pause := await self._reason_to_wait()) is not None and lifecycle.state in (
+            PeerState.JOINING,
+            PeerState.PAUSED,
+        ):
             lifecycle.advance(Trigger.LIMIT_REACHED)
             self._session.announcement.pause_reason = pause.reason
             if self._session.has_ended:
@@ -89,6 +98,10 @@ class Pausing:
             if shown is not None:
                 events.emit(Resumed())
         return lifecycle.state is PeerState.JOINING
+
+    async def _reason_to_wait(self) -> Pause | None:
+        # The owner may also ask for a pause while the memory is measured.
+        return self.wanted or await self._memory.pause() or self.wanted
 
     def _apply(self, monitor: LimitsMonitor) -> None:
         limits = monitor.limits

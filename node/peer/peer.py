@@ -6,12 +6,14 @@
 
 lifecycle.py has the states, and training.py the last three steps. A peer that is stopped saves a checkpoint and announces
 in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
+If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import math
 
 from model.data.shards import Tokens
@@ -20,9 +22,10 @@ from node.events.data import WaitingForData
 from node.events.pipeline import StageTaken
 from node.events.training import NewRunFound
 from node.limits.monitor import LimitsMonitor
-from node.machine.compute import Compute, release_freed_memory
+from node.machine.compute import Compute, out_of_memory_cause, release_freed_memory
 from node.peer.certificates import not_invited
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
+from node.peer.memory_budget import FORGET_FAILURE_S, MemoryBudget
 from node.peer.options import PeerOptions
 from node.peer.owner_view import OwnerView
 from node.peer.pausing import Pausing
@@ -35,17 +38,22 @@ from node.swarm.status_service import StatusService
 from node.training.batches import BatchSource, open_source
 from node.training.disk_estimate import check_free_disk
 from node.training.privacy import epsilon
+from node.training.savings import NO_SAVINGS
 from node.training.training_state import TrainingState
-from protocol.errors import LlmNodeError, TransportError, UserError
+from protocol.errors import LlmNodeError, TransportError, UserError, is_out_of_memory
 from protocol.identity import PeerId
 from protocol.manifest import Manifest
 from protocol.manifest_transfer import fetch_manifest
 from protocol.signed_manifest import SignedManifest
 from protocol.transport import Transport
 
+logger = logging.getLogger(__name__)
+
 DATA_TIMEOUT_S = 120.0
 NEW_RUN_S = 600.0
 """How often a peer asks the organiser's node whether there is a new run."""
+_ENDING_S = 0.1
+"""Time for the cancelled tasks of a training to end. Until then, they keep its model in memory."""
 
 
 class Peer:
@@ -77,14 +85,12 @@ class Peer:
         service_type = functools.partial(StatusService, http=options.http, node=view)
         self.session = Session.create(signed, resources, compute=compute, name=options.name, service_type=service_type)
         self.service, self.progress = self.session.service, self.session.progress
-        self._estimate = options.estimate_memory(signed.manifest)
-        if problem := self._estimate.problem():
-            raise problem
+        self._memory = MemoryBudget(signed.manifest, options, compute)
         check_free_disk(signed.manifest, resources.store, resources.folder)
-        self._assignment = Assignment(self.session, self._estimate)
+        self._assignment = Assignment(self.session, self._memory.estimate)
         self.lifecycle = Lifecycle(self.session.announcement)
         self.monitor = monitor
-        self._pausing = Pausing(self.session, self.lifecycle, monitor)
+        self._pausing = Pausing(self.session, self.lifecycle, monitor, self._memory)
         self._training: Training | None = None
         self._noise_and_tokens: tuple[float, int] | None = None
         """The least noise and the tokens of the last trainer, from which the privacy is computed."""
@@ -95,6 +101,7 @@ class Peer:
         self._is_excluded = False
         self.service.on_heartbeat(self._poll_for_new_run)
         self.service.on_heartbeat(self._obey_control)
+        self.service.on_heartbeat(self._use_freed_memory)
 
     @property
     def trainer(self) -> TrainingState | None:
@@ -123,52 +130,84 @@ class Peer:
 
     async def _prepare(self) -> tuple[BatchSource, Tokens] | None:
         """Get the data and choose a part of the model; returns None if the peer leaves during a pause."""
-        while await self._pausing.wait():
+        while await self._wait_until_ready():
             async with self._pausing.interruptible():
                 self._source, heldout = await self._open_data()
                 await self._assignment.choose()
                 return self._source, heldout
         return None
 
+    async def _wait_until_ready(self) -> bool:
+        """Wait for the end of a pause and for free memory; returns False if the peer leaves instead."""
+        if not await self._pausing.wait():
+            return False
+        await self.session.compute.run(self._assignment.fit, self._memory.estimate)
+        return True
+
     async def _train_parts(self, source: BatchSource, heldout: Tokens) -> None:
-        """Train the chosen part of the model, and after each move or pause the next one."""
+        """Train the chosen part of the model, and after each move, pause or lack of memory the next one."""
         assignment = self._assignment
         previous: int | None = None
         target: int | None
         while True:
-            if assignment.stage is not None:
-                self.session.events.emit(StageTaken(stage=assignment.stage, stages=self.manifest.pipeline.stages))
-            self._training = Training(
-                self.session,
-                assignment=assignment,
-                lifecycle=self.lifecycle,
-                options=self._options,
-                estimate=self._estimate,
-                must_pause=lambda: self._pausing.wanted is not None,
-            )
+            memory_problem = ""
             try:
-                async with self._pausing.interruptible():
-                    await self._training.run(source, heldout)
+                memory_problem = await self._train_part(source, heldout)
             except (TransportError, UserError):
                 if previous is None or not self.lifecycle.advance(Trigger.MOVE_FAILED):
                     raise
                 target, previous = previous, None  # the previous stage has a checkpoint here
             else:
-                is_paused = self.lifecycle.state is PeerState.PAUSED
-                if not is_paused and not self.lifecycle.advance(Trigger.CHECKPOINT_SAVED):
+                goes_on = self.lifecycle.advance(Trigger.OUT_OF_MEMORY if memory_problem else Trigger.CHECKPOINT_SAVED)
+                if not goes_on and self.lifecycle.state is not PeerState.PAUSED:
                     return
-                target, previous = assignment.next_stage, assignment.stage
-                if target is None:  # a rollback or a pause
+                if assignment.next_stage is not None:
+                    target, previous = assignment.next_stage, assignment.stage
+                elif memory_problem and previous is not None and self.trainer is None:  # the new stage is too large
                     target, previous = previous, None
-            self._note_privacy()
-            self._training = None
-            # There may not be enough memory for two stages, and in a pause the owner may need the GPU.
-            await self.session.compute.run(release_freed_memory)
-            if self._options.cluster is not None:
-                await self.session.compute.run(self._options.cluster.unload)
-            if not await self._pausing.wait():
+                else:
+                    target, previous = assignment.stage, None
+            await self._delete_model()
+            if memory_problem:
+                self._memory.count_failure(memory_problem, tokens=self.progress.session_tokens)
+                logger.warning("%s; this peer continues from its checkpoint with less memory", memory_problem)
+            if not await self._wait_until_ready():
                 return
-            await assignment.take(target)
+            await (assignment.take(target) if target in (None, *assignment.fitting) else assignment.choose())
+
+    async def _train_part(self, source: BatchSource, heldout: Tokens) -> str:
+        """Run one `Training`. If memory runs out, this returns the cause, and else an empty string."""
+        if (stage := self._assignment.stage) is not None:
+            self.session.events.emit(StageTaken(stage=stage, stages=self.manifest.pipeline.stages))
+        self._training = Training(
+            self.session,
+            assignment=self._assignment,
+            lifecycle=self.lifecycle,
+            options=self._memory.options(has_trained=self.progress.session_tokens > 0),
+            estimate=self._memory.estimate,
+            must_pause=lambda: self._pausing.wanted is not None,
+        )
+        try:
+            async with self._pausing.interruptible():
+                await self._training.run(source, heldout)
+        except Exception as error:  # raised again unless memory ran out
+            if not is_out_of_memory(error):
+                raise
+            return out_of_memory_cause(error)
+        return ""
+
+    async def _delete_model(self) -> None:
+        """There may not be enough memory for two models, and in a pause the owner may need the GPU.
+
+        Raises:
+            OutOfMemoryError: memory ran out in the ranks of torchrun, which this peer cannot start again.
+        """
+        self._note_privacy()
+        self._training = None
+        if self._options.cluster is not None:
+            await self.session.compute.run(self._options.cluster.unload)
+        await asyncio.sleep(_ENDING_S)
+        await self.session.compute.run(release_freed_memory)
 
     def summary(self) -> Summary:
         """What this peer has contributed so far."""
@@ -204,6 +243,13 @@ class Peer:
         elif found.manifest.run_id != self._offered_run:
             self._offered_run = found.manifest.run_id
             self.session.events.emit(NewRunNotJoined(name=found.manifest.name))
+
+    async def _use_freed_memory(self) -> None:
+        """Otherwise one evening with a game would slow this peer for the rest of the run."""
+        await asyncio.sleep(FORGET_FAILURE_S)
+        is_slowed = self.trainer is not None and self.trainer.recipe.savings != NO_SAVINGS
+        if is_slowed and not self._options.saves_memory and await self._memory.has_grown():
+            self.lifecycle.advance(Trigger.MEMORY_FREED)
 
     async def _obey_control(self) -> None:
         """Act on the organiser's changes to the control record."""

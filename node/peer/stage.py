@@ -28,7 +28,6 @@ class PipelineStage(ModelPart):
     Args:
         lifecycle: is told when this peer moves to another stage.
         heldout: held-out tokens [T].
-        device: the torch device that the owner has named.
     """
 
     trainer: StageTrainer
@@ -41,40 +40,27 @@ class PipelineStage(ModelPart):
         lifecycle: Lifecycle,
         recipe: Recipe,
         heldout: Tokens,
-        device: str,
     ) -> None:
         assert assignment.stage is not None
         self._session = session
         self._stage = assignment.stage
         self._assignment = assignment
         self._lifecycle = lifecycle
-        self._dtypes = recipe.dtypes
         self._heldout = heldout
-        self._device = device
         self._balance = Balance(
             session.manifest, peer=session.identity.peer_id, stage=self._stage, fitting=assignment.fitting
         )
         self._steps: PipelineSteps | None = None
-        self.trainer = StageTrainer(
-            session.manifest,
-            stage=self._stage,
-            device=device,
-            store=session.service.store,
-            saves_memory=recipe.saves_memory,
-        )
+        self.trainer = StageTrainer(session.manifest, stage=self._stage, store=session.service.store, recipe=recipe)
 
     @property
     def devices(self) -> str:
-        return self._device
-
-    @property
-    def dtype(self) -> str:
-        return self.trainer.worker.dtype
+        return str(self.trainer.recipe.device)
 
     async def load_weights(self, joining: Joining) -> Start:
         session = self._session
         # First, because other new peers choose their stage by the speeds in the records.
-        session.progress.forward_s = await session.compute.run(self.trainer.measure_forward, self._dtypes)
+        session.progress.forward_s = await session.compute.run(self.trainer.measure_forward)
         return await joining.start(rebuilder=StageRebuilder(session, self.trainer))
 
     def begin(self, snapshots: Snapshots, source: BatchSource) -> tuple[InnerSteps, list[Watcher]]:

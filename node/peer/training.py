@@ -8,7 +8,10 @@ import contextlib
 from collections.abc import Callable
 
 from model.data.shards import Tokens
-from node.events.training import CompilingDone, RunFinished, TrainingStarted
+from node.events.disk import CheckpointFailed
+from node.events.training import CheckingGpu, CompilingDone, RunFinished, TrainingStarted
+from node.machine.compute import out_of_memory_cause
+from node.machine.devices import is_cpu
 from node.peer.choose_recipe import choose_recipe
 from node.peer.final_model import FinalModel
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
@@ -29,6 +32,7 @@ from node.training.memory_estimate import MemoryEstimate
 from node.training.recipe import Recipe
 from node.training.rounds import RoundLoop
 from node.training.training_state import TrainingState
+from protocol.errors import OutOfMemoryError
 
 SAVE_AGAIN_S = 10.0
 """Pause between two attempts to save the final model."""
@@ -70,6 +74,7 @@ class Training:
         """Train until the run ends or the lifecycle says so, then save a checkpoint. Call this only once.
 
         Raises:
+            OutOfMemoryError: memory ran out. It may be inside an exception group.
             UserError: the owner must fix something, such as a damaged checkpoint or the manifest.
             TransportError: no other peer provides the weights that are needed to start.
         """
@@ -80,6 +85,8 @@ class Training:
             session.announcement.run_started_at_s = None
             session.progress.forget_losses()
         await fetch_initial_files(session.manifest, session.service, stage)
+        if not is_cpu(self._options.device) and not session.progress.session_tokens:
+            session.events.emit(CheckingGpu(device=self._options.device))
         recipe = await session.compute.run(
             choose_recipe, self._options, self._estimate, stage=stage, folder=session.folder
         )
@@ -97,7 +104,6 @@ class Training:
             lifecycle=self._lifecycle,
             recipe=recipe,
             heldout=heldout,
-            device=self._options.device,
         )
 
     async def _run_part(self, part: ModelPart, recipe: Recipe, source: BatchSource) -> None:
@@ -133,19 +139,25 @@ class Training:
             finally:
                 source.stop_downloads()
                 await part.end()
-                await self._checkpoints.save(trainer, source.state_dict(), final=True)
+                await self._save_last_checkpoint(trainer, source)
                 snapshots.delete_all()
+
+    async def _save_last_checkpoint(self, trainer: TrainingState, source: BatchSource) -> None:
+        try:
+            await self._checkpoints.save(trainer, source.state_dict(), final=True)
+        except OutOfMemoryError as error:  # the previous checkpoint remains
+            self._session.events.emit(CheckpointFailed(reason=out_of_memory_cause(error)))
 
     def _report_start(self, part: ModelPart, recipe: Recipe) -> None:
         self._session.events.emit(
             TrainingStarted(
                 round=part.trainer.round,
                 device=part.devices,
-                precision=part.dtype,
-                optimizer=part.trainer.optimizer_kind,
+                precision=str(recipe.precision),
+                optimizer=self._session.manifest.inner.optimizer,
                 micro_batch_size=recipe.micro_batch_size,
-                activation_checkpointing=recipe.saves_memory,
-                compiles=recipe.compiler is not None,
+                savings=recipe.savings.names(has_adapters=self._session.manifest.inner.lora_rank > 0),
+                compiles=recipe.compiles_layers or recipe.compiler is not None,
             )
         )
 

@@ -2,6 +2,7 @@
 
 from model.data.shards import Tokens
 from node.cluster.commands import Cluster
+from node.cluster.trainer import ClusterTrainer
 from node.peer.part import ModelPart
 from node.state.joining import Joining, Start
 from node.state.snapshots import Snapshots
@@ -31,8 +32,6 @@ class WholeModel(ModelPart):
         if cluster is None:
             self.trainer = Trainer(session.manifest, heldout=heldout, store=store, recipe=recipe)
         else:
-            from node.cluster.trainer import ClusterTrainer  # FSDP takes seconds to load
-
             self.trainer = ClusterTrainer(
                 session.manifest, cluster=cluster, heldout=heldout, store=store, recipe=recipe
             )
@@ -41,14 +40,8 @@ class WholeModel(ModelPart):
     def devices(self) -> str:
         return self.trainer.devices
 
-    @property
-    def dtype(self) -> str:
-        return self.trainer.dtype
-
     async def load_weights(self, joining: Joining) -> Start:
-        start = await joining.start()  # first, because a checkpoint contains earlier measurements
-        await self._session.compute.run(self.trainer.compare_dtypes)
-        return start
+        return await joining.start()
 
     def begin(self, snapshots: Snapshots, source: BatchSource) -> tuple[InnerSteps, list[Watcher]]:
         return BatchSteps(self.trainer, self._session.compute, source), []

@@ -30,9 +30,14 @@ class Assignment:
         self._checkpoints = None if session.folder is None else session.folder / "checkpoints"
         self.stage: int | None = None
         """The peer's stage; None if it trains the whole model."""
-        num_stages = session.manifest.pipeline.stages
-        self.fitting = [stage for stage in range(num_stages) if num_stages > 1 and estimate.shortage(stage) is None]
+        self.fitting: list[int] = []
         """Stages that fit into this machine's memory."""
+        self.fit(estimate)
+
+    def fit(self, estimate: MemoryEstimate) -> None:
+        """Update `fitting` with a new measurement of the free memory."""
+        num_stages = self._session.manifest.pipeline.stages
+        self.fitting = [stage for stage in range(num_stages) if num_stages > 1 and estimate.shortage(stage) is None]
 
     async def choose(self) -> None:
         """Choose and announce a stage, if the model is split into stages."""

@@ -11,13 +11,13 @@ If an iteration ends while a pass waits or runs, the result is neither passed on
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from torch import Tensor
 
 from node.events.log import EventLog
-from node.machine.compute import Compute
+from node.machine.compute import Compute, out_of_memory_cause
 from node.pipeline.codec import PayloadFormat
 from node.pipeline.forwarder import Forwarder
 from node.pipeline.links import Links
@@ -38,7 +38,7 @@ from node.pipeline.routing import StageMap
 from node.pipeline.scheduler import Scheduler
 from node.pipeline.terms import StageTerms
 from node.pipeline.worker import StageWorker, Visit
-from protocol.errors import LlmNodeError, ProtocolError, TransportError
+from protocol.errors import LlmNodeError, OutOfMemoryError, ProtocolError, TransportError, is_out_of_memory
 from protocol.identity import PeerId
 from protocol.transport import Stream, Transport
 from protocol.wire import bulk_buffer, read_bulk, read_bulk_into, read_message, write_bulk, write_message
@@ -82,6 +82,8 @@ class StageServer:
         self.pass_s: dict[int, float] = {}
         """Moving averages of the seconds of a pass, by FORWARD, LOSS and BACKWARD."""
         self._evaluating = asyncio.Lock()
+        self._memory_problem = ""
+        self._is_out_of_memory = asyncio.Event()
         self._announcements: set[asyncio.Future[list[None]]] = set()
         self._handlers = {
             TASK_PROTOCOL: self.serve_task,
@@ -100,6 +102,22 @@ class StageServer:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANNOUNCE_TIMEOUT_S):
                 await asyncio.gather(*self._announcements)
+
+    async def raise_when_out_of_memory(self) -> None:
+        """Wait until memory has run out in a pass for another peer, and then raise OutOfMemoryError."""
+        await self._is_out_of_memory.wait()
+        raise OutOfMemoryError(f"{self._memory_problem}; close other programs")
+
+    @contextlib.contextmanager
+    def _noting_out_of_memory(self) -> Iterator[None]:
+        """Pass such an error to `raise_when_out_of_memory`, because those of handlers and watchers are only logged."""
+        try:
+            yield
+        except Exception as error:  # raised again unless memory ran out
+            if not is_out_of_memory(error):
+                raise
+            self._memory_problem = out_of_memory_cause(error)
+            self._is_out_of_memory.set()
 
     # ---- micro-batches that this peer starts, at stage 0
 
@@ -167,7 +185,8 @@ class StageServer:
         if task.payload_bytes != self._codec.of_task(task.kind).num_bytes:
             raise ProtocolError("payload of a wrong size", peer=stream.peer)
         self._forwarder.heard_from(stream.peer)
-        await serve[task.kind](stream, task, read_at_s)
+        with self._noting_out_of_memory():
+            await serve[task.kind](stream, task, read_at_s)
 
     async def serve_input(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-input/1`."""
@@ -201,11 +220,12 @@ class StageServer:
             if request.run != self._terms.run or self.stages.stage_of(stream.peer) != 0:
                 await write_message(stream, Reply(ok=False, reason="not-for-me"))
                 return
-            async with self._evaluating:
-                await write_message(stream, Reply(ok=True))
-                hidden = await read_bulk(stream, self._codec.activations.num_bytes)
-                result = await self.compute.run(self._run_evaluation, hidden)
-            await write_bulk(stream, result)
+            with self._noting_out_of_memory():
+                async with self._evaluating:
+                    await write_message(stream, Reply(ok=True))
+                    hidden = await read_bulk(stream, self._codec.activations.num_bytes)
+                    result = await self.compute.run(self._run_evaluation, hidden)
+                await write_bulk(stream, result)
 
     # ---- the tasks
 
@@ -368,7 +388,8 @@ class StageServer:
 
     async def measure_speed(self) -> None:
         """Run a forward pass, so that `pass_s` is up to date although this peer gets no micro-batches."""
-        await self._timed(FORWARD, self._run_evaluation, memoryview(bytes(self._codec.activations.num_bytes)))
+        with self._noting_out_of_memory():
+            await self._timed(FORWARD, self._run_evaluation, memoryview(bytes(self._codec.activations.num_bytes)))
 
     async def _decode(self, format: PayloadFormat, payload: memoryview) -> Tensor:
         # Do not wait for the pass in progress, or the task would enter the queue too late.

@@ -172,6 +172,13 @@ class PipelineSteps(InnerSteps):
 
     async def step(self) -> tuple[StepStats, float]:
         """Run one iteration, once there is a path through the model. The result has no tokens if the run is over by then."""
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(self._server.raise_when_out_of_memory())
+            result = await self._iterate()
+            watching.cancel()
+        return result
+
+    async def _iterate(self) -> tuple[StepStats, float]:
         await self._wait_for_path()
         own = await self._own_microbatches()
         total = self._session.total_rounds

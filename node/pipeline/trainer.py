@@ -1,17 +1,21 @@
 """The trainer of one stage. It takes inner steps with the gradients from node/pipeline/worker.py."""
 
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
 
 from model.transformer import Stage
 from node.pipeline.worker import StageWorker
-from node.training.dtypes import FastestDtype
 from node.training.initial_model import initial_model
+from node.training.recipe import PLAIN_RECIPE, Recipe
 from node.training.training_state import TrainingState
 from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
+
+MEASURE_S, MEASURE_PASSES = 0.5, 20
+"""A speed measurement takes two passes, and then goes on until one of these limits is reached."""
 
 
 class StageTrainer(TrainingState):
@@ -20,7 +24,7 @@ class StageTrainer(TrainingState):
     Args:
         model: the stage to train; by default that of the run's model, with its initial weights.
         store: has the files with the initial weights, if the run continues from a published model.
-        saves_memory: see `initial_model` and `TrainingState`.
+        recipe: how this machine trains.
     """
 
     def __init__(
@@ -28,31 +32,37 @@ class StageTrainer(TrainingState):
         manifest: Manifest,
         *,
         stage: int,
-        device: str = "cpu",
         model: Stage | None = None,
         store: BlobStore | None = None,
-        saves_memory: bool = False,
+        recipe: Recipe = PLAIN_RECIPE,
     ) -> None:
         self.stage = stage
         if model is None:
-            model = initial_model(manifest, stage, store, saves_memory=saves_memory)
-        super().__init__(manifest, model.to(device), saves_memory=saves_memory)
-        self.worker = StageWorker(model, momentum=self._momentum)
+            model = initial_model(manifest, stage, store, recipe=recipe)
+        super().__init__(manifest, model.to(recipe.device), recipe=recipe)
+        self.worker = StageWorker(model, recipe)
 
-    def measure_forward(self, dtypes: Sequence[str] = ("fp32",)) -> float:
-        """Choose the fastest of these dtypes, and return the seconds of one micro-batch's forward pass with it."""
+    def measure_forward(self) -> float:
+        """The seconds of one micro-batch's forward pass. The fastest pass counts, since other programs can only delay one."""
         spec = self.manifest.pipeline
         inner = self.manifest.inner
-        choice = FastestDtype(dtypes)
         inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
+        if self.recipe.compiles_layers:
+            self._compile_passes(inputs)
+        seconds: list[float] = []
+        while len(seconds) < 2 or (sum(seconds) < MEASURE_S and len(seconds) < MEASURE_PASSES):
+            started_s = time.perf_counter()
+            self.worker.run_layers(inputs).cpu()  # waits until a GPU has finished
+            seconds.append(time.perf_counter() - started_s)
+        return min(seconds)
 
-        def compute(name: str) -> Tensor:
-            self.worker.dtype = name
-            return self.worker.run_layers(inputs)
-
-        choice.measure(compute)
-        self.worker.dtype = choice.best
-        return choice.seconds[choice.best]
+    def _compile_passes(self, hidden: Tensor) -> None:
+        """Run a micro-batch that does not count. Otherwise other peers would wait while its passes are compiled."""
+        tokens = torch.zeros(len(hidden), hidden.shape[1] + 1, dtype=torch.int64)
+        visit = self.worker.admit(hidden if self.stage else tokens)
+        if not self.stage:
+            self.worker.loss(visit, hidden)
+        self.worker.backward(visit, hidden)
 
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
         return None  # a stage alone has no loss

@@ -12,9 +12,8 @@ count in the loss. Their mean is taken in each micro-batch, because the later st
 Shapes: B sequences, T tokens, W width.
 """
 
-import contextlib
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -22,7 +21,11 @@ from torch import Tensor
 
 from kernels.threads import in_threads
 from model.transformer import Stage, trained_parameters
-from node.training.dtypes import in_bfloat16
+from node.machine.devices import allows_two_threads, is_cpu, synchronize
+from node.training.mixed_precision import MixedPrecision
+from node.training.recipe import PLAIN_RECIPE, Recipe
+
+_LEAST_GRADIENT = 1e-12
 
 
 @dataclass(slots=True)
@@ -30,7 +33,7 @@ class Visit:
     """A micro-batch between its forward and its backward pass.
 
     Args:
-        inputs: hidden states [B, T, W]; at stage 0 token ids [B, T + 1].
+        inputs: hidden states [B, T, W]; at stage 0 token ids [B, T + 1]. Each pass copies them to the device.
         num_tokens: B · T.
         gradients: sum of the gradients of each weight from the loss and from the backward pass; None if it has none.
         is_removed: whether the micro-batch has been removed. Then its gradients do not count any more.
@@ -46,24 +49,17 @@ class StageWorker:
     """Computes the passes of micro-batches through one stage, and sums their gradients.
 
     All methods run on the compute thread, except that `admit` and `commit` may run at the same time as a pass.
-
-    Args:
-        momentum: the share of the gradients of one iteration that is kept for the next (see `StatelessOptimizer`).
     """
 
-    def __init__(self, stage: Stage, *, momentum: float = 0.0) -> None:
+    def __init__(self, stage: Stage, recipe: Recipe = PLAIN_RECIPE) -> None:
         self.stage = stage
-        self._momentum = momentum
-        self.dtype = "fp32"
-        """The dtype of matrix products (see `StageTrainer.measure_forward`)."""
+        self._mixed = MixedPrecision(stage, recipe.precision, compiles=recipe.compiles_layers)
+        self._saves_memory = recipe.savings.checkpointing
         self.num_tokens = 0
         """Tokens whose gradients are counted in this iteration."""
-        self._earlier_tokens = 0.0
-        """Tokens of earlier iterations, weighted like their gradients."""
         self._parameters = list(trained_parameters(stage).values())
         self._device = self._parameters[0].device
-        self.can_commit_during_passes = self._device.type != "mps"
-        """On Macs, torch crashes if two threads use the GPU at the same time."""
+        self.can_commit_during_passes = allows_two_threads(self._device)
         self._counting = threading.Lock()
         self._sums = [torch.zeros_like(parameter) for parameter in self._parameters]
         """For each parameter, the sum of the gradients of all committed micro-batches. This is also the parameter's `grad`,
@@ -74,7 +70,7 @@ class StageWorker:
     def admit(self, inputs: Tensor) -> Visit:
         """Begin the visit of a micro-batch. Its forward pass, `infer`, may also run on another replica."""
         num_tokens = inputs.shape[0] * (inputs.shape[1] - (self.stage.number == 0))
-        return Visit(inputs.to(self._device), num_tokens, [None] * len(self._parameters))
+        return Visit(inputs, num_tokens, [None] * len(self._parameters))
 
     @torch.no_grad()
     def infer(self, inputs: Tensor) -> Tensor:
@@ -83,7 +79,8 @@ class StageWorker:
 
     def run_layers(self, hidden: Tensor) -> Tensor:
         """Send hidden states [B, T, W] through this stage's layers, without gradients."""
-        return torch.cat(in_threads(torch.no_grad()(self._run), self._parts(hidden)))
+        parts = self._parts(hidden)
+        return torch.cat([*self._mixed.without_overflow(lambda: in_threads(torch.no_grad()(self._run), parts))])
 
     def loss(self, visit: Visit, hidden: Tensor) -> tuple[float, Tensor]:
         """Compute head and loss, at stage 0.
@@ -94,32 +91,47 @@ class StageWorker:
         Returns:
             Mean loss in nats per token, and the gradient of the SUM over tokens with respect to `hidden`.
         """
-        hidden = hidden.detach().to(self._device).requires_grad_()
-        with self._gradients_of(visit):
-            with self._fast_products():
-                loss = self.stage.final_loss(hidden, visit.inputs[:, 1:])
-            (loss * visit.num_tokens).backward()  # type: ignore[no-untyped-call]
-        assert hidden.grad is not None
-        return float(loss.detach()), hidden.grad
+        targets = visit.inputs[:, 1:].to(self._device)
+        loss = torch.zeros(())
+        scale = self._mixed.loss_scale
+
+        def run() -> Tensor:
+            nonlocal loss
+            leaf = hidden.detach().to(self._device).requires_grad_()
+            with self._mixed.autocast():
+                loss = self.stage.final_loss(leaf, targets)
+            (loss * (scale * visit.num_tokens)).backward()  # type: ignore[no-untyped-call]
+            assert leaf.grad is not None
+            return leaf.grad
+
+        gradient = self._add_gradients(visit, run, scale=scale)
+        return float(loss.detach()), gradient
 
     @torch.no_grad()
     def evaluate(self, hidden: Tensor, tokens: Tensor) -> float:
         """Mean loss in nats per token, of token ids [B, T + 1] and their last hidden states [B, T, W]."""
-        return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:].to(self._device)))
+        with self._mixed.for_evaluation():
+            return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:].to(self._device)))
 
     def backward(self, visit: Visit, gradient: Tensor) -> Tensor | None:
         """Compute the gradient [B, T, W] of the inputs from that of the outputs; None at stage 0."""
-        with self._gradients_of(visit):
+        scale = 1.0
+        if self._mixed.precision.dtype == torch.float16:  # a gradient of size 1 is far from both ends of its range
+            scale = 1.0 / max(float(gradient.square().mean().sqrt()), _LEAST_GRADIENT)
+
+        def run() -> Tensor:
             hidden = self._embedded(visit.inputs)
             parts = [part.detach().requires_grad_() for part in self._parts(hidden)]
-            in_threads(self._run_backward, [*zip(parts, self._parts(gradient), strict=True)])
+            in_threads(self._run_backward, [*zip(parts, self._parts(scale * gradient), strict=True)])
             onward = torch.cat([part.grad for part in parts if part.grad is not None])
             if hidden.requires_grad:  # the embedding is trained
                 (hidden * onward).sum().backward()  # type: ignore[no-untyped-call]
+            return onward
+
+        onward = self._add_gradients(visit, run, scale=scale)
         if self.stage.number:
             return onward
-        if self._device.type != "cpu":
-            torch.accelerator.synchronize(self._device)  # so that the measured time of the pass is right
+        synchronize(self._device)  # so that the measured time of the pass is right
         return None
 
     def commit(self, visit: Visit) -> bool:
@@ -143,24 +155,13 @@ class StageWorker:
         """
         with self._counting:  # a `commit` may still be in progress
             for summed in self._sums if self.num_tokens else ():
-                summed.div_(self._divisor)
+                summed.div_(self.num_tokens)
         return self.num_tokens
 
     def clear(self) -> None:
-        """Begin the next iteration: multiply the gradients by the momentum, or set them to zero without momentum."""
-        for summed in self._sums:
-            if self._momentum:
-                summed.mul_(self._momentum * self._divisor)
-            else:
-                summed.zero_()
-        self._earlier_tokens = self._momentum * (self.num_tokens + self._earlier_tokens)
+        """Begin the next iteration."""
+        torch._foreach_zero_(self._sums)
         self.num_tokens = 0
-
-    @property
-    def _divisor(self) -> float:
-        """Divide the summed gradients by this before a step. Without momentum, it is the number of tokens. With momentum, the
-        gradients of earlier iterations are included, and `take_step` expects their sum, not their mean."""
-        return (1.0 - self._momentum) * (self.num_tokens + self._earlier_tokens)
 
     def _embedded(self, inputs: Tensor) -> Tensor:
         """The hidden states [B, T, W] with which the layers of this stage begin."""
@@ -173,11 +174,11 @@ class StageWorker:
         GPUs get the whole batch. So do peers that save memory, because each part needs its own gradient of the
         layer that it has reached.
         """
-        number = torch.get_num_threads() if self._device.type == "cpu" and not self._momentum else 1
+        number = torch.get_num_threads() if is_cpu(self._device) and not self._saves_memory else 1
         return sequences.to(self._device).tensor_split(min(number, len(sequences)))
 
     def _run(self, hidden: Tensor) -> Tensor:
-        with self._fast_products():
+        with self._mixed.autocast():
             after: Tensor = self.stage(hidden)
         return after
 
@@ -187,17 +188,28 @@ class StageWorker:
         # `backward(gradient)` would load torch's compiler, which takes seconds and 70 MB.
         (self._run(hidden) * gradient).sum().backward()  # type: ignore[no-untyped-call]
 
-    @contextlib.contextmanager
-    def _gradients_of(self, visit: Visit) -> Iterator[None]:
-        """Add the weights' gradients that the block computes to those of the visit."""
-        for parameter, gradient in zip(self._parameters, visit.gradients, strict=True):
-            parameter.grad = gradient
+    def _add_gradients(self, visit: Visit, run: Callable[[], Tensor], *, scale: float) -> Tensor:
+        """Add the weights' gradients of a backward pass to those of the visit, and return the gradient of its input.
+
+        Args:
+            run: computes the pass with its gradients multiplied by `scale`, and returns the gradient of its input.
+        """
+
+        def attempt() -> list[Tensor]:
+            for parameter in self._parameters:
+                parameter.grad = None
+            return [run(), *(each.grad for each in self._parameters if each.grad is not None)]
+
         try:
-            yield
-            visit.gradients = [parameter.grad for parameter in self._parameters]
+            scaled = self._mixed.without_overflow(attempt)
+            found = [parameter.grad for parameter in self._parameters]
         finally:
             for parameter, summed in zip(self._parameters, self._sums, strict=True):
                 parameter.grad = summed
-
-    def _fast_products(self) -> torch.autocast:
-        return in_bfloat16(self._parameters[0], always=self.dtype == "bf16")
+        if scale != 1.0:
+            torch._foreach_div_([*scaled], scale)
+        visit.gradients = [
+            new if old is None else old if new is None else old.add_(new)
+            for old, new in zip(visit.gradients, found, strict=True)
+        ]
+        return scaled[0]

@@ -12,6 +12,7 @@ from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
+from node.machine.device_choice import copy_to, run_inference
 from node.machine.memory import free_memory_bytes
 from node.results.trained_model import TrainedModel
 from node.training.initial_model import initial_model
@@ -109,4 +110,8 @@ def in_total(comparisons: Sequence[Comparison], name: str) -> Comparison:
 
 @torch.no_grad()
 def _loss(trained: TrainedModel, batches: Sequence[Tensor]) -> LossSum:
-    return LossSum.total(LossSum.of_batch(trained.model.loss(batch), batch) for batch in batches)
+    def measure(device: torch.device) -> LossSum:
+        model = copy_to(trained.model, device)
+        return LossSum.total(LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in batches)
+
+    return run_inference(measure, weight_bytes=trained.weight_bytes, wanted=trained.device)

@@ -10,10 +10,12 @@ from typing import Any
 
 import torch
 
+from node.machine.device_choice import run_inference
+from node.machine.devices import is_cpu
 from node.results.export import export_model
 from node.results.export_options import ExportOptions
 from node.results.trained_model import TrainedModel
-from protocol.errors import UserError
+from protocol.errors import UserError, is_out_of_memory
 from protocol.installation import require_package
 
 
@@ -47,7 +49,11 @@ class Tasks:
         """
         with tempfile.TemporaryDirectory() as folder:
             export_model(trained, Path(folder, "model"), ExportOptions(dtype="float32"))
-            results = self._run(Path(folder, "model"))
+            results = run_inference(
+                lambda device: self._run(Path(folder, "model"), device),
+                weight_bytes=4 * trained.manifest.model.num_parameters,
+                wanted=trained.device,
+            )
         scores = {}
         for task, values in results.items():
             for key, value in values.items():
@@ -58,7 +64,7 @@ class Tasks:
                     scores[task, name] = float(value), error if isinstance(error, float) else None
         return scores
 
-    def _run(self, folder: Path) -> dict[str, dict[str, Any]]:
+    def _run(self, folder: Path, device: torch.device) -> dict[str, dict[str, Any]]:
         from lm_eval import simple_evaluate
 
         try:
@@ -66,13 +72,15 @@ class Tasks:
                 output = simple_evaluate(
                     model="hf",
                     model_args={"pretrained": str(folder), "dtype": "float32"},
-                    device="cuda" if torch.cuda.is_available() else "cpu",
+                    device=str(device),
                     tasks=self._names,
                     limit=self._limit,
                     task_manager=self._manager,
                     log_samples=False,
                 )
         except Exception as error:  # tasks download data and run their own code, so they can raise anything
+            if is_out_of_memory(error) and not is_cpu(device):
+                raise
             reason = (str(error) or type(error).__name__).splitlines()[0][:300]
             raise UserError(f"lm-evaluation-harness failed ({reason}); check the task and the network") from None
         results: dict[str, dict[str, Any]] = output["results"]

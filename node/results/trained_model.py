@@ -7,7 +7,7 @@ after the last averaging. In the home of a bootstrap node, it comes from a check
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +20,8 @@ from model.formats.published_files import PublishedFiles
 from model.generate import generate
 from model.tokenizer import Tokenizer
 from model.transformer import Transformer, stage_layers
+from node.machine.device_choice import copy_to, stream_inference, usable_device
+from node.machine.devices import is_cpu
 from node.machine.home import Home, base_path_file, load_run
 from node.machine.memory import free_memory_bytes
 from node.results.assemble import assemble
@@ -60,6 +62,13 @@ class TrainedModel:
     """The held-out loss of these weights in nats per token, if the bootstrap node has measured it."""
     own_tokens: int = 0
     """Tokens that this peer had trained when it saved these weights."""
+    device: str = "cpu"
+    """The name of the device that computes, or `auto`. `model` itself stays in main memory."""
+
+    @property
+    def weight_bytes(self) -> int:
+        """The size of all weights."""
+        return sum(each.nbytes for each in self.model.parameters())
 
     @property
     def end_ids(self) -> frozenset[int]:
@@ -83,9 +92,18 @@ class TrainedModel:
         return token in self.end_ids
 
     def _generate(self, tokens: Sequence[int], sampling: Sampling) -> Iterator[int]:
-        if 4 * self.manifest.model.num_parameters < free_memory_bytes():
-            self.model.float()  # frozen weights have 16 bits, and would be converted again for each token
-        return generate(self.model, tokens, **asdict(sampling))
+        written: list[int] = []
+
+        def write(device: torch.device) -> Iterator[int]:
+            """If the GPU runs out of memory, a second call continues the text on the CPU."""
+            if is_cpu(device) and 4 * self.manifest.model.num_parameters < free_memory_bytes():
+                self.model.float()  # frozen weights have 16 bits, and would be converted again for each token
+            rest = replace(sampling, max_tokens=sampling.max_tokens - len(written))
+            for token in generate(copy_to(self.model, device), [*tokens, *written], **asdict(rest)):
+                written.append(token)
+                yield token
+
+        return stream_inference(write, weight_bytes=self.weight_bytes, wanted=self.device)
 
     def _text(self, prompt_tokens: Sequence[int], new_tokens: Iterable[int]) -> Iterator[str]:
         tokens = list(prompt_tokens)
@@ -122,12 +140,14 @@ class _Loaded(NamedTuple):
     own_tokens: int = 0
 
 
-def load_trained(home: Home, run: str | None, *, round: int | None = None) -> TrainedModel:
+def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
     """The newest model of a run, or the approved one of `round`.
 
     Raises:
-        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or there is too little memory.
+        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, there is too little memory, or
+            torch cannot use the device.
     """
+    usable_device(device)  # before any output
     manifest, folder = load_run(home, run)
     store = BlobStore(home.blobs)
     if manifest.pipeline.stages > 1 or round is not None:
@@ -148,6 +168,7 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None) -> Tr
         run_folder=folder,
         approved_loss=loaded.approved_loss,
         own_tokens=loaded.own_tokens,
+        device=device,
     )
 
 

@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from model.compiling import LayerCompiler
 from model.layers.attention import KeyValueCache
 from model.optim import InnerOptimizer
 from model.transformer import Stage
@@ -93,6 +94,7 @@ class ToyStage(Stage):
     def __init__(self, number: int, spend: Callable[[float], None], num_parameters: int) -> None:
         nn.Module.__init__(self)  # skips Stage.__init__, which would create layers
         self.number = number
+        self.compiler = LayerCompiler()
         self._spend = spend
         self.theta = nn.Parameter(torch.zeros(num_parameters))
 

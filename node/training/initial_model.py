@@ -14,15 +14,13 @@ from model.initial_weights import initialise, weights_sha256
 from model.lora import add_adapters
 from model.transformer import Stage, Transformer, enable_activation_checkpointing
 from node.events.weights import FetchingPublishedModel
-from node.machine.devices import has_own_memory
 from node.swarm.service import Service
+from node.training.recipe import PLAIN_RECIPE, Recipe
 from protocol.blob_transfer import fetch_blob
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.manifest import Manifest
-
-Device = torch.device | str
 
 FILE_HEADER_BYTES = 1 << 16
 """Room for the header in a file of a published model. Such a file has at most one layer."""
@@ -74,32 +72,24 @@ async def fetch_initial_files(manifest: Manifest, service: Service, stage: int |
 
 @overload
 def initial_model(
-    manifest: Manifest, stage: None, store: BlobStore | None, *, device: Device = "cpu", saves_memory: bool = False
+    manifest: Manifest, stage: None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
 ) -> Transformer: ...
 
 
 @overload
 def initial_model(
-    manifest: Manifest, stage: int, store: BlobStore | None, *, device: Device = "cpu", saves_memory: bool = False
+    manifest: Manifest, stage: int, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
 ) -> Stage: ...
 
 
 def initial_model(
-    manifest: Manifest,
-    stage: int | None,
-    store: BlobStore | None,
-    *,
-    device: Device = "cpu",
-    saves_memory: bool = False,
+    manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
 ) -> Stage:
     """The whole model (`stage` None) or one stage, with the weights and adapters with which the run starts.
 
     Args:
         store: has the files that `fetch_initial_files` downloads; not needed for random weights.
-        device: the device of the model.
-        saves_memory: use activation checkpointing. If only adapters are trained, also keep the frozen weights of the
-            layers in 4 bits instead of 16. Otherwise, a whole model on a GPU gets 16 bits per weight
-            instead of 32. In main memory that would save nothing, because averaging needs the weights in 32 bits.
+        recipe: gives the device, the bits of the weights, and whether to use activation checkpointing.
 
     Raises:
         UserError: random weights differ from those of the organiser, or a file is damaged.
@@ -111,7 +101,7 @@ def initial_model(
         assert store is not None
         with torch.device("meta"):  # memory is allocated only for the weights that are read
             model = _new_model(manifest, stage).requires_grad_(not rank)
-        _read_weights(model, manifest, store, device=device, frozen_bits=4 if saves_memory else 16)
+        _read_weights(model, manifest, store, recipe)
     else:
         model = _new_model(manifest, stage)
     if rank or not state.files:
@@ -121,17 +111,23 @@ def initial_model(
             "the initial weights made on this machine do not fit initial_state.sha256 in the manifest; "
             "the organiser must run llm-node init again after changing the model"
         )
-    if saves_memory:
+    if recipe.savings.checkpointing:
         enable_activation_checkpointing(model)
-        if stage is None and not rank and has_own_memory(device):
-            for parameter in model.parameters():
-                parameter.data = parameter.data.bfloat16()
-    return model.to(device)
+    if recipe.savings.small_weights and not rank:
+        for parameter in model.parameters():
+            parameter.data = parameter.data.bfloat16()
+    return model.to(recipe.device)
 
 
-def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, *, device: Device, frozen_bits: int) -> None:
-    """Read the weights of a published model file by file, and add adapters if the run trains only these."""
+def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, recipe: Recipe) -> None:
+    """Read the weights of a published model file by file, and add adapters if the run trains only these.
+
+    Frozen weights go to the device at once, because they are compressed there. Others stay in main memory, since they
+    may not fit on the device before they have 16 bits.
+    """
+    frozen_bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
     rank = manifest.inner.lora_rank
+    device = recipe.device if rank else torch.device("cpu")
     all_shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
     for number in sorted({file_number(name) for name in all_shapes}):
         shapes = {name: shape for name, shape in all_shapes.items() if file_number(name) == number}

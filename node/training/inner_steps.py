@@ -5,7 +5,6 @@ node/pipeline/steps.py for a stage.
 """
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 
 from torch import Tensor
@@ -15,12 +14,7 @@ from node.machine.compute import Compute
 from node.training.batches import BatchSource
 from node.training.training_state import StepStats
 from node.training.whole_trainer import WholeTrainer
-from protocol.errors import OutOfMemoryError, UserError
-
-logger = logging.getLogger(__name__)
-
-RETRY_S = 300.0
-"""How long a peer waits if another program has taken so much memory that not even one sequence fits, such as a game."""
+from protocol.errors import UserError
 
 
 class InnerSteps(ABC):
@@ -51,21 +45,10 @@ class BatchSteps(InnerSteps):
         self._trainer = trainer
         self._compute = compute
         self.heldout_tokens = trainer.manifest.data.heldout_tokens
-        self._is_cancelled = self._has_trained = False
+        self._is_cancelled = False
 
     async def step(self) -> tuple[StepStats, float]:
-        sequences = await self._next_sequences()
-        while True:
-            try:
-                result = await self._try_step(sequences)
-            except OutOfMemoryError:
-                if not self._has_trained:
-                    raise
-                logger.warning("another program needs the memory; trying again in five minutes")
-                await asyncio.sleep(RETRY_S)
-            else:
-                self._has_trained = True
-                return result
+        return await self._take_step(await self._next_sequences())
 
     async def _next_sequences(self) -> Tensor:
         trainer = self._trainer
@@ -77,7 +60,7 @@ class BatchSteps(InnerSteps):
         assert text is not None
         return await asyncio.to_thread(text.draw_secretly, num_sequences) if trainer.adds_noise else sequences
 
-    async def _try_step(self, sequences: Tensor) -> tuple[StepStats, float]:
+    async def _take_step(self, sequences: Tensor) -> tuple[StepStats, float]:
         parts = self._trainer.step(sequences, must_pause=self._must_pause)
         total_s = 0.0
         while True:

@@ -32,13 +32,11 @@ class NoisyGradient:
     Args:
         parameters: the trained parameters.
         noise: standard deviation of the noise, relative to the largest contribution of one sequence.
-        momentum: the share of the last step's noisy sum that is added to the next one.
     """
 
-    def __init__(self, parameters: Sequence[nn.Parameter], *, noise: float, momentum: float = 0.0) -> None:
+    def __init__(self, parameters: Sequence[nn.Parameter], *, noise: float) -> None:
         self._parameters = parameters
         self._noise = noise
-        self._momentum = momentum
         self._sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
 
     def add(self) -> None:
@@ -55,11 +53,6 @@ class NoisyGradient:
         for total, gradient in zip(self._sums, self._gradients(), strict=True):
             add_normal_noise(total, std=self._noise * MAX_NORM)
             gradient.copy_(total).div_(num_sequences)
-            total.mul_(self._momentum)
-
-    def forget(self) -> None:
-        """Begin a new sum without momentum. Call this if the last noisy mean was not used."""
-        for total in self._sums:
             total.zero_()
 
     def _gradients(self) -> list[Tensor]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 
 from kernels.compiled import Compiler
+from model.layers.precision import FP32, Precision
+from node.training.savings import NO_SAVINGS, Savings
 
 _CPU = torch.device("cpu")
 
@@ -18,21 +19,28 @@ class Recipe:
 
     Args:
         device: the torch device; in a cluster, that of rank 0.
-        dtypes: the dtypes to compare (see `FastestDtype`).
+        precision: of the matrix products, including those of Muon.
         micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
             memory runs out.
-        saves_memory: use activation checkpointing, and an optimizer without state or 4-bit frozen weights.
+        savings: what is given up to need less memory.
         keeps_ema: whether to keep an EMA of the weights, for users and new peers. In a run without end the learning
             rate never falls, so the weights of a single round are noisy, and their EMA has a much lower loss.
         noise: strength of the noise that protects the text (node/training/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, so a cluster cannot add it.
-        compiler: None if nothing is compiled. The caller of `Trainer` runs it.
+        is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
+        compiles_layers: whether to compile whole layers, as GPUs do (model/compiling.py).
+        compiler: compiles small functions for a CPU; None if nothing does. The caller of `Trainer` runs it.
     """
 
     device: torch.device = _CPU
-    dtypes: Sequence[str] = ("fp32",)
+    precision: Precision = FP32
     micro_batch_size: int | None = None
-    saves_memory: bool = False
+    savings: Savings = NO_SAVINGS
     keeps_ema: bool = False
     noise: float = 0.0
+    is_sharded: bool = False
+    compiles_layers: bool = False
     compiler: Compiler | None = None
+
+
+PLAIN_RECIPE = Recipe()

@@ -7,10 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-import platform
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,18 +15,17 @@ from torch import Tensor
 from kernels.threads import in_threads
 from model.data.shards import Tokens
 from model.evaluate import LossSum
+from model.layers.precision import Precision
 from model.transformer import trained_parameters
-from node.training.dtypes import in_bfloat16
 from node.training.gradients import Gradients
 from node.training.initial_model import initial_model
+from node.training.mixed_precision import MixedPrecision
 from node.training.privacy import NoisyGradient
-from node.training.recipe import Recipe
+from node.training.recipe import PLAIN_RECIPE, Recipe
 from node.training.training_state import StepStats
 from node.training.whole_trainer import WholeTrainer
 from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
-
-_DEFAULT_RECIPE = Recipe()
 
 
 class Trainer(WholeTrainer):
@@ -43,42 +39,26 @@ class Trainer(WholeTrainer):
     """
 
     def __init__(
-        self, manifest: Manifest, *, heldout: Tokens, store: BlobStore | None = None, recipe: Recipe = _DEFAULT_RECIPE
+        self, manifest: Manifest, *, heldout: Tokens, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE
     ) -> None:
         self._device = recipe.device
-        self.model = initial_model(manifest, None, store, device=self._device, saves_memory=recipe.saves_memory)
-        super().__init__(
-            manifest, self.model, heldout=heldout, keeps_ema=recipe.keeps_ema, saves_memory=recipe.saves_memory
-        )
+        self.model = initial_model(manifest, None, store, recipe=recipe)
+        super().__init__(manifest, self.model, heldout=heldout, recipe=recipe)
         self.least_noise = recipe.noise
         self.adds_noise = bool(recipe.noise)
-        self._noisy: NoisyGradient | None = None
-        momentum = self._momentum
-        if recipe.noise:
-            trained = [*trained_parameters(self.model).values()]
-            self._noisy = NoisyGradient(trained, noise=recipe.noise, momentum=momentum)
-            momentum = 0.0
+        trained = [*trained_parameters(self.model).values()]
+        self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
+        self._mixed = MixedPrecision(self.model, recipe.precision, compiles=recipe.compiles_layers)
         micro_batch_size = recipe.micro_batch_size or manifest.inner.step_sequences
-        self.gradients = Gradients(
-            self.model, self.flat, dtypes=recipe.dtypes, micro_batch_size=micro_batch_size, momentum=momentum
-        )
-        machine = platform.node(), platform.machine(), torch.__version__
-        self._measured_with = f"{replace(recipe, compiler=None)}, {torch.get_num_threads()} threads, {machine}"
+        self.gradients = Gradients(self.model, self.flat, mixed=self._mixed, micro_batch_size=micro_batch_size)
 
     @property
     def devices(self) -> str:
         return str(self._device)
 
     @property
-    def dtype(self) -> str:
-        return self.gradients.dtype.best
-
-    @property
     def _batch_sequences(self) -> int:
         return self.gradients.part_sequences
-
-    def compare_dtypes(self) -> None:
-        self.gradients.compare_dtypes(self.manifest.inner.sequence_tokens)
 
     def step(self, sequences: Tensor, *, must_pause: Callable[[], bool] = lambda: False) -> Iterator[StepStats | None]:
         """With noise, the number of sequences stays secret, so the step counts as `inner.step_sequences`."""
@@ -95,8 +75,6 @@ class Trainer(WholeTrainer):
         else:
             loss = yield from self.gradients.compute_in_parts(sequences, must_pause=must_pause)
         if self.optimizer is not optimizer:  # every replacement of the weights begins with a new optimizer
-            if self._noisy is not None:
-                self._noisy.forget()
             yield StepStats(loss=math.nan, tokens=0)
             return
         tokens = (inner.step_sequences if self.adds_noise else len(sequences)) * inner.sequence_tokens
@@ -107,17 +85,6 @@ class Trainer(WholeTrainer):
         if self._noisy is None:  # ε is computed for steps of a fixed size
             super().fit_step_size(tokens_per_s=tokens_per_s, num_rounds=num_rounds)
 
-    def checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        tensors, meta = super().checkpoint()
-        seconds = {name: each for name, each in self.gradients.dtype.seconds.items() if each < math.inf}
-        return tensors, meta | {"fastest_passes": seconds, "measured_with": self._measured_with}
-
-    def count_earlier(self, meta: Mapping[str, Any]) -> None:
-        """Also take over the measured speed of each dtype, if that session trained here and in the same way."""
-        super().count_earlier(meta)
-        if meta.get("measured_with") == self._measured_with:
-            self.gradients.dtype.seconds |= meta.get("fastest_passes", {})
-
     def _sample_loss(self, span: slice, values: Tensor) -> float | None:
         if self._noisy is not None:  # the decision would tell something about the text
             return None
@@ -125,11 +92,12 @@ class Trainer(WholeTrainer):
 
     def _loss(self, batches: Iterable[Tensor]) -> LossSum:
         most = self.gradients.micro_batch_size // self.gradients.part_sequences
-        return LossSum.total(in_threads(self._summed_loss, [*batches], most=most))
+        with self._mixed.for_evaluation():
+            return LossSum.total(in_threads(self._summed_loss, [*batches], most=most))
 
     @torch.no_grad()  # in each thread
     def _summed_loss(self, batch: Tensor) -> LossSum:
-        with in_bfloat16(self.flat.theta):
+        with Precision(self.flat.theta.dtype).autocast(self._device):
             return LossSum.of_batch(self.model.loss(batch.to(self._device)), batch)
 
     @contextlib.contextmanager
@@ -145,7 +113,7 @@ class Trainer(WholeTrainer):
 
     def _put(self, weights: Mapping[str, Tensor]) -> None:
         for name, parameter in trained_parameters(self.model).items():
-            if self._device.type == "cpu":
+            if parameter.is_cpu:
                 parameter.data = weights[name]
             else:
                 parameter.data.copy_(weights[name])

@@ -25,8 +25,9 @@ from averaging.flat_parameters import FlatParameters
 from averaging.replica import Replica
 from averaging.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
-from model.optim import CLIP_NORM, MUON_MOMENTUM, InnerOptimizer, build_optimizer, set_learning_rate, set_weight_decay
+from model.optim import CLIP_NORM, InnerOptimizer, build_optimizer, set_learning_rate, set_weight_decay
 from model.transformer import Stage, trained_parameters
+from node.training.recipe import PLAIN_RECIPE, Recipe
 from node.training.step_size import MAX_LEARNING_RATE_FACTOR, StepSize
 from protocol.errors import UserError
 from protocol.manifest import Manifest
@@ -51,15 +52,13 @@ class TrainingState(ABC):
     Args:
         manifest: the run.
         model: the whole model or a stage, with initial weights, on the device for training.
-        saves_memory: use `StatelessOptimizer` instead of the optimizer of the run, unless only adapters are trained.
+        recipe: how this machine trains.
     """
 
-    def __init__(self, manifest: Manifest, model: Stage, *, saves_memory: bool = False) -> None:
+    def __init__(self, manifest: Manifest, model: Stage, *, recipe: Recipe = PLAIN_RECIPE) -> None:
         self.manifest = manifest
         self._module = model
-        self.optimizer_kind = "stateless" if saves_memory and not manifest.inner.lora_rank else manifest.inner.optimizer
-        self._momentum = MUON_MOMENTUM if self.optimizer_kind == "stateless" else 0.0
-        """Before each step, the last gradient is multiplied by this, and the new one is added (see `StatelessOptimizer`)."""
+        self.recipe = recipe
         self.flat = FlatParameters(model)
         self.optimizer = self._new_optimizer()
         self.replica = Replica(self.flat.theta, num_slices=manifest.num_slices, loss=self._sample_loss)
@@ -123,12 +122,16 @@ class TrainingState(ABC):
         """Copy θ[span] to the model's weights."""
 
     def _new_optimizer(self) -> InnerOptimizer:
-        return build_optimizer(self._module, self.optimizer_kind, weight_decay=self.manifest.inner.weight_decay)
+        return build_optimizer(
+            self._module,
+            self.manifest.inner.optimizer,
+            weight_decay=self.manifest.inner.weight_decay,
+            muon_dtype=self.recipe.precision.dtype,
+            state_bits=self.recipe.savings.state_bits,
+        )
 
     def _reset_optimizer(self) -> None:
         """Forget the state of the optimizer, because it belongs to other weights."""
-        if self._momentum:
-            self._module.zero_grad(set_to_none=False)
         self.optimizer = self._new_optimizer()
 
     @abstractmethod
@@ -161,8 +164,7 @@ class TrainingState(ABC):
         rate = inner.lr * self.lr_share * factor * gains.learning_rate
         set_learning_rate(self.optimizer, rate, smoothing=self.step_size.smoothing)
         set_weight_decay(self.optimizer, inner.weight_decay * gains.weight_decay)
-        max_norm = CLIP_NORM / (1.0 - self._momentum)  # with momentum, this is the sum of many gradients of CLIP_NORM
-        torch.nn.utils.clip_grad_norm_(self._module.parameters(), max_norm)
+        torch.nn.utils.clip_grad_norm_(self._module.parameters(), CLIP_NORM)
         self.optimizer.step()
         self.steps_in_round += 1
         self.replica.count_tokens(tokens)
@@ -290,8 +292,7 @@ class TrainingState(ABC):
             self.flat.theta.copy_(tensors["theta"])
         if self._ema is not None:
             self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
-        if not self._momentum:  # `StatelessOptimizer` has no state, even if the checkpoint contains one
-            self._restore_optimizer(tensors)
+        self._restore_optimizer(tensors)
         self.count_earlier(meta)
         self.round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
@@ -302,5 +303,5 @@ class TrainingState(ABC):
         for key, value in tensors.items():
             if key.startswith("optimizer."):
                 _, index, name = key.split(".", 2)
-                states.setdefault(int(index), {})[name] = value.clone()
+                states.setdefault(int(index), {})[name] = value
         self.optimizer.load_state_dict(states)

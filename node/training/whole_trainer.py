@@ -16,9 +16,10 @@ from model.data.batches import Windows, heldout_batches, heldout_by_source
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.transformer import Transformer
-from node.machine.compute import is_out_of_memory
+from node.training.recipe import Recipe
 from node.training.step_size import choose_step_size
 from node.training.training_state import StepStats, TrainingState
+from protocol.errors import is_out_of_memory
 from protocol.manifest import Manifest
 
 MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
@@ -32,17 +33,14 @@ class WholeTrainer(TrainingState):
 
     Args:
         heldout: held-out tokens [T].
-        keeps_ema: see `Recipe`.
     """
 
     adds_noise = False
     """Whether steps are protected by noise. Their sequences must then come from `Windows.draw_secretly`."""
 
-    def __init__(
-        self, manifest: Manifest, model: Transformer, *, heldout: Tokens, keeps_ema: bool, saves_memory: bool = False
-    ) -> None:
-        super().__init__(manifest, model, saves_memory=saves_memory)
-        if keeps_ema:
+    def __init__(self, manifest: Manifest, model: Transformer, *, heldout: Tokens, recipe: Recipe) -> None:
+        super().__init__(manifest, model, recipe=recipe)
+        if recipe.keeps_ema:
             self._ema = self.replica.base.clone()
         self.sample_tokens = MIN_SAMPLE_TOKENS
         """The tokens of a loss check, but it has at least one sequence."""
@@ -55,14 +53,6 @@ class WholeTrainer(TrainingState):
     def devices(self) -> str:
         """The devices that train, for the owner."""
 
-    @property
-    @abstractmethod
-    def dtype(self) -> str:
-        """The dtype of matrix products."""
-
-    def compare_dtypes(self) -> None:
-        """Measure which dtype is the fastest, if this trainer has a choice."""
-
     @abstractmethod
     def step(self, sequences: Tensor, *, must_pause: Callable[[], bool] = lambda: False) -> Iterator[StepStats | None]:
         """One inner step on any number of sequences, int64 [B, T + 1].
@@ -72,8 +62,7 @@ class WholeTrainer(TrainingState):
         step is dropped, and has no tokens. The last value is the step's statistics.
 
         Raises:
-            OutOfMemoryError: there is not enough memory for a single sequence, and the step can be repeated.
-            UserError: the same, but it cannot be repeated.
+            OutOfMemoryError: there is not enough memory for a single sequence.
         """
 
     def fit_step_size(self, *, tokens_per_s: float, num_rounds: float) -> None:

@@ -1,18 +1,18 @@
 """How fast does a peer train? A real `llm-node join`, our training loop alone, and transformers' Llama with AdamW.
 
-    python -m tests.benchmarks.training [--json] [--presets 10m 50m 100m] [--seconds 120]
+    python -m tests.benchmarks.training [--json] [--presets 10m 50m] [--seconds 45]
 
 All train a model of the same size with the same number of tokens per step, on all cores of an otherwise idle machine.
 Only ours has norms for queries and keys. The rival may use fp32 or bfloat16, eager or compiled code, and one or four
 sequences per micro-batch. The speed of a shared machine changes by a third within a minute, so all comparisons are made in short
 turns: first between the rival's variants, then between the fastest of them, our loop and `join`. Compiling is not measured.
 
-The last line is one JSON object with `rows`. For each preset it has
+The last line is one JSON object with `cpu`, which names its instructions, and `rows`. For each preset these have
 
     join_tokens_per_s, bare_tokens_per_s, plain_tokens_per_s, join_over_plain
     peak_bytes, forecast_bytes       largest memory of the `join` process, and what was expected before it started
     bytes_per_parameter              peak_bytes divided by the number of parameters
-    plain_variant                    the rival's fastest variant
+    plain_variant, precision         the rival's fastest variant, and the precision that `join` has chosen
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -39,12 +40,14 @@ from torch import Tensor
 from kernels import compiled
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
+from model.layers.precision import DTYPES, Precision
 from model.presets import PRESETS
 from node.machine.compute import reuse_freed_memory
+from node.machine.devices import cpu_description
 from node.machine.memory import LOADED_LATER_BYTES
+from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.training.dtypes import possible_dtypes
-from node.training.recipe import Recipe
+from node.training.layer_trial import LayerTrial
 from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
@@ -55,7 +58,7 @@ from tests.net.process import ROOT, command_line
 Json = dict[str, Any]
 HOPELESS = 1.5
 """A variant of the rival that takes this many times as long as the best one is not measured further, and is not compiled."""
-TURN_S, COMPARISON_S = 2.0, 40.0
+TURN_S, COMPARISON_S = 2.0, 12.0
 """Two variants of the rival take turns of at least the first length, until the second time has passed."""
 ROUND_S = 3 * 60.0
 """`join` runs a third of the time. With this length, it has one round per minute of its own time, as it does by default."""
@@ -110,20 +113,24 @@ def _serve(
 # ---- our training loop
 
 
-def bare(folder: Path) -> Callable[[float], float]:
+def precision_named(name: str) -> Precision:
+    """The inverse of `str`."""
+    return Precision(DTYPES[name.split()[-1]], int8=name.startswith("int8"))
+
+
+def bare(folder: Path, precision: str) -> Callable[[float], float]:
     """The trainer that `join` uses, with the settings that it chooses."""
     manifest, store = Manifest.from_toml((folder / "run.toml").read_text()), BlobStore(folder / "home" / "blobs")
     assert manifest.data.index is not None
     shard, _ = ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries[0]
     tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)
     batches = Windows(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
-    micro_batch_size = PeerOptions().estimate_memory(manifest).micro_batch_size()
-    trainer = Trainer(
-        manifest, heldout=tokens, recipe=Recipe(dtypes=possible_dtypes("cpu"), micro_batch_size=micro_batch_size)
-    )
+    options = PeerOptions()
+    recipe = choose_recipe(options, options.estimate_memory(manifest), stage=None, folder=None)
+    trainer = Trainer(manifest, heldout=tokens, recipe=replace(recipe, precision=precision_named(precision)))
     [*trainer.step(batches.next(trainer.step_size.sequences))]
     compiled.POLL_S, done = 0.0, threading.Event()
-    with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda _: True).running(lambda _: done.set()):
+    with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda: True).running(lambda _: done.set()):
         done.wait(timeout=600.0)  # compiling may fail
     return lambda seconds: mean_s(lambda: [*trainer.step(batches.next(trainer.step_size.sequences))], seconds)
 
@@ -168,7 +175,10 @@ def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
     """The name and the loop of the rival's fastest variant. Each variant is compared with the fastest one so far."""
     best: tuple[str, Loop] | None = None
     hopeless = set()
-    for compiles, precision, micro_batch_size in itertools.product((False, True), possible_dtypes("cpu"), (1, 4)):
+    trial = LayerTrial(config, torch.device("cpu"), sequence_tokens=inner.sequence_tokens)
+    is_bf16_usable = trial.product_s(torch.bfloat16) < 3 * trial.product_s(torch.float32)
+    precisions = ["fp32", "bf16"] if is_bf16_usable else ["fp32"]
+    for compiles, precision, micro_batch_size in itertools.product((False, True), precisions, (1, 4)):
         if (precision, micro_batch_size) in hopeless:
             continue
         variant = {"precision": precision, "compiled": compiles, "micro_batch_size": micro_batch_size}
@@ -204,7 +214,8 @@ class Join:
         self._peer = _start("join", f"--peer={link}", listen, f"--home={folder / 'peer'}", "--device=cpu")
         _wait_for(self._peer, "listening")
         self.first_bytes = _memory(self._peer, "VmRSS")
-        print("  join:", _wait_for(self._peer, "compiled", "log"), flush=True)  # without a compiler, it logs a warning
+        self.precision = _wait_for(self._peer, "training")["precision"]
+        _wait_for(self._peer, "compiled", "log")  # without a compiler, it logs a warning
         self.step_s()
 
     def step_s(self) -> float:
@@ -249,7 +260,8 @@ def _wait_for(process: subprocess.Popen[str], *names: str) -> Json:
 def measure(preset: str, folder: Path, seconds: float) -> Json:
     """All measurements of one preset."""
     init = ("init", str(folder / "run.toml"), f"--model={preset}", "--data=stdlib", f"--home={folder / 'home'}")
-    settings = "--set=sync.partners=0", f"--set=sync.round_s={ROUND_S}"
+    # All take the smallest step, as a peer on a CPU does. The longer rounds would make the steps of `join` grow.
+    settings = "--set=sync.partners=0", f"--set=sync.round_s={ROUND_S}", "--set=inner.steps_grow=false"
     # `join` may use 2 % of all time to measure its loss. A short text keeps this near 2 % of its own time.
     heldout = f"--heldout-tokens={min(max(2**36 // PRESETS[preset].num_parameters, 2048), 8192)}"
     subprocess.run(command_line(*init, *settings, heldout), cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
@@ -259,7 +271,7 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
         best, rival = fastest_plain(manifest.model, manifest.inner)
         stack.callback(rival.close)
         joined = stack.enter_context(contextlib.closing(Join(folder)))
-        loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder))), "plain": rival}
+        loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder, joined.precision))), "plain": rival}
         joined.step_s()  # it catches up with the rounds that it has missed meanwhile
         times: list[dict[str, float]] = []
         while sum(turn["join"] for turn in times) < seconds:
@@ -267,13 +279,14 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
             times.append({"join": join_s} | {name: loop.step_s(0.7 * join_s) for name, loop in loops.items()})
             print("  turn:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True)
     means = {name: statistics.mean(turn[name] for turn in times) for name in times[0]}
-    estimate = PeerOptions().estimate_memory(manifest)
+    estimate = replace(PeerOptions().estimate_memory(manifest), precision=precision_named(joined.precision))
     needed = estimate.needed_bytes(micro_batch_size=estimate.micro_batch_size()) + estimate.ema_bytes()
     return {
         "join_tokens_per_s": round(step_tokens / means["join"], 1),
         "bare_tokens_per_s": round(step_tokens / means["bare"], 1),
         "plain_tokens_per_s": round(step_tokens / means["plain"], 1),
         "plain_variant": best,
+        "precision": joined.precision,
         "join_over_plain": round(means["plain"] / means["join"], 3),
         "peak_bytes": joined.peak_bytes,
         "forecast_bytes": round(joined.first_bytes + LOADED_LATER_BYTES + needed),
@@ -284,9 +297,10 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--presets", nargs="+", default=["10m", "50m", "100m"], choices=list(PRESETS))
-    parser.add_argument("--seconds", type=float, default=120.0, help="how long to measure each of them")
+    parser.add_argument("--presets", nargs="+", default=["10m", "50m"], choices=list(PRESETS))
+    parser.add_argument("--seconds", type=float, default=45.0, help="how long to measure each of them")
     arguments = parser.parse_args()
+    print(cpu_description())
     rows: dict[str, Json] = {}
     for preset in arguments.presets:
         with tempfile.TemporaryDirectory(prefix="training-") as place:
@@ -297,7 +311,7 @@ def main() -> None:
             f"expected {row['forecast_bytes'] / 2**30:.2f} GiB",
             flush=True,
         )
-    finish({"rows": rows}, arguments)
+    finish({"cpu": cpu_description(), "rows": rows}, arguments)
 
 
 if __name__ == "__main__":

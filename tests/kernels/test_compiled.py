@@ -45,7 +45,7 @@ def compile_now(folder: Path, monkeypatch: pytest.MonkeyPatch) -> object:
     """Compile the calls so far. Returns the number of compiled functions, or the text of the warning."""
     results: queue.Queue[object] = queue.Queue()
     monkeypatch.setattr(compiled.logger, "handle", lambda record: results.put(record.getMessage()))
-    with Compiler(folder, has_memory=lambda _: True).running(results.put):
+    with Compiler(folder, has_memory=lambda: True).running(results.put):
         return results.get()
 
 
@@ -101,7 +101,7 @@ def test_compiling_waits_for_memory_and_ends_when_the_peer_leaves(
     started: queue.Queue[subprocess.Popen[bytes]] = queue.Queue()
     start, answers = subprocess.Popen, [False, False, True]
 
-    def has_memory(device: torch.device) -> bool:
+    def has_memory() -> bool:
         increased(torch.zeros(3))
         return answers.pop(0)
 

@@ -8,6 +8,7 @@ import torch
 from model.formats.huggingface import read_config
 from model.formats.huggingface_export import export_adapters
 from model.initial_weights import initialise
+from model.layers.linear import set_int8
 from model.lora import MergedWeights, add_adapters, is_adapted
 from model.transformer import Transformer
 from tests.model.formats.reference_models import TOKENS, difference, loaded, published
@@ -40,7 +41,7 @@ def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
         assert float((merged.logits(TOKENS) - ours.logits(TOKENS)).abs().max()) < 1e-4
 
 
-@pytest.mark.parametrize(("bits", "error"), [(16, 0.002), (4, 0.1)])
+@pytest.mark.parametrize(("bits", "error"), [(16, 0.002), (8, 0.01), (4, 0.1)])
 def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path, bits: int, error: float) -> None:
     published(tmp_path, "qwen2")
     config = read_config(tmp_path)
@@ -60,3 +61,8 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
         each.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
         gradients.append(torch.cat([p.grad.flatten() for p in each.parameters() if p.grad is not None]))
     assert torch.equal(*gradients)
+    set_int8(model, enabled=True)
+    model.zero_grad()
+    model.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
+    in_int8 = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])
+    assert (in_int8 - gradients[0]).norm() < 0.1 * gradients[0].norm()

@@ -3,16 +3,19 @@
 import pytest
 import torch
 
-from model.memory import activation_bytes
+from model.layers.linear import set_int8
+from model.memory import attention_bytes, layer_activation_bytes
 from model.presets import PRESETS
 from protocol.manifest import ModelSpec
 from tests.model.shapes import small_config, small_model
 
 
+@pytest.mark.parametrize("int8", [False, True])
 @pytest.mark.parametrize("config", [PRESETS["1m"], PRESETS["3m"], small_config(tie=False)])
-def test_the_estimated_memory_for_activations_is_close_to_what_autograd_keeps(config: ModelSpec) -> None:
+def test_the_estimated_memory_for_activations_is_close_to_what_autograd_keeps(config: ModelSpec, int8: bool) -> None:
     model = small_model(config)
-    owned = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
+    set_int8(model, enabled=int8)
+    owned = {each.untyped_storage().data_ptr() for each in (*model.parameters(), *model.buffers())}
     saved: dict[int, int] = {}
 
     def keep(tensor: torch.Tensor) -> torch.Tensor:
@@ -22,6 +25,8 @@ def test_the_estimated_memory_for_activations_is_close_to_what_autograd_keeps(co
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
-        loss = model.loss(torch.zeros(4, 65, dtype=torch.int64))
-    assert loss.requires_grad
-    assert activation_bytes(config, 4 * 64) == pytest.approx(sum(saved.values()), rel=0.5)
+        hidden = model(torch.ones(4, 64, config.hidden_size, requires_grad=True))
+    assert hidden.requires_grad
+    layer = 64 * layer_activation_bytes(config, is_cpu=True, int8=int8)
+    layer += attention_bytes(config, 64, is_cpu=True, is_fused=True)
+    assert 4 * config.num_layers * layer == pytest.approx(sum(saved.values()), rel=0.1)

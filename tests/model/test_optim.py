@@ -6,25 +6,18 @@ AdamW and Muon give the same results as the versions in torch, also where Muon c
 import pytest
 import torch
 
-from model import optim
-from model.optim import (
-    ADAMW_RMS,
-    BETAS,
-    InnerOptimizer,
-    StatelessOptimizer,
-    build_optimizer,
-    orthogonalised,
-    set_learning_rate,
-    state_bytes_per_parameter,
-)
+from model import moments, optim
+from model.muon import orthogonalised
+from model.optim import BETAS, InnerOptimizer, build_optimizer, set_learning_rate, state_bytes
+from model.presets import PRESETS
 from model.transformer import Transformer
 from tests.model.shapes import small_model
 
-SHAPES = ((24, 40), (40, 24), (16, 16))
+SHAPES = ((24, 40), (40, 24), (16, 16), (24, 40), (40, 24), (24, 40))
 
 
-def optimizer_of(model: Transformer, kind: str = "adamw") -> InnerOptimizer:
-    optimizer = build_optimizer(model, kind, weight_decay=0.1)
+def optimizer_of(model: Transformer, kind: str = "adamw", *, state_bits: int = 32) -> InnerOptimizer:
+    optimizer = build_optimizer(model, kind, weight_decay=0.1, state_bits=state_bits)
     set_learning_rate(optimizer, 0.01)
     return optimizer
 
@@ -78,25 +71,44 @@ def test_muon_trains_the_matrices_of_the_layers_and_adamw_all_other_parameters()
     assert loss_left(model, optimizer) < 0.5
 
 
-@pytest.mark.parametrize("kind", ["adamw", "muon", "stateless"])
-def test_the_optimizer_state_is_as_large_as_estimated(kind: str) -> None:
-    model = small_model()
-    optimizer = optimizer_of(model, kind)
-    torch.autograd.backward([model.loss(torch.zeros(2, 17, dtype=torch.int64))])
-    optimizer.step()
-    held = sum(4 * value.numel() for state in optimizer.state.values() for value in state.values() if value.ndim)
-    total = sum(parameter.numel() for parameter in model.parameters())
-    assert held / total == pytest.approx(state_bytes_per_parameter(model, kind))
+@pytest.mark.parametrize("kind", ["adamw", "muon"])
+def test_a_state_of_8_bits_gives_nearly_the_same_steps_and_is_as_large_as_estimated(
+    monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """In the third step, each optimizer goes on with the state of the other."""
+    monkeypatch.setattr(moments, "PIECE_VALUES", 1 << 15)
+    models = {bits: small_model(PRESETS["1m"].model_copy(update={"num_layers": 1})) for bits in (32, 8)}
+    optimizers = {bits: optimizer_of(model, kind, state_bits=bits) for bits, model in models.items()}
+    start = [parameter.detach().clone() for parameter in models[32].parameters()]
+    for seed in range(4):
+        if seed == 2:
+            saved = {bits: optimizer.state_dict() for bits, optimizer in optimizers.items()}
+            optimizers[8].load_state_dict(saved[32])
+            optimizers[32].load_state_dict(saved[8])
+        for bits, optimizer in optimizers.items():
+            steps(optimizer, [*models[bits].parameters()], number=1, seed=seed)
+    for first, exact, rough in zip(start, models[32].parameters(), models[8].parameters(), strict=True):
+        assert (rough - exact).norm() <= 0.03 * (exact - first).norm()
+    for bits, optimizer in optimizers.items():
+        held = sum(value.nbytes for state in optimizer.state.values() for value in state.values() if value.ndim)
+        assert held == state_bytes(models[bits], kind, bits=bits)
+    assert state_bytes(models[8], kind, bits=8) < 0.26 * state_bytes(models[8], kind)
 
 
-def test_steps_smaller_than_the_resolution_of_16_bits_move_the_mean() -> None:
+@pytest.mark.parametrize("uses_muon", [False, True])
+def test_steps_smaller_than_the_resolution_of_16_bits_move_the_mean(uses_muon: bool) -> None:
     torch.manual_seed(0)
-    weight = torch.ones(64, 64, dtype=torch.bfloat16)  # the next smaller value is 0.996
-    weight.grad = torch.ones_like(weight)
-    optimizer = StatelessOptimizer([{"params": [weight], "weight_decay": 0.0, "lr": 1e-4 / ADAMW_RMS}])
-    for _ in range(100):
-        optimizer.step()
-    assert float(weight.float().mean()) == pytest.approx(1.0 - 100 * 1e-4, abs=5e-4)
+    means = []
+    for dtype in (torch.float32, torch.bfloat16):
+        weight = torch.ones(64, 64, dtype=dtype)  # the next smaller value in bf16 is 0.996
+        weight.grad = torch.ones_like(weight)
+        group = {"params": [weight], "weight_decay": 0.0, "lr": 1e-3, "uses_muon": uses_muon}
+        optimizer = InnerOptimizer([group], state_bits=8)
+        for _ in range(100):
+            optimizer.step()
+        means.append(1.0 - float(weight.float().mean()))
+    assert means[0] > 1e-3
+    assert means[1] == pytest.approx(means[0], abs=5e-4)
 
 
 def matrices() -> list[torch.nn.Parameter]:
@@ -105,59 +117,44 @@ def matrices() -> list[torch.nn.Parameter]:
 
 
 def steps(
-    optimizer: InnerOptimizer | torch.optim.Optimizer, parameters: list[torch.nn.Parameter], number: int = 4
+    optimizer: InnerOptimizer | torch.optim.Optimizer,
+    parameters: list[torch.nn.Parameter],
+    number: int = 4,
+    seed: int = 2,
 ) -> None:
-    generator = torch.Generator().manual_seed(2)
+    generator = torch.Generator().manual_seed(seed)
     for _ in range(number):
         for parameter in parameters:
             parameter.grad = torch.randn(parameter.shape, generator=generator)
         optimizer.step()
 
 
-def ours(parameters: list[torch.nn.Parameter]) -> InnerOptimizer:
-    optimizer = InnerOptimizer([{"params": parameters, "weight_decay": 0.1, "uses_muon": True}])
-    optim.set_learning_rate(optimizer, 0.02)
-    return optimizer
-
-
-@pytest.mark.parametrize("momentum", [0.0, 0.9, 0.95])
-def test_in_bfloat16_the_steps_are_exactly_those_of_torch(monkeypatch: pytest.MonkeyPatch, momentum: float) -> None:
-    monkeypatch.setattr(optim, "fast_dtype", lambda device: torch.bfloat16)
+@pytest.mark.parametrize("momentum", [0.0, 0.95])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_muon_on_batches_takes_the_steps_of_torch_up_to_rounding(
+    monkeypatch: pytest.MonkeyPatch, momentum: float, dtype: torch.dtype
+) -> None:
     monkeypatch.setattr(optim, "MUON_MOMENTUM", momentum)
     mine, theirs = matrices(), matrices()
-    steps(ours(mine), mine)
+    steps(
+        InnerOptimizer([{"params": mine, "weight_decay": 0.1, "uses_muon": True, "lr": 0.02}], muon_dtype=dtype), mine
+    )
     reference = torch.optim.Muon(theirs, lr=0.02, momentum=momentum, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
     steps(reference, theirs)
-    for one, other in zip(mine, theirs, strict=True):
-        assert torch.equal(one, other)
+    torch.testing.assert_close(mine, theirs, rtol=0.0, atol=4 * 0.02 * 0.2 * 0.1)
 
 
-def test_in_fp32_the_steps_differ_only_by_rounding(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = []
-    for dtype in (torch.float32, torch.bfloat16):
-        monkeypatch.setattr(optim, "fast_dtype", lambda device, dtype=dtype: dtype)
-        parameters = matrices()
-        steps(ours(parameters), parameters)
-        found.append(parameters)
-    for exact, rounded in zip(*found, strict=True):
-        torch.testing.assert_close(exact, rounded, rtol=0.0, atol=4 * 0.02 * 0.2 * 0.1)
+def test_each_matrix_of_a_batch_is_orthogonalised_by_itself_and_tiny_ones_too() -> None:
+    batch = torch.randn(3, 24, 40, generator=torch.Generator().manual_seed(3))
+    found = orthogonalised(batch * torch.tensor([1e-8, 1.0, 1e4])[:, None, None], dtype=torch.float16)
+    expected = torch.cat([orthogonalised(each[None], dtype=torch.float32) for each in batch])
+    torch.testing.assert_close(found.float(), expected, rtol=0.0, atol=0.005)
 
 
-@pytest.mark.parametrize("capability", ["amx_bf16", "avx512_bf16", None])
-def test_bfloat16_is_used_on_cpus_with_instructions_for_it(
-    monkeypatch: pytest.MonkeyPatch, capability: str | None
-) -> None:
-    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {capability: True} if capability else {})
-    optim.fast_dtype.cache_clear()
-    expected = torch.bfloat16 if capability else torch.float32
-    assert optim.fast_dtype(torch.device("cpu")) == expected
-    optim.fast_dtype.cache_clear()
-
-
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shape", SHAPES[:3])
 def test_the_singular_values_of_a_step_are_close_to_one(shape: tuple[int, int]) -> None:
     matrix = torch.randn(shape, generator=torch.Generator().manual_seed(3)) * 1e-3
-    values = torch.linalg.svdvals(orthogonalised(matrix, dtype=torch.float32))
+    values = torch.linalg.svdvals(orthogonalised(matrix[None], dtype=torch.float32))
     assert float(values.min()) > 0.4
     assert float(values.max()) < 1.3
 

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.request import urlopen
 
-from tests.net.process import PATIENCE_S, ROOT, Fork, NodeProcess, command_line, environment
+from tests.net.process import PATIENCE_S, ROOT, Fork, NodeProcess, command_line, environment, main_with_pauses
 from tests.node.runs import TINY, write_corpus
 
 RUN_SETTINGS = TINY | {
@@ -84,13 +84,16 @@ class RealSwarm:
 
     # ---- processes
 
-    def command(self, *arguments: str, python: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
+    def command(
+        self, *arguments: str, python: Sequence[str] = (), program: Callable[[], None] = main_with_pauses
+    ) -> subprocess.CompletedProcess[str]:
         """Run one command to its end.
 
         Args:
             arguments: command and options. `status` and `plan` run in a new interpreter, since py-libp2p cannot share
                 a process with hivemind. The other commands are forks.
             python: options of the interpreter, for `status` and `plan`.
+            program: see `Fork`.
         """
         if arguments[0] in ("status", "plan"):
             interpreter, *line = command_line(*arguments)
@@ -99,7 +102,7 @@ class RealSwarm:
                 [interpreter, *python, *line], cwd=ROOT, env=variables, capture_output=True, text=True
             )
         errors = self.folder / f"command-{next(self._numbers)}.err"
-        process = Fork(arguments, temporary=self.temporary, errors=errors)
+        process = Fork(arguments, temporary=self.temporary, errors=errors, program=program)
         with process.stdout:
             output = process.stdout.read()
         return subprocess.CompletedProcess(arguments, process.wait(), output, errors.read_text())

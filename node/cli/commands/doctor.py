@@ -35,6 +35,14 @@ def doctor(
         ),
     ] = 0,
     port_mapping: PortMappingOption = True,
+    report: Annotated[
+        bool,
+        typer.Option(
+            "--report",
+            help="Instead of the checks, print a report for the developers: versions, and the error and speed of each "
+            "precision on this machine's CPU and GPUs. It has no personal data, and can take ten minutes.",
+        ),
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the findings as JSON.")] = False,
     home: HomeOption = None,
 ) -> None:
@@ -52,7 +60,10 @@ def doctor(
     console = Console(highlight=False, soft_wrap=True)
     found = []
     link = decoded.encode() if decoded else ""
-    for finding in findings(Home.named(home), link=link, addresses=addresses, port=port, port_mapping=port_mapping):
+    place = Home.named(home)
+    for finding in findings(
+        place, link=link, addresses=addresses, port=port, port_mapping=port_mapping, is_report=report
+    ):
         found.append(finding)
         if not as_json:
             console.print(_render(finding, width=console.width))

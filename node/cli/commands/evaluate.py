@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from node.cli.commands.trained_model import DeviceOption
 from node.cli.options import HomeOption, RunOption, TextFieldOption
 from node.cli.output import say_json
 
@@ -37,6 +38,7 @@ def evaluate(
         int | None, typer.Option("--limit", min=1, help="Use only this many examples of each task [default: all]")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
+    device: DeviceOption = "auto",
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
@@ -57,7 +59,7 @@ def evaluate(
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = Tasks(names, limit=limit) if names else None
     store = BlobStore(Home.at(home).blobs)
-    trained = load_trained(Home.at(home), run)
+    trained = load_trained(Home.at(home), run, device=device)
     start = starting_model(trained, store)
     others = []
     for source in sources:

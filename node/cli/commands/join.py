@@ -105,9 +105,11 @@ def join(
         ),
     ] = "auto",
     precision: Annotated[
-        Literal["auto", "fp32", "bf16"],
+        Literal["auto", "fp32", "bf16", "fp16", "int8"],
         typer.Option(
-            "--precision", help="The dtype in which the model is computed; auto measures which one is faster here."
+            "--precision",
+            help="The precision of the matrix products; auto measures which one is fastest here. With int8 and adapters, "
+            "a single device also keeps the frozen weights in 8 bits.",
         ),
     ] = "auto",
     micro_batch_size: Annotated[
@@ -122,11 +124,16 @@ def join(
         bool,
         typer.Option(
             "--save-memory",
-            help="Train more slowly with less memory (activation checkpointing), even if enough is free.",
+            help="Train more slowly with the least memory, even if more is free: 8-bit optimizer state, activation "
+            "checkpointing, 16-bit weights on a GPU or 4-bit frozen weights, and sharding in a cluster.",
         ),
     ] = False,
     compile: Annotated[
-        bool, typer.Option("--compile/--no-compile", help="Compile parts of the model in the background, with g++.")
+        bool,
+        typer.Option(
+            "--compile/--no-compile",
+            help="Compile the layers for a GPU. A CPU compiles small parts in the background, with g++.",
+        ),
     ] = True,
     hours: limits.HoursOption = None,
     days: limits.DaysOption = None,

@@ -27,6 +27,13 @@ TopPOption = Annotated[
         help="Choose only among the most likely tokens that together have this probability.",
     ),
 ]
+DeviceOption = Annotated[
+    str,
+    typer.Option(
+        "--device",
+        help="PyTorch device, such as cpu or cuda:1; auto takes a GPU if it has enough free memory, and else the CPU.",
+    ),
+]
 SeedOption = Annotated[int, typer.Option("--seed", min=0, max=2**63 - 1, help="Seed of the random choices.")]
 
 
@@ -53,6 +60,7 @@ def generate(
             help="Compute without these stages of a split model. Stage 0 is always needed.",
         ),
     ] = "",
+    device: DeviceOption = "auto",
     home: HomeOption = None,
 ) -> None:
     """Continue a text with the model trained so far.
@@ -63,7 +71,7 @@ def generate(
     from node.results.trained_model import Sampling, load_trained
 
     skipped = stage_numbers(skip_stages)
-    trained = load_trained(Home.at(home), run)
+    trained = load_trained(Home.at(home), run, device=device)
     trained.omit_stages(skipped)
     prompt = _valid(prompt)
     sys.stdout.write(prompt)
@@ -80,6 +88,7 @@ def chat(
     temperature: TemperatureOption = 0.6,
     top_p: TopPOption = 0.95,
     seed: SeedOption = 0,
+    device: DeviceOption = "auto",
     home: HomeOption = None,
 ) -> None:
     """Talk to the model trained so far, through its chat template. Ctrl-C stops an answer, and Ctrl-D ends the chat.
@@ -90,7 +99,7 @@ def chat(
     from node.results.chat import Chat
     from node.results.trained_model import Sampling, load_trained
 
-    trained = load_trained(Home.at(home), run)
+    trained = load_trained(Home.at(home), run, device=device)
     sampling = Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)
     with closing(Chat(trained, sampling, system=_valid(system))) as conversation:
         if message or not sys.stdin.isatty():

@@ -13,7 +13,7 @@ import torch
 from tokenizers import Regex, normalizers, pre_tokenizers
 from tokenizers.processors import TemplateProcessing
 
-from model.formats.gguf_export import Precision, write_gguf
+from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.lora import MergedWeights, add_adapters
 from model.tokenizer import END_OF_TEXT, Tokenizer
@@ -51,7 +51,7 @@ def random_model(**shape: Any) -> Transformer:
     return model
 
 
-def written(folder: Path, model: Transformer, *, data: bytes = DATA, precision: Precision = "float32") -> Path:
+def written(folder: Path, model: Transformer, *, data: bytes = DATA, precision: TensorType = "float32") -> Path:
     tokenizer = GgufTokenizer(data, end_of_text=END_OF_TEXT, vocab_size=model.config.vocab_size, end_ids=[])
     path = folder / "model.gguf"
     write_gguf(
@@ -133,7 +133,7 @@ def test_every_kind_of_tokenizer_gives_the_same_ids_in_llama_cpp(tmp_path: Path,
 
 
 @pytest.mark.parametrize("precision", ["q8_0", "q4_0"])
-def test_only_matrices_with_whole_blocks_are_quantised(tmp_path: Path, precision: Precision) -> None:
+def test_only_matrices_with_whole_blocks_are_quantised(tmp_path: Path, precision: TensorType) -> None:
     tensors = gguf.GGUFReader(written(tmp_path, random_model(family="qwen2"), precision=precision)).tensors
     kinds = {tensor.name: tensor.tensor_type.name for tensor in tensors}
     assert kinds["blk.1.ffn_up.weight"] == precision.upper()

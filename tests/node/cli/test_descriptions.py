@@ -60,3 +60,9 @@ def test_the_summary_names_what_was_contributed_and_what_can_be_done_next() -> N
     assert (
         "in 1 round. Exchanges with other peers: 1, failed: 0." in summary_lines(summary(rounds=1, exchanges_ok=1))[0]
     )
+
+
+def test_the_traffic_includes_the_text_up_to_the_whole_dataset(run: Run) -> None:
+    signed, _ = changed(run, data__train_tokens=10**9)
+    assert run_lines(signed.manifest)[4].startswith("Traffic: up to 13.2 GB a day")
+    assert run_lines(signed.manifest)[5].startswith("This includes 2.00 GB of text")

@@ -6,11 +6,13 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
+from torch import distributed as dist
 
 from node.cluster.rank import Rank
 from node.cluster.torchrun import Place
 from node.training.whole_trainer import WholeTrainer
-from protocol.errors import UserError
+from protocol.errors import OutOfMemoryError, UserError
 from tests.node.cluster.clusters import assert_same_state, cluster_of, train, trainer_on
 from tests.node.runs import tiny_run
 from tests.protocol.nodes import free_port
@@ -45,6 +47,25 @@ def test_a_checkpoint_fits_any_number_of_ranks_and_a_lost_rank_ends_the_peer(tmp
             with pytest.raises(UserError, match=r"^another rank of this peer has ended[^\n]*last checkpoint$"):
                 fails()
     assert not [each for each in multiprocessing.active_children() if each.daemon]
+
+
+def allocate_too_much(model: object, rank: int) -> None:
+    if dist.get_rank() == rank:
+        torch.empty(1 << 60)
+    dist.barrier()
+
+
+def test_the_ranks_of_one_machine_start_again_after_memory_ran_out_on_any_of_them(tmp_path: Path) -> None:
+    run = tiny_run(tmp_path)
+    expected = train(trainer_on(None, run), run, range(2))
+    with cluster_of(2) as cluster:
+        trainer_on(cluster, run)
+        for rank in (0, 1):
+            with pytest.raises(OutOfMemoryError, match=f"^memory ran out on rank {rank}"):
+                cluster.run(allocate_too_much, rank)
+            cluster.unload()
+            assert not [each for each in multiprocessing.active_children() if each.daemon]
+            assert train(trainer_on(cluster, run), run, range(2)) == pytest.approx(expected, abs=1e-4)
 
 
 def start_without_rank_0() -> None:

@@ -11,8 +11,11 @@ import torch
 from torch import distributed as dist
 
 from averaging.slice import RemoteUpdate
+from model.layers.precision import Precision
 from node.cluster.commands import Cluster
+from node.cluster.rank_model import RankModel
 from node.cluster.sharded_model import ShardedModel
+from node.training.savings import Savings
 from tests.node.cluster.clusters import assert_same_state, cluster_of, train, trainer_on
 from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run, in_slices, tiny_run, write_conversations
@@ -36,6 +39,11 @@ def two() -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.fixture(params=["sharded", "replicated"])
+def is_sharded(request: pytest.FixtureRequest) -> bool:
+    return bool(request.param == "sharded")
+
+
 def assert_trains_like_one(cluster: Cluster, run: Run, **recipe: object) -> None:
     alone, together = trainer_on(None, run), trainer_on(cluster, run, **recipe)
     start = alone.flat.theta.clone()
@@ -47,7 +55,7 @@ def assert_trains_like_one(cluster: Cluster, run: Run, **recipe: object) -> None
 
 @pytest.mark.parametrize(("optimizer", "is_tied"), [("adamw", True), ("muon", False)])
 def test_two_ranks_reach_the_weights_of_one_process(
-    two: Cluster, tmp_path: Path, optimizer: str, is_tied: bool
+    two: Cluster, tmp_path: Path, optimizer: str, is_tied: bool, is_sharded: bool
 ) -> None:
     """In the second micro-batch of each step, one rank has no sequence."""
     run = tiny_run(
@@ -58,23 +66,61 @@ def test_two_ranks_reach_the_weights_of_one_process(
         model__num_layers=2,
         inner__step_sequences=5,
     )
-    assert_trains_like_one(two, run, micro_batch_size=2, saves_memory=not is_tied)
+    assert_trains_like_one(
+        two, run, micro_batch_size=2, savings=Savings(checkpointing=not is_tied), is_sharded=is_sharded
+    )
 
 
-def test_each_trained_token_counts_the_same_on_all_ranks(two: Cluster, tmp_path: Path) -> None:
+def test_each_trained_token_counts_the_same_on_all_ranks(two: Cluster, tmp_path: Path, is_sharded: bool) -> None:
     chats = write_conversations(tmp_path / "chats.jsonl")
     run = tiny_run(tmp_path, data=chats, inner__lr=LR, inner__sequence_tokens=48, inner__step_sequences=3)
-    assert_trains_like_one(two, run)
+    assert_trains_like_one(two, run, is_sharded=is_sharded)
 
 
-def test_adapters_train_on_sharded_frozen_weights(two: Cluster, tmp_path: Path) -> None:
+def test_adapters_train_on_frozen_weights(two: Cluster, tmp_path: Path, is_sharded: bool) -> None:
     """With a rank of 1, the second process has no rows of half of the adapters' matrices."""
-    assert_trains_like_one(two, run_from(tmp_path, inner__lora_rank=1, inner__optimizer="muon"))
+    assert_trains_like_one(two, run_from(tmp_path, inner__lora_rank=1, inner__optimizer="muon"), is_sharded=is_sharded)
 
 
-def test_in_bf16_the_loss_is_about_the_same(two: Cluster, run: Run) -> None:
-    alone, together = trainer_on(None, run), trainer_on(two, run, dtypes=["bf16"])
-    assert train(together, run, range(3)) == pytest.approx(train(alone, run, range(3)), abs=0.02)
+def cause_overflow(model: RankModel) -> None:
+    model._mixed.loss_scale = 2.0**24
+
+
+@pytest.mark.parametrize(
+    "precision", [Precision(torch.bfloat16), Precision(torch.float16), Precision(int8=True)], ids=str
+)
+def test_in_low_precision_the_loss_is_about_the_same(
+    two: Cluster, run: Run, precision: Precision, is_sharded: bool
+) -> None:
+    alone, together = trainer_on(None, run), trainer_on(two, run, precision=precision, is_sharded=is_sharded)
+    if precision.dtype == torch.float16:
+        two.run(cause_overflow)
+    assert train(together, run, range(3)) == pytest.approx(train(alone, run, range(3)), rel=0.005)
+    assert together.evaluate() == pytest.approx(alone.evaluate(), rel=0.005)
+
+
+def test_an_optimizer_state_of_8_bits_moves_between_a_cluster_and_one_process(
+    two: Cluster, tmp_path: Path, is_sharded: bool
+) -> None:
+    run = tiny_run(tmp_path, inner__lr=LR, inner__optimizer="muon", model__intermediate_size=320)
+    small = Savings(quantized_state=True)
+    alone, together = trainer_on(None, run, savings=small), trainer_on(two, run, savings=small, is_sharded=is_sharded)
+    train(alone, run, range(2))
+    together.restore(*alone.checkpoint())
+    assert train(together, run, range(2, 5)) == pytest.approx(train(alone, run, range(2, 5)), abs=1e-3)
+    last = trainer_on(None, run)
+    last.restore(*together.checkpoint())
+    assert train(last, run, range(5, 8)) == pytest.approx(train(alone, run, range(5, 8)), abs=1e-3)
+
+
+@pytest.mark.slow
+def test_ranks_with_compiled_layers_reach_the_weights_of_one_process(two: Cluster, run: Run, is_sharded: bool) -> None:
+    assert_trains_like_one(two, run, compiles_layers=True, is_sharded=is_sharded)
+    assert not two.run(compiler_failure)
+
+
+def compiler_failure(model: RankModel) -> str:
+    return model._model.compiler.failure
 
 
 def held_bytes(model: ShardedModel) -> list[int]:
@@ -90,7 +136,7 @@ def held_bytes(model: ShardedModel) -> list[int]:
 
 
 def test_each_rank_holds_half_of_the_parameters_gradient_and_optimizer_state(two: Cluster, run: Run) -> None:
-    together = trainer_on(two, run)
+    together = trainer_on(two, run, is_sharded=True)
     train(together, run, range(1))
     together.evaluate()
     whole_bytes = (4 + 4 + 8) * run[0].manifest.num_trained
@@ -98,13 +144,15 @@ def test_each_rank_holds_half_of_the_parameters_gradient_and_optimizer_state(two
 
 
 @pytest.mark.parametrize("num_slices", [1, 3])
-def test_averaging_and_loss_checks_keep_the_steps_taken_meanwhile(two: Cluster, run: Run, num_slices: int) -> None:
+def test_averaging_and_loss_checks_keep_the_steps_taken_meanwhile(
+    two: Cluster, run: Run, num_slices: int, is_sharded: bool
+) -> None:
     run = in_slices(run, num_slices)
     partner = trainer_on(None, run)
     train(partner, run, range(7, 9))
     sent = partner.end_round(2)
     partner.end_training()
-    trainers = trainer_on(None, run), trainer_on(two, run)
+    trainers = trainer_on(None, run), trainer_on(two, run, is_sharded=is_sharded)
     losses = []
     for trainer in trainers:
         train(trainer, run, range(2))
@@ -120,8 +168,8 @@ def test_averaging_and_loss_checks_keep_the_steps_taken_meanwhile(two: Cluster, 
     assert_same_state(*trainers)
 
 
-def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(two: Cluster, run: Run) -> None:
-    alone, together = trainer_on(None, run), trainer_on(two, run, micro_batch_size=1)
+def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(two: Cluster, run: Run, is_sharded: bool) -> None:
+    alone, together = trainer_on(None, run), trainer_on(two, run, micro_batch_size=1, is_sharded=is_sharded)
     train(together, run, range(1))
     parts = together.step(
         batches_of(run[0].manifest, run[1]).next(together.step_size.sequences), must_pause=lambda: True
@@ -134,11 +182,11 @@ def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(two: Cluster, r
     assert_same_state(together, alone)
 
 
-def test_a_round_that_diverges_is_undone_on_all_ranks(two: Cluster, run: Run) -> None:
-    together = trainer_on(two, run)
+def test_a_round_that_diverges_is_undone_on_all_ranks(two: Cluster, run: Run, is_sharded: bool) -> None:
+    together = trainer_on(two, run, is_sharded=is_sharded)
     before = together.evaluate()
     two.run(
-        ShardedModel.scatter_weights, ["model.norm.weight"], weights={"model.norm.weight": torch.full((32,), torch.nan)}
+        RankModel.scatter_weights, ["model.norm.weight"], weights={"model.norm.weight": torch.full((32,), torch.nan)}
     )
     train(together, run, range(1))
     assert together.end_round(1).tokens == 0

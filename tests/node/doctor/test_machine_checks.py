@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from model.layers.precision import FP32
 from model.transformer import Transformer
 from node.doctor import hardware, installation
 from node.doctor.hardware import check_devices, check_disk, check_memory
@@ -19,6 +20,7 @@ from node.machine.home import Home
 from node.organiser.new_run import planned_run
 from node.training import speed_trial
 from protocol.identity import Identity
+from tests.node.machine.fake_cards import Card, plug_in
 
 Patch = pytest.MonkeyPatch
 RUN = planned_run("100m")
@@ -54,10 +56,9 @@ def test_a_device_with_wrong_gradients_is_not_used(monkeypatch: Patch) -> None:
 
 
 def test_a_gpu_that_is_listed_but_cannot_compute_is_a_warning(monkeypatch: Patch) -> None:
-    monkeypatch.setattr(hardware, "best_device", lambda: "xpu")
-    monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
+    monkeypatch.setattr(hardware, "all_gpus", lambda: [torch.device("xpu", 0)])
     monkeypatch.setattr(
-        hardware, "measure_flops", lambda each: 1e11 if each == "cpu" else speed_trial.measure_flops(each)
+        hardware, "measure_speed", lambda each: (1e11, FP32) if each.type == "cpu" else speed_trial.measure_speed(each)
     )
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: 3 << 30)
     usable: list[str] = []
@@ -80,11 +81,7 @@ def test_memory_is_compared_with_the_run(monkeypatch: Patch, gibibytes: int, is_
 @pytest.mark.parametrize(("num_gpus", "level"), [(1, "failure"), (16, "ok")])
 def test_the_memory_of_several_gpus_counts_together(monkeypatch: Patch, num_gpus: int, level: str) -> None:
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: 1 << 40)
-    for module in ("node.training.memory_estimate", "node.doctor.hardware"):
-        monkeypatch.setattr(f"{module}.free_on", lambda device, main_memory_bytes: 38 << 30)
-    monkeypatch.setattr("node.peer.options.possible_dtypes", lambda device, precision: ["bf16"])
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
-    monkeypatch.setattr(torch.cuda, "get_device_name", lambda number: "the same")
+    plug_in(monkeypatch, *(Card(total_memory=38 << 30) for _ in range(num_gpus)))
     gpus = [f"cuda:{number}" for number in range(num_gpus)]
     assert check_memory(planned_run("8b"), devices=gpus, is_peer_running=False).level == level
 

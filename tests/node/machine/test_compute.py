@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from node.machine.compute import NICENESS, ThreadCompute
-from protocol.errors import UserError
+from protocol.errors import OutOfMemoryError, ProtocolError, is_out_of_memory
 
 
 @pytest.fixture
@@ -74,8 +74,15 @@ async def test_an_error_is_raised_at_the_caller_and_the_next_call_works(compute:
 
 
 async def test_if_memory_runs_out_the_error_has_one_line_with_the_remedy() -> None:
-    with pytest.raises(UserError, match=r"^memory ran out \(.*\); close other programs"):
-        await ThreadCompute().run(torch.empty, 1 << 60)
+    for run in (ThreadCompute().run, ThreadCompute().run_in_second_thread):
+        with pytest.raises(OutOfMemoryError, match=r"^memory ran out \(.*\); close other programs"):
+            await run(torch.empty, 1 << 60)
+
+
+def test_a_bug_or_the_words_of_another_peer_are_no_lack_of_memory() -> None:
+    assert is_out_of_memory(ExceptionGroup("", [MemoryError(), ExceptionGroup("", [torch.OutOfMemoryError()])]))
+    assert not is_out_of_memory(ExceptionGroup("", [MemoryError(), KeyError()]))
+    assert not is_out_of_memory(ProtocolError("out of memory"))
 
 
 async def test_a_call_in_progress_is_finished_after_its_caller_was_cancelled(compute: ThreadCompute) -> None:

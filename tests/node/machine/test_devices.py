@@ -5,7 +5,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from node.machine.devices import all_devices, num_cores
+from node.machine.compute import release_freed_memory
+from node.machine.devices import all_devices, has_bf16, num_cores, select_device
+from node.machine.memory import free_on
+from tests.node.machine.fake_cards import GIB, Card, plug_in
 from tests.node.machine.fake_files import write
 
 
@@ -22,9 +25,37 @@ def test_the_cpu_limit_of_a_container_counts(tmp_path: Path) -> None:
         assert num_cores(tmp_path) == expected
 
 
-def test_of_several_gpus_only_those_like_the_first_are_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = ["large", "small", "large"]
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(names))
-    monkeypatch.setattr(torch.cuda, "get_device_name", names.__getitem__)
-    assert all_devices("cuda") == [torch.device("cuda", number) for number in (0, 2)]
-    assert all_devices("cuda:1") == [torch.device("cuda", 1)]
+def test_a_kind_of_gpu_stands_for_the_largest_card_and_those_like_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, Card("small", 8 * GIB), Card(), Card())
+    assert [str(each) for each in all_devices("cuda")] == ["cuda:1", "cuda:2"]
+    assert all_devices("cuda:0") == [torch.device("cuda:0")]
+    assert all_devices("cpu") == [torch.device("cpu")]
+
+
+def test_each_card_is_asked_for_bf16_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, Card(has_bf16=False), Card())
+    assert [has_bf16(f"cuda:{number}") for number in (0, 1, 0)] == [False, True, False]
+
+
+@pytest.mark.parametrize("kind", ["cuda", "xpu"])
+def test_the_free_memory_of_a_gpu_is_its_own(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    cards = plug_in(monkeypatch, Card(taken_bytes=30 * GIB), Card(taken_bytes=80 * GIB), kind=kind)
+    assert [free_on(f"{kind}:{number}", GIB) for number in (0, 1)] == [50 * GIB, 0]
+    release_freed_memory()
+    assert cards.num_releases == 1
+
+
+def test_an_apple_gpu_gets_only_a_part_of_main_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 10 * GIB)
+    monkeypatch.setattr(torch.mps, "current_allocated_memory", lambda: GIB)
+    assert [free_on("mps", main * GIB) for main in (4, 16)] == [4 * GIB, 9 * GIB]
+
+
+def test_under_wsl_torch_is_limited_to_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, card := Card(taken_bytes=40 * GIB))
+    select_device(torch.device("cuda:0"))
+    assert card.fraction == 1.0
+    monkeypatch.setattr("platform.release", lambda: "5.15.167.4-microsoft-standard-WSL2")
+    select_device(torch.device("cuda:0"))
+    assert 0.45 < card.fraction < 0.5
+    assert free_on("cuda:0", 0) == pytest.approx(card.fraction * card.total_memory)

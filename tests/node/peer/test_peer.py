@@ -4,9 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-import torch
 
-from node.training.dtypes import FastestDtype
 from node.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
 from protocol.manifest_transfer import publish_manifest
@@ -14,23 +12,20 @@ from protocol.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.peer.outcomes import NAMES, assert_one_model
-from tests.node.runs import Run, changed
+from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
 
 
-def test_the_owner_can_choose_how_a_peer_trains_and_its_measurements_are_kept(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("node.training.dtypes.fast_dtype", lambda device: torch.bfloat16)
-    swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
-    for micro_batch_size, seconds in ((1, {"bf16": 2.0, "fp32": 1.0}), (1, {}), (2, {})):
-        monkeypatch.setattr(FastestDtype, "measure", lambda self, _, seconds=seconds: self.seconds.update(seconds))
-        swarm.train("a", max_rounds=1, precision="auto", micro_batch_size=micro_batch_size)
-    swarm.train("a", max_rounds=1, precision="fp32", saves_memory=True)
-    *told, last = (fields for event, fields in swarm.recorded["a"] if event == "training")
-    assert [(each["precision"], each["micro_batch_size"]) for each in told] == [("fp32", 1), ("fp32", 1), ("bf16", 2)]
-    assert (last["precision"], last["optimizer"], last["activation_checkpointing"]) == ("fp32", "stateless", True)
+def test_the_owner_can_choose_how_a_peer_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    swarm = VirtualSwarm(
+        tiny_run(tmp_path / "run", sync__total_rounds=0, model__num_layers=4, inner__sequence_tokens=64), tmp_path
+    )
+    swarm.train("a", max_rounds=1, precision="int8", micro_batch_size=2)
+    swarm.train("a", max_rounds=1, precision="fp16", saves_memory=True)
+    first, last = (fields for event, fields in swarm.recorded["a"] if event == "training")
+    assert (first["precision"][:4], first["micro_batch_size"], first["savings"]) == ("int8", 2, [])
+    assert (last["precision"], last["savings"]) == ("fp16", ["activation checkpointing"])
     monkeypatch.setattr(
         MemoryEstimate, "needed_bytes", lambda _, stage=None, micro_batch_size=1, **__: 2**50 * (micro_batch_size - 1)
     )

@@ -13,7 +13,7 @@ from model.data.batches import heldout_batches
 from model.data.shards import decode_tokens
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
-from model.optim import InnerOptimizer
+from model.layers.precision import Precision
 from model.tokenizer import train_tokenizer
 from node.machine.home import Home, keep_manifest
 from node.organiser.new_run import RunRequest, make_run
@@ -25,6 +25,7 @@ from node.results.trained_model import Sampling, load_trained
 from node.training.initial_model import max_weights_bytes
 from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from node.training.recipe import Recipe
+from node.training.savings import Savings
 from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
@@ -207,21 +208,23 @@ def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
 
 def test_saving_memory_helps_on_graphics_cards_too(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path)
-    normal, saving = (
-        MemoryEstimate(signed.manifest, device="cuda").needed_bytes(saves_memory=s) for s in (False, True)
-    )
-    assert saving < 0.5 * normal
+    estimate = MemoryEstimate(signed.manifest, device="cuda", precision=Precision(torch.bfloat16))
+    assert estimate.least_bytes() < 0.8 * estimate.needed_bytes()
 
 
-def test_a_peer_that_saves_memory_has_the_fixed_weights_in_4_bits(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("recipe", "stored"),
+    [(Recipe(savings=Savings(small_weights=True)), torch.uint8), (Recipe(precision=Precision(int8=True)), torch.int8)],
+)
+def test_frozen_weights_have_4_bits_to_save_memory_and_8_in_int8(
+    tmp_path: Path, recipe: Recipe, stored: torch.dtype
+) -> None:
     signed, store = run_from(tmp_path, inner__lora_rank=4)
     heldout = np.arange(256, dtype=np.uint16)
-    normal, saving = (
-        Trainer(signed.manifest, heldout=heldout, store=store, recipe=Recipe(saves_memory=s)) for s in (False, True)
-    )
-    assert saving.evaluate() == pytest.approx(normal.evaluate(), abs=0.02)
-    assert saving.evaluate() != normal.evaluate(), "4 bits are less exact than 16"
-    assert type(saving.optimizer) is InnerOptimizer, "the state of the small adapters needs little memory"
+    normal, small = (Trainer(signed.manifest, heldout=heldout, store=store, recipe=each) for each in (Recipe(), recipe))
+    assert small.model.get_parameter("model.layers.0.mlp.up_proj.weight").dtype == stored
+    assert small.evaluate() == pytest.approx(normal.evaluate(), abs=0.02)
+    assert small.evaluate() != normal.evaluate(), "fewer bits are less exact than 16"
 
 
 def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:

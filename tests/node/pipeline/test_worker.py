@@ -3,8 +3,10 @@
 import pytest
 import torch
 
+from model.layers.precision import Precision
 from model.transformer import enable_activation_checkpointing
 from node.pipeline.worker import StageWorker
+from node.training.recipe import Recipe
 from tests.node.pipeline.stages import PER_MICROBATCH, microbatches
 from tests.node.pipeline.workers import run_forward, two_workers
 
@@ -48,11 +50,9 @@ def test_several_threads_compute_the_same_gradients_as_one() -> None:
     torch.testing.assert_close(*results)
 
 
-@pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_gradients_are_the_mean_over_all_tokens_of_the_iteration(momentum: float) -> None:
-    """With momentum, earlier iterations count too, and the mean is divided by 1 − momentum."""
+def test_gradients_are_the_mean_over_all_tokens_of_the_iteration() -> None:
     first, second = two_workers()
-    second, means = StageWorker(second.stage, momentum=momentum), []
+    means = []
     for count in (1, 3):
         for tokens in microbatches(1) * count:
             _, visit, gradient = run_forward(first, second, tokens)
@@ -62,3 +62,33 @@ def test_gradients_are_the_mean_over_all_tokens_of_the_iteration(momentum: float
         means.append([p.grad.clone() for p in second.stage.parameters() if p.grad is not None])
         second.clear()
     torch.testing.assert_close(*means)
+
+
+def all_gradients(first: StageWorker, second: StageWorker) -> torch.Tensor:
+    at_first, at_second, gradient = run_forward(first, second, microbatches(1)[0])
+    onward = second.backward(at_second, gradient)
+    assert onward is not None
+    first.backward(at_first, onward)
+    return torch.cat([each.flatten() for each in (*at_first.gradients, *at_second.gradients) if each is not None])
+
+
+@pytest.mark.parametrize(
+    "precision", [Precision(int8=True), Precision(torch.float16), Precision(torch.bfloat16)], ids=str
+)
+@pytest.mark.parametrize("rough", [0, 1])
+def test_stages_of_different_precision_compute_a_gradient_together(precision: Precision, rough: int) -> None:
+    workers = [*two_workers()]
+    exact = all_gradients(*workers)
+    workers[rough] = StageWorker(workers[rough].stage, Recipe(precision=precision))
+    assert 0.0 < (all_gradients(*workers) - exact).norm() < 0.05 * exact.norm()
+
+
+def test_a_pass_that_overflows_in_fp16_is_repeated_in_fp32_and_leaves_no_trace() -> None:
+    first, second = two_workers()
+    rough = StageWorker(second.stage, Recipe(precision=Precision(torch.float16)))
+    before = all_gradients(first, rough)
+    norm = next(each.data for name, each in second.stage.named_parameters() if "post_attention_layernorm" in name)
+    norm.fill_(1e4)
+    torch.testing.assert_close(all_gradients(first, rough), all_gradients(first, second), rtol=1e-3, atol=1e-4)
+    norm.fill_(1.0)
+    assert torch.equal(all_gradients(first, rough), before)

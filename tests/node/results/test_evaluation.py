@@ -1,5 +1,6 @@
 """`llm-node evaluate`."""
 
+import itertools
 import json
 import math
 import sys
@@ -9,10 +10,11 @@ from typing import Any
 import pytest
 
 from node.machine.home import Home
-from node.results.trained_model import load_trained
+from node.results.trained_model import Sampling, load_trained
 from node.training.trainer import Trainer
 from tests.node.cli.runner import done, refused
 from tests.node.homes import left_home
+from tests.node.machine.fake_cards import Card, plug_in, refuse_tensors
 from tests.node.runs import Run
 from tests.node.training.trainers import trainer_of
 
@@ -40,6 +42,35 @@ def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, tr
     assert loss["start"] == pytest.approx(trainer_of(signed.manifest, store).evaluate(), abs=1e-5)
     assert loss["trained"] == pytest.approx(trainer.evaluate(trainer.flat.views(trainer.replica.base)), abs=1e-5)
     assert loss["trained"] != pytest.approx(loss["start"], abs=1e-4)
+
+
+@pytest.mark.parametrize("command", [("evaluate",), ("generate", "--max-tokens=5"), ("chat", "Hello")])
+def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
+    chat_home: Home, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    plug_in(monkeypatch, Card())
+    attempts = refuse_tensors(monkeypatch)
+    expected = done(*command, f"--home={chat_home.root}", "--device=cpu")
+    assert not attempts
+    assert done(*command, f"--home={chat_home.root}") == expected
+    assert attempts
+
+
+def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
+    plug_in(monkeypatch, Card())
+    refuse_tensors(monkeypatch)
+    monkeypatch.setattr("node.results.trained_model.copy_to", lambda model, device: model)
+    trained = load_trained(chat_home, None, device="auto")
+    passes = itertools.count()
+
+    def fail_in_the_third_pass(*_: object) -> None:
+        if next(passes) == 2:
+            raise RuntimeError("CUDA out of memory")
+
+    trained.model.register_forward_hook(fail_in_the_third_pass)
+    assert [*trained.sample("Hello", Sampling(max_tokens=6))] == expected
+    assert next(passes) > 3
 
 
 def test_other_data_is_measured_on_its_answers_in_bits_per_byte(chat_home: Home, tmp_path: Path) -> None:

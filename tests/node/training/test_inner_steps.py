@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import torch
 
-from node.training.inner_steps import RETRY_S, BatchSteps
-from protocol.errors import UserError
+from node.training.inner_steps import BatchSteps
+from protocol.errors import OutOfMemoryError
 from tests.node.runs import tiny_run
 from tests.node.training.trainers import batches_of, trainer_of
 from tests.node.virtual_swarm import StepCompute
@@ -18,7 +18,7 @@ from tests.protocol.samples import virtual
 
 
 @virtual
-async def test_without_enough_memory_for_one_sequence_a_peer_ends_unless_it_has_already_trained(
+async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_check_is_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     signed, store = tiny_run(tmp_path)
@@ -33,13 +33,10 @@ async def test_without_enough_memory_for_one_sequence_a_peer_ends_unless_it_has_
         return compute(tokens)
 
     monkeypatch.setattr(trainer.model, "loss", loss)
-    with pytest.raises(UserError, match="Tried to allocate 8000 bytes"):
+    with pytest.raises(OutOfMemoryError, match="Tried to allocate 8000 bytes"):
         await steps.step()
     assert "from now on this peer uses activation checkpointing" in caplog.messages[-1]
     free_at_s = 0.0
     await steps.step()
-    free_at_s = clock() + 1.5 * RETRY_S
+    free_at_s = float("inf")
     assert trainer._sample_loss(slice(None), trainer.flat.theta) is None
-    assert (await steps.step())[0].tokens
-    assert free_at_s < clock() < free_at_s + RETRY_S
-    assert "trying again in five minutes" in caplog.messages[-1]

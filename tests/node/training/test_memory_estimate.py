@@ -6,8 +6,10 @@ from typing import Any
 import pytest
 import torch
 
+from model.layers.precision import DTYPES, Precision
 from model.presets import PRESETS
 from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from node.training.savings import Savings
 from protocol.manifest import Manifest, ModelSpec, SyncSpec
 from tests.averaging.replicas import new_replica
 from tests.node.pipeline.stages import staged_manifest
@@ -27,8 +29,8 @@ def manifest_of(config: ModelSpec, **inner: Any) -> Manifest:
 def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int, part: str) -> None:
     manifest = staged_manifest(num_stages, slots=2, microbatches=1)
     stages = range(3) if num_stages > 1 else [None]
-    needed = [MemoryEstimate(manifest).needed_bytes(stage, saves_memory=True) for stage in stages]
-    assert num_stages == 1 or max(needed) < 0.8 * MemoryEstimate(manifest).needed_bytes(saves_memory=True)
+    needed = [MemoryEstimate(manifest).least_bytes(stage) for stage in stages]
+    assert num_stages == 1 or max(needed) < 0.8 * MemoryEstimate(manifest).least_bytes()
     assert MemoryEstimate(manifest, 1 << 32).problem() is None
     line = str(MemoryEstimate(manifest, int(min(needed))).problem())
     assert re.match(f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free", line)
@@ -40,40 +42,41 @@ def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int,
         (PRESETS["10m"], "bf16", 1024, 1, False, 428),
         (PRESETS["10m"], "fp32", 1024, 2, False, 908),
         (PRESETS["25m"], "bf16", 1024, 4, False, 2209),
-        (PRESETS["50m"], "bf16", 1024, 1, True, 1041),
+        (PRESETS["10m"], "int8", 1024, 2, False, 876),
+        (PRESETS["50m"], "int8", 1024, 1, True, 1272),
         (PRESETS["50m"], "bf16", 2048, 1, False, 1811),
         (PRESETS["100m"], "bf16", 1024, 2, False, 4005),
-        (LARGE_VOCABULARY, "fp32", 1024, 1, False, 894),
+        (LARGE_VOCABULARY, "fp32", 1024, 1, False, 683),
     ],
 )
 def test_the_expected_memory_is_close_to_measurements(
     config: ModelSpec, precision: str, tokens: int, threads: int, saves_memory: bool, measured: int
 ) -> None:
-    """The largest memory of a training process without the program itself, in MiB, measured on 2026-12-25.
+    """The largest memory of a training process without the program itself, in MiB, with one partner.
 
-    That was with one partner, and before there was outer momentum. So its real size is added.
+    The figures leave out the outer momentum, so its real size is added.
     """
     manifest = manifest_of(config, optimizer="muon", sequence_tokens=tokens).model_copy(
         update={"sync": SyncSpec(partners=1)}
     )
     momentum = new_replica().state_dict()["momentum"]
     measured += config.num_parameters * momentum.element_size() >> 20
-    estimate = MemoryEstimate(manifest, precision=precision, num_threads=threads)
-    assert estimate.needed_bytes(micro_batch_size=threads, saves_memory=saves_memory) / 2**20 == pytest.approx(
-        measured, rel=0.1
-    )
+    chosen = Precision(int8=True) if precision == "int8" else Precision(DTYPES[precision])
+    estimate = MemoryEstimate(manifest, precision=chosen, num_threads=threads)
+    savings = Savings(quantized_state=saves_memory, checkpointing=saves_memory)
+    assert estimate.needed_bytes(micro_batch_size=threads, savings=savings) / 2**20 == pytest.approx(measured, rel=0.1)
 
 
 @pytest.mark.parametrize("name", ["10m", "1b"])
 def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
     manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)
     numbers = set()
-    for saves_memory in (False, True):
-        least = MemoryEstimate(manifest).needed_bytes(saves_memory=saves_memory) * MEMORY_MARGIN
+    for savings in (Savings(), Savings(checkpointing=True)):
+        least = MemoryEstimate(manifest).needed_bytes(savings=savings) * MEMORY_MARGIN
         for factor in (0.5, 1.0, 1.1, 1.5, 9.0):
             estimate = MemoryEstimate(manifest, int(factor * least) + 1)
-            numbers.add(number := estimate.micro_batch_size(saves_memory=saves_memory))
-            assert estimate.fits(micro_batch_size=number, saves_memory=saves_memory) == (factor >= 1.0)
+            numbers.add(number := estimate.micro_batch_size(savings))
+            assert estimate.fits(micro_batch_size=number, savings=savings) == (factor >= 1.0)
     assert (min(numbers), max(numbers)) == (1, 8), "a micro-batch has at most 1,024 tokens per thread"
 
 
@@ -112,7 +115,7 @@ def test_the_ema_is_kept_only_with_enough_memory_and_in_runs_without_end(run: Ru
 def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     manifest, on_gpu = staged_manifest(1), 1 << 30
     monkeypatch.setattr("node.training.memory_estimate.free_on", lambda device, main: on_gpu)
-    too_little_without_gpu = int(MemoryEstimate(manifest).needed_bytes(saves_memory=True))
+    too_little_without_gpu = int(MemoryEstimate(manifest).least_bytes())
     assert MemoryEstimate(manifest, too_little_without_gpu, "cuda").problem() is None
     assert "of memory and" in str(MemoryEstimate(manifest, too_little_without_gpu).problem())
     assert "of main memory and" in str(MemoryEstimate(manifest, 1000, "cuda").problem())

@@ -41,16 +41,6 @@ def test_each_sequence_has_a_limited_influence() -> None:
         assert float(change.norm()) <= 0.5 * MAX_NORM + 1e-6
 
 
-def test_the_noisy_sum_can_also_be_the_momentum() -> None:
-    parameter = nn.Parameter(torch.zeros(1))
-    noisy = NoisyGradient([parameter], noise=0.0, momentum=0.5)
-    for expected in (0.4, 0.6):
-        parameter.grad = torch.tensor([0.4])
-        noisy.add()
-        noisy.finish(1)
-        assert float(parameter.grad) == pytest.approx(expected)
-
-
 def test_the_noise_has_the_stated_strength() -> None:
     nothing = [0.0] * 40_000
     assert float(mean_gradient([nothing] * 4, noise=2.0).std()) == pytest.approx(2.0 * MAX_NORM / 4, rel=0.05)

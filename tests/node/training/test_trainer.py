@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from model.layers.precision import Precision
+from node.training.savings import Savings
 from tests.node.runs import tiny_run
 from tests.node.training.trainers import batches_of, step, trainer_of
 
@@ -24,27 +26,21 @@ def test_measuring_the_loss_of_other_weights_does_not_change_ours(tmp_path: Path
     assert torch.equal(trainer.flat.theta, before)
 
 
-@pytest.mark.parametrize("on_gpu", [False, True])
-def test_a_peer_with_little_memory_learns_without_optimizer_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_gpu: bool
-) -> None:
-    monkeypatch.setattr("node.training.initial_model.has_own_memory", lambda device: on_gpu)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_peer_with_little_memory_learns(tmp_path: Path, dtype: torch.dtype) -> None:
     torch.manual_seed(0)  # weights in 16 bits are rounded at random
     signed, store = tiny_run(tmp_path)
-    trainer, batches = trainer_of(signed.manifest, store, saves_memory=True), batches_of(signed.manifest, store)
-    assert trainer.flat.theta.dtype == trainer.gradients.vector.dtype == (torch.bfloat16 if on_gpu else torch.float32)
+    savings = Savings(quantized_state=True, checkpointing=True, small_weights=dtype == torch.bfloat16)
+    trainer = trainer_of(signed.manifest, store, savings=savings, precision=Precision(dtype))
+    batches = batches_of(signed.manifest, store)
+    assert trainer.flat.theta.dtype == trainer.gradients.vector.dtype == dtype
     untrained = trainer.evaluate()
     for _ in range(20):
         step(trainer, batches)
     trainer.end_round(1)
     assert trainer.evaluate() < untrained - 0.3
     assert trainer.evaluate() == pytest.approx(trainer.evaluate(trainer.read_snapshot(trainer.snapshot())), abs=1e-3)
-    assert not trainer.optimizer.state
-    gradient, sequences = trainer.gradients.vector.zero_(), batches.next(1)
-    trainer.gradients.compute(sequences)
-    expected = 1.9 * gradient
-    trainer.gradients.compute(sequences)
-    torch.testing.assert_close(gradient, expected)
+    assert trainer.checkpoint()[0]["optimizer.0.exp_avg"].dtype == torch.uint8
 
 
 def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(tmp_path: Path) -> None:
@@ -69,13 +65,3 @@ def test_a_step_counts_the_tokens_of_any_number_of_sequences(tmp_path: Path, num
         trainer = trainer_of(signed.manifest, store, noise=noise)
         list(trainer.step(sequences))
         assert trainer.tokens == expected * signed.manifest.inner.sequence_tokens
-
-
-@pytest.mark.gpu
-@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
-def test_a_gpu_trains_like_the_cpu(tmp_path: Path, optimizer: str) -> None:
-    signed, store = tiny_run(tmp_path, inner__optimizer=optimizer)
-    own, gpu = (trainer_of(signed.manifest, store, device=torch.device(name)) for name in ("cpu", "cuda"))
-    for seed in range(5):
-        losses = [step(trainer, batches_of(signed.manifest, store, seed=seed)).loss for trainer in (own, gpu)]
-        assert losses[0] == pytest.approx(losses[1], rel=0.01)

@@ -98,10 +98,9 @@ def test_adopting_a_snapshot_replaces_the_weights_and_resets_the_optimizer_and_t
     assert other.end_round(8).tokens == 0
 
 
-@pytest.mark.parametrize("saves_memory", [False, True])
-def test_a_round_that_ends_with_infinite_weights_is_discarded(tmp_path: Path, saves_memory: bool) -> None:
+def test_a_round_that_ends_with_infinite_weights_is_discarded(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path)
-    trainer = trainer_of(signed.manifest, store, saves_memory=saves_memory)
+    trainer = trainer_of(signed.manifest, store)
     start, batches = trainer.flat.theta.clone(), batches_of(signed.manifest, store)
     step(trainer, batches)
     trainer.flat.theta[3] = trainer.gradients.vector[3] = float("nan")

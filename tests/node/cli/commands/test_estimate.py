@@ -8,7 +8,7 @@ import pytest
 
 from node.cli.estimate_report import short_estimate_lines
 from node.organiser.new_run import planned_run
-from node.training.traffic_estimate import DIRECTORY_BYTES_PER_DAY
+from node.training.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.units import gibibytes, size
 from tests.node.cli.runner import done, refused
 from tests.node.runs import write_corpus
@@ -24,7 +24,9 @@ def test_the_estimate_agrees_with_the_run_that_init_makes(home: Path, tmp_path: 
         "init", tmp_path / "run.toml", "--model=1m", f"--data={corpus}", "--heldout-tokens=512", f"--home={home}"
     )
     peer = estimated("--model=1m")["peer"]
-    assert f"Traffic: up to {size(peer['daily_traffic_bytes'])} a day" in shown
+    without_text = daily_traffic(planned_run("1m"), tokens_per_s=0.0).total_bytes
+    assert f"Traffic: up to {size(without_text)} a day" in shown, "this run has hardly any text"
+    assert without_text < peer["daily_traffic_bytes"] < 1.5 * without_text
     assert f"A peer needs about {gibibytes(peer['memory_bytes'])} of memory" in shown
     assert "Far too little data" in shown
 
@@ -75,17 +77,25 @@ def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
     assert split["peer"]["daily_traffic_bytes"] == pytest.approx(2.5e6 * 86_400, rel=0.1)
 
 
+def test_a_faster_peer_downloads_more_text() -> None:
+    slow, fast = (estimated("--model=100m", f"--kind={kind}")["peer"] for kind in ("cpu", "rtx4090"))
+    assert 12e9 < fast["daily_traffic_bytes"] - slow["daily_traffic_bytes"] < 20e9
+
+
 def test_a_model_that_is_too_large_gets_warnings() -> None:
     memory, budget = estimated("--model=8b", "--kind=rtx3060")["warnings"]
     assert "does not fit into 12.0 GiB" in memory
     assert "far too small" in budget
 
 
-def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(tmp_path: Path) -> None:
+def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shape = {"vocab_size": 1000, "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 2}
     config = shape | {"model_type": "llama", "num_attention_heads": 4, "max_position_embeddings": 512}
     config |= {"rms_norm_eps": 1e-5}
     (tmp_path / "config.json").write_text(json.dumps(config))
+    monkeypatch.setattr("node.training.traffic_estimate._text_bytes", lambda manifest, num_tokens: 0.0)
     whole, adapters = (estimated(f"--model={tmp_path}", f"--lora={rank}")["peer"] for rank in (0, 4))
     assert (
         adapters["daily_traffic_bytes"] - DIRECTORY_BYTES_PER_DAY

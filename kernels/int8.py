@@ -1,0 +1,175 @@
+"""Matrix products in int8, for the forward and backward pass of linear layers.
+
+A matrix is rounded row by row, with one scale per row. Trained models have a few channels that are hundreds of times as
+large as the rest, which would leave the others no bits. So each row is first rotated by a Hadamard transform in blocks
+of 64 values (QuaRot, arXiv 2404.00456). The rotation R is orthogonal and its own inverse.
+
+    output           = x · Wᵀ = (x R) · (W R)ᵀ      `times_transposed`
+    input gradient   = g · W  = (g · (W R)) R       `times`
+    weight gradient  = gᵀ · x = (gᵀ · (x R)) R      `times`
+
+So the backward pass needs only the rounded x and W. Their scales lie along the inner dimension there, and are multiplied
+into g before it is rounded. On x86 CPUs, kernels/int8.c does the work.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import math
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from kernels.native import library_named
+
+_BLOCK = 64
+_LARGEST = 127.0
+_LEAST_PEAK = 1e-30
+_DEPTH = 512
+_TILE_COLUMNS = 16
+"""These must equal the constants in kernels/int8.c."""
+_PARITIES = 0x6996966996696996
+"""Bit i is 1 if the number i has an odd number of bits set."""
+_GPU_MULTIPLE = 32
+"""GPUs need more than 16 rows, and sizes that are multiples of 8."""
+
+
+class Rounded(NamedTuple):
+    """A matrix [M, K] whose rows are rotated and rounded: int8 `values` [M, K], and fp32 `scales` [M]."""
+
+    values: Tensor
+    scales: Tensor
+
+
+def rounded(x: Tensor) -> Rounded:
+    """Rotate and round the rows of `x` [M, K]. A row that is not finite gets a scale that is not finite."""
+    if _is_native(x, x.shape[1]):
+        return Rounded(*_round_natively(x, None))
+    return Rounded(*_round_rows(_rotated(x).float()))
+
+
+def restored(x: Rounded) -> Tensor:
+    """The inverse of `rounded`, fp32 [M, K]."""
+    return _rotated(x.values * x.scales[:, None])
+
+
+def times_transposed(a: Rounded, b: Rounded, *, dtype: torch.dtype) -> Tensor:
+    """a [M, K] · b [N, K]ᵀ → [M, N] of the given dtype."""
+    sums = integer_product(a.values, b.values.T)
+    if _is_native(sums, sums.shape[1]):
+        return _rescale_natively(sums, a.scales, b.scales).to(dtype)
+    return (sums * a.scales[:, None] * b.scales).to(dtype)
+
+
+def times(a: Tensor, b: Rounded) -> Tensor:
+    """a [M, N] · b [N, K] → [M, K], in the dtype of `a`. That may be the transpose of a contiguous matrix."""
+    if _is_native(a, a.shape[1] if a.is_contiguous() else a.shape[0], b.values.shape[1]):
+        values, scales = _round_natively(a, b.scales)
+        return _rescale_natively(integer_product(values, b.values), scales, None).to(a.dtype)
+    values, scales = _round_rows(a * b.scales)
+    return _rotated((integer_product(values, b.values) * scales[:, None]).to(a.dtype))
+
+
+def integer_product(a: Tensor, b: Tensor) -> Tensor:
+    """int8 [M, K] · int8 [K, N] → int32 [M, N]. Each may be the transpose of a contiguous matrix."""
+    if a.is_cpu:
+        return (_cpu_product() if _is_native(a) else torch._int_mm)(a, b)
+    more_rows, more_inner, more_columns = (-size % _GPU_MULTIPLE for size in (*a.shape, b.shape[1]))
+    left = F.pad(a, (0, more_inner, 0, more_rows)) if more_rows or more_inner else a
+    right = F.pad(b.T, (0, more_inner, 0, more_columns)) if more_columns or more_inner else b.T
+    return torch._int_mm(left.contiguous(), right.contiguous().T)[: len(a), : b.shape[1]]  # the only fast layout
+
+
+def has_exact_sums(device: torch.device, product: Callable[[Tensor, Tensor], Tensor] = integer_product) -> bool:
+    """Whether the device has int8 products, and their sums are exact. Some kernels for CPUs saturate at 16 bits."""
+    a, b = torch.randint(-127, 128, (2, 64, 64), dtype=torch.int8, generator=torch.Generator().manual_seed(0))
+    a[0] = b[0] = b[:, 0] = a[:, 0] = 127
+    try:
+        return all(
+            torch.equal(product(left.to(device), right.to(device)).cpu(), left.int() @ right.int())
+            for left, right in ((a, b.T), (a, b), (a.T, b))
+        )
+    except torch.OutOfMemoryError:
+        raise
+    except RuntimeError:  # includes NotImplementedError
+        return False
+
+
+def _round_rows(x: Tensor) -> tuple[Tensor, Tensor]:
+    scales = x.abs().amax(dim=1).clamp(min=_LEAST_PEAK) / _LARGEST
+    return (x / scales[:, None]).round().to(torch.int8), scales
+
+
+def _rotated(x: Tensor) -> Tensor:
+    size = math.gcd(x.shape[1], _BLOCK)
+    indices = torch.arange(size, device=x.device)
+    is_negative = torch.full_like(indices, _PARITIES) >> (indices[:, None] & indices) & 1
+    hadamard: Tensor = ((1 - 2 * is_negative) * size**-0.5).to(x.dtype)
+    return (x.reshape(-1, size) @ hadamard).view(x.shape)
+
+
+@functools.cache
+def _library() -> ctypes.CDLL | None:
+    library = library_named("int8")
+    return library if library is not None and library.is_supported() else None
+
+
+def _is_native(x: Tensor, *widths: int) -> bool:
+    is_plain_cpu = x.is_cpu and not torch.compiler.is_compiling()
+    return is_plain_cpu and _library() is not None and not any(width % _BLOCK for width in widths)
+
+
+def _call(name: str, *arguments: Tensor | int | None) -> None:
+    values = (
+        ctypes.c_void_p(each.data_ptr()) if isinstance(each, Tensor) else ctypes.c_int64(each or 0)
+        for each in (*arguments, torch.get_num_threads())
+    )
+    getattr(_library(), name)(*values)
+
+
+def _round_natively(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
+    """Round the rows of `x` [M, N] times `factors` [N]; without factors, those of the rotated `x`."""
+    is_transposed = factors is not None and not x.is_contiguous()
+    stored = (x.T if is_transposed else x).float().contiguous()
+    values = torch.empty(stored.shape, dtype=torch.int8)
+    scales = torch.empty(len(x), dtype=torch.float32)
+    _call("round_columns" if is_transposed else "round_rows", stored, factors, values, scales, *stored.shape)
+    return values.T if is_transposed else values, scales
+
+
+def _rescale_natively(sums: Tensor, row_scales: Tensor, column_scales: Tensor | None) -> Tensor:
+    sums = sums.contiguous()
+    _call("rescale", sums, row_scales, column_scales, *sums.shape)
+    return sums.view(torch.float32)
+
+
+def _multiply_natively(a: Tensor, b: Tensor) -> Tensor:
+    if more_columns := -b.shape[1] % _TILE_COLUMNS:
+        return _multiply_natively(a, F.pad(b, (0, more_columns)))[:, : b.shape[1]]
+    sums = torch.empty(len(a), b.shape[1], dtype=torch.int32)
+    panels = torch.empty(b.shape[1] * _DEPTH, dtype=torch.int16)
+    are_transposed = [not each.is_contiguous() for each in (a, b)]
+    stored = [each if each.is_contiguous() else each.T.contiguous() for each in (a, b)]
+    _call("multiply", *stored, sums, panels, *a.shape, b.shape[1], *are_transposed)
+    return sums
+
+
+@functools.cache
+def _cpu_product() -> Callable[[Tensor, Tensor], Tensor]:
+    """torch's product if it is exact and faster than ours, as with AVX512-VNNI."""
+    if not has_exact_sums(torch.device("cpu"), torch._int_mm):
+        return _multiply_natively
+    matrix = torch.ones(256, 256, dtype=torch.int8)
+
+    def seconds(product: Callable[[Tensor, Tensor], Tensor]) -> float:
+        started_s = time.thread_time()  # other programs do not change it
+        product(matrix, matrix.T)
+        return time.thread_time() - started_s
+
+    products: list[Callable[[Tensor, Tensor], Tensor]] = [torch._int_mm, _multiply_natively]
+    return min(products, key=lambda product: min(seconds(product) for _ in range(3)))

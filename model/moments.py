@@ -1,0 +1,115 @@
+"""Stores the moment estimates of an optimizer in 32 bits per value, or in 8.
+
+The 8-bit format is that of bitsandbytes (arXiv 2110.02861): blocks of 256 values share a scale, and the levels are
+denser near zero. Only its rounding is used, not its optimizers. They lack Muon, do not run on Apple's GPUs, and would
+lose the small steps of 16-bit weights. Of the mean square, the root is stored, so that it is never rounded to zero
+while the mean gradient is not.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from protocol.errors import is_out_of_memory
+
+State = dict[str, Tensor]
+"""The state of one parameter. An 8-bit moment `name` has its scales under `name_scales`."""
+
+MEAN, MEAN_SQUARE, MOMENTUM = "exp_avg", "exp_avg_sq", "momentum_buffer"
+_BLOCK = 256
+_LEAST_VALUES = 4096
+"""Smaller parameters keep 32 bits."""
+PIECE_VALUES = 1 << 24
+"""Large moments are converted in pieces of this size, a multiple of _BLOCK."""
+_ALL = slice(0, None)
+
+
+def moment_bytes(num_values: int, *, bits: int) -> int:
+    """The size of one moment of a parameter."""
+    return num_values + 4 * -(-num_values // _BLOCK) if bits == 8 and num_values >= _LEAST_VALUES else 4 * num_values
+
+
+def pieces_of(parameter: Tensor) -> list[slice]:
+    """Spans of the flattened parameter in which its moments can be read and written."""
+    return [slice(first, first + PIECE_VALUES) for first in range(0, parameter.numel(), PIECE_VALUES)]
+
+
+class Moments:
+    """Makes, reads and writes moments on one device.
+
+    Args:
+        bits: 32 or 8, for new moments. Both kinds can be read.
+    """
+
+    def __init__(self, device: torch.device, *, bits: int) -> None:
+        self._device = device
+        self._bits = bits
+
+    def zeros(self, name: str, shape: torch.Size) -> State:
+        """The entries of a new moment."""
+        if moment_bytes(shape.numel(), bits=self._bits) == 4 * shape.numel():
+            return {name: torch.zeros(shape, device=self._device)}
+        return {
+            name: torch.zeros(shape, dtype=torch.uint8, device=self._device),
+            f"{name}_scales": torch.zeros(-(-shape.numel() // _BLOCK), device=self._device),
+        }
+
+    def read(self, state: Mapping[str, Tensor], name: str, piece: slice = _ALL) -> Tensor:
+        """A piece of a flattened moment in fp32. Call `write` after changing it."""
+        stored = state[name].view(-1)[piece].to(self._device)
+        if stored.dtype != torch.uint8:
+            return stored
+        from bitsandbytes.functional import dequantize_blockwise  # takes seconds to load
+
+        scales = _scales(state, name, piece).to(self._device)
+        values: Tensor = dequantize_blockwise(stored, absmax=scales, code=self._levels[name], blocksize=_BLOCK)
+        return values.square_() if name == MEAN_SQUARE else values
+
+    def write(self, state: State, name: str, values: Tensor, piece: slice = _ALL) -> None:
+        """Store a piece of a flattened moment."""
+        stored = state[name].view(-1)[piece]
+        if stored.dtype != torch.uint8:
+            if values.untyped_storage() is not stored.untyped_storage():
+                stored.copy_(values)
+            return
+        from bitsandbytes.functional import quantize_blockwise
+
+        values = values.sqrt() if name == MEAN_SQUARE else values
+        scales = _scales(state, name, piece)
+        quantize_blockwise(values, code=self._levels[name], absmax=scales, out=stored, blocksize=_BLOCK)
+
+    def converted(self, saved: Mapping[str, Tensor]) -> State:
+        """A copy of a state from any device and in any format, on this device and in this format."""
+        state = {key: value.to(self._device, copy=True) for key, value in saved.items() if value.ndim == 0}
+        for name in {MEAN, MEAN_SQUARE, MOMENTUM} & saved.keys():
+            state |= self.zeros(name, saved[name].shape)
+            for piece in pieces_of(saved[name]):
+                self.write(state, name, self.read(saved, name, piece), piece)
+        return state
+
+    @functools.cached_property
+    def _levels(self) -> dict[str, Tensor]:
+        from bitsandbytes.functional import create_dynamic_map
+
+        signed, unsigned = (create_dynamic_map(signed=each).to(self._device) for each in (True, False))
+        return {MEAN: signed, MOMENTUM: signed, MEAN_SQUARE: unsigned}
+
+
+def has_bitsandbytes(device: torch.device) -> bool:
+    """Whether bitsandbytes works on the device, and gives back what was stored. This tries it out."""
+    values = torch.linspace(-1.0, 1.0, _LEAST_VALUES)
+    try:
+        moments = Moments(device, bits=8)
+        return torch.allclose(moments.read(moments.converted({MEAN: values}), MEAN).cpu(), values, atol=0.02)
+    except (RuntimeError, ImportError, OSError) as error:  # it has no library for some GPUs
+        if is_out_of_memory(error):
+            raise
+        return False
+
+
+def _scales(state: Mapping[str, Tensor], name: str, piece: slice) -> Tensor:
+    return state[f"{name}_scales"][piece.start // _BLOCK : piece.stop and piece.stop // _BLOCK]

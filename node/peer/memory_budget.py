@@ -1,0 +1,147 @@
+"""Decides with how much memory each training of a peer plans, and when the peer waits for memory.
+
+Other programs, such as games, take and free memory at any time. So it is measured before each training. If not even
+the most frugal settings fit, the peer pauses. If memory runs out all the same, the estimate was too low or another
+program has grown. Then the next training plans with a smaller share of what is free.
+"""
+
+import asyncio
+import contextlib
+import math
+from dataclasses import replace
+
+import psutil
+
+from node.limits.monitor import Pause
+from node.machine.compute import Compute, release_freed_memory
+from node.machine.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
+from node.peer.options import PeerOptions
+from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from protocol.errors import OutOfMemoryError
+from protocol.manifest import Manifest
+
+SHARE_AFTER_FAILURE = 0.8
+FORGET_FAILURE_S = 3600.0
+"""A training that begins this long after the last failure plans with all free memory again."""
+MAX_FAILURES = 6
+"""A peer that has never trained ends at this failure. By then it has planned with a third of the free memory."""
+MEASURE_AGAIN_S = 10.0
+RETRY_AFTER_S = 60.0
+"""A peer that has trained before keeps trying. It waits this long if it has not taken a step between two failures."""
+MORE_MEMORY_FACTOR = 1.25
+"""A peer that was slowed by a lack of GPU memory starts its training again if it could have this much more."""
+_MOST_FREE_SHARE = 0.9
+"""More of a GPU's memory is never free, because the driver and the desktop use the rest."""
+
+
+def fits_when_idle(estimate: MemoryEstimate) -> bool:
+    """Whether the model or one of its stages fits, at least when no other program uses the GPU's own memory."""
+
+    def fits(stage: int | None) -> bool:
+        if (shortage := estimate.shortage(stage)) is None:
+            return True
+        return (
+            has_own_memory(estimate.device)
+            and MEMORY_MARGIN * estimate.bytes_beside_gpu(stage) <= estimate.free_bytes
+            and shortage.needed_bytes <= _MOST_FREE_SHARE * total_bytes(estimate.device)
+        )
+
+    num_stages = estimate.manifest.pipeline.stages
+    return any(map(fits, range(num_stages))) if num_stages > 1 else fits(None)
+
+
+class MemoryBudget:
+    """The memory of one peer.
+
+    Raises:
+        UserError: the model does not fit, and waiting for the GPU would not help.
+    """
+
+    def __init__(self, manifest: Manifest, options: PeerOptions, compute: Compute) -> None:
+        self._manifest = manifest
+        self._options = options
+        self._compute = compute
+        self.estimate = options.estimate_memory(manifest)
+        """The latest measurement, for the next training."""
+        if not fits_when_idle(self.estimate) and (problem := self.estimate.problem()):
+            raise problem
+        self._first_free_bytes = self.estimate.free_bytes
+        self._first_resident_bytes: int = psutil.Process().memory_info().rss
+        self._planned_gpu_bytes = math.inf
+        self._num_failures = 0
+        self._failed_at_s = -math.inf
+        self._tokens_at_failure = 0
+        self._waits_until_s = -math.inf
+
+    async def pause(self) -> Pause | None:
+        """Measure the free memory; returns why the peer must wait, or None. Call this only without a model."""
+        now_s = asyncio.get_running_loop().time()
+        self._forget_old_failures(now_s)
+        if now_s >= self._waits_until_s:
+            with contextlib.suppress(OutOfMemoryError):  # a full GPU may fail even to answer questions
+                if await self._compute.run(self._measure):
+                    return None
+            await self._compute.run(release_freed_memory)  # a pass of the last stage may have ended only now
+            self._waits_until_s = now_s + MEASURE_AGAIN_S
+        if is_cpu(self._options.device):
+            return Pause("load", "too little memory is free; training goes on when other programs have freed it")
+        return Pause(
+            "load",
+            "too little memory is free for the GPU; training goes on when other programs have freed it, or join with "
+            "--device cpu",
+        )
+
+    def _measure(self) -> bool:
+        """Update `estimate`; returns whether the model or one of its stages fits."""
+        found = self._options.estimate_memory(self._manifest)
+        # Memory that this process itself has taken since its start counts as free, because waiting would not free it.
+        grown_bytes = psutil.Process().memory_info().rss - self._first_resident_bytes
+        free_bytes = max(found.free_bytes, min(self._first_free_bytes, found.free_bytes + grown_bytes))
+        self.estimate = replace(found, free_bytes=free_bytes, usable_share=SHARE_AFTER_FAILURE**self._num_failures)
+        self._planned_gpu_bytes = self._gpu_bytes()
+        return self.estimate.problem() is None
+
+    async def has_grown(self) -> bool:
+        """Whether other programs have freed much of the GPU's memory since the last training was planned."""
+        return await self._compute.run(self._gpu_bytes) > MORE_MEMORY_FACTOR * self._planned_gpu_bytes
+
+    def _gpu_bytes(self) -> int:
+        device = self.estimate.device
+        return allowed_gpu_bytes(device) if has_own_memory(device) else 0
+
+    def count_failure(self, cause: str, *, tokens: int) -> None:
+        """Plan with less memory from now on.
+
+        Args:
+            tokens: how many this peer has trained since its start.
+
+        Raises:
+            OutOfMemoryError: memory has run out too often, and this peer has never trained.
+        """
+        now_s = asyncio.get_running_loop().time()
+        self._forget_old_failures(now_s)
+        self._num_failures += 1
+        if not tokens and self._num_failures >= MAX_FAILURES:
+            raise OutOfMemoryError(
+                f"{cause}, {MAX_FAILURES} times before the first step; close other programs, choose another --device, or "
+                "use a machine with more memory"
+            )
+        if tokens and tokens == self._tokens_at_failure:
+            self._waits_until_s = now_s + RETRY_AFTER_S
+        self._failed_at_s = now_s
+        self._tokens_at_failure = tokens
+
+    def _forget_old_failures(self, now_s: float) -> None:
+        if now_s >= self._failed_at_s + FORGET_FAILURE_S:
+            self._num_failures = 0
+
+    def options(self, *, has_trained: bool) -> PeerOptions:
+        """The options for the next training. The owner's micro-batch size must fit only at the start."""
+        options = self._options
+        size = options.micro_batch_size
+        if not size or not (has_trained or self._num_failures):
+            return options
+        estimate = self.estimate
+        savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
+        fits = estimate.fits(micro_batch_size=size, savings=savings)
+        return options if fits else replace(options, micro_batch_size=0)

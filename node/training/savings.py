@@ -1,0 +1,47 @@
+"""What a peer can give up to need less memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Savings:
+    """The ways to save memory that are in use, from the cheapest to the most costly.
+
+    Args:
+        quantized_state: the optimizer's state has 8 bits. This costs hardly any speed or quality.
+        checkpointing: activation checkpointing. A step takes a third longer.
+        small_weights: if only adapters are trained, the frozen weights have 4 bits. Otherwise weights and gradients are
+            in bf16. Both change the results a little.
+    """
+
+    quantized_state: bool = False
+    checkpointing: bool = False
+    small_weights: bool = False
+
+    @property
+    def state_bits(self) -> int:
+        """The bits per value of the optimizer's state."""
+        return 8 if self.quantized_state else 32
+
+    def frozen_bits(self, *, int8: bool) -> int:
+        """The bits per frozen weight of a linear layer, for a peer that computes in int8 or not."""
+        return 4 if self.small_weights else 8 if int8 else 16
+
+    def names(self, *, has_adapters: bool) -> list[str]:
+        """The ways in use, for the owner."""
+        ways = {
+            "8-bit optimizer state": self.quantized_state,
+            "activation checkpointing": self.checkpointing,
+            "4-bit frozen weights" if has_adapters else "16-bit weights": self.small_weights,
+        }
+        return [name for name, is_used in ways.items() if is_used]
+
+
+NO_SAVINGS = Savings()
+CHEAPEST_FIRST = tuple(
+    Savings(quantized_state=quantized_state, checkpointing=checkpointing, small_weights=small_weights)
+    for checkpointing, small_weights in ((False, False), (True, False), (True, True))
+    for quantized_state in (False, True)
+)

@@ -1,0 +1,200 @@
+"""What does one step cost on a GPU? It is counted on the stand-in (tests/gpu), which here computes no values.
+
+    python -m tests.benchmarks.gpu_step [--json] [--only 100m 1b ...]
+
+Each row takes the smallest step of a preset, with the settings that a peer chooses for the card's memory, and without
+compiling. No real GPU is involved. The stand-in knows neither fragmentation nor the workspaces of libraries, and the
+time is priced with a simple model of the card, which may be off by a third.
+
+The last line is one JSON object with `rows`. Each has
+
+    launches, syncs              kernel launches and waits for the GPU, per step
+    peak_bytes, forecast_bytes   the largest memory of all tensors, and the peer's estimate without its margin
+    micro_batch_size, savings    what the peer has chosen
+    share_of_peak                the priced operations per second, as `estimate` counts them, over the card's peak in 16 bits
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from averaging.flat_parameters import FlatParameters
+from model.layers.precision import Precision
+from model.optim import CLIP_NORM, build_optimizer
+from model.transformer import Transformer, enable_activation_checkpointing
+from node.machine.devices import has_fused_attention
+from node.organiser.new_run import planned_run
+from node.training.gradients import Gradients
+from node.training.memory_estimate import MemoryEstimate
+from node.training.mixed_precision import MixedPrecision
+from node.training.savings import Savings
+from node.training.speed_trial import FLOPS_PER_WEIGHT
+from protocol.manifest import Manifest
+from tests.benchmarks.harness import arguments_for, finish
+from tests.gpu.standin.card import KIND, Card
+from tests.gpu.standin.install import install
+from tests.gpu.standin.meter import Activity, Recorder
+
+ALL_BYTES = 1 << 50
+HOST_S, GAP_S = 10e-6, 2e-6
+"""What a launch costs the CPU, and the least time between two kernels."""
+PRODUCT_SHARE, ATTENTION_SHARE, BANDWIDTH_SHARE = 0.9, 0.7, 0.85
+"""The assumed shares of the card's peaks."""
+
+
+@dataclass(frozen=True)
+class CardModel:
+    """NVIDIA's figures: TFLOPS in 16 bits, and GB/s. `free_gib` leaves room for the driver and a desktop."""
+
+    tflops: float
+    gb_per_s: float
+    free_gib: float
+
+
+RTX_4090, RTX_3060, T4 = CardModel(165, 1008, 22.5), CardModel(25.5, 360, 11), CardModel(65, 320, 14.5)
+BF16 = Precision(torch.bfloat16)
+
+
+@dataclass(frozen=True)
+class Row:
+    preset: str
+    card: CardModel = RTX_4090
+    precision: Precision = BF16
+    settings: dict[str, Any] = field(default_factory=dict)
+
+
+ROWS = {
+    "100m": Row("100m"),
+    "1b": Row("1b"),
+    "1b_int8": Row("1b", precision=Precision(torch.bfloat16, int8=True)),
+    "1b_adamw": Row("1b", settings={"inner.optimizer": "adamw"}),
+    "3b": Row("3b"),
+    "100m_rtx3060": Row("100m", RTX_3060),
+    "1b_rtx3060": Row("1b", RTX_3060),
+    "300m_t4": Row("300m", T4, Precision(torch.float16)),
+}
+
+
+class Clock:
+    """Prices each launch by its operations or its bytes, whichever take longer. The CPU may run ahead of the GPU."""
+
+    def __init__(self, card: CardModel) -> None:
+        self._card = card
+        self._host_s = self.seconds = 0.0
+
+    def observe(self, activity: Activity) -> None:
+        if activity.kind == "sync":
+            self._host_s = max(self._host_s, self.seconds)
+        elif activity.kind == "launch":
+            self._host_s += HOST_S
+            moving_s = _moved_bytes(activity) / (BANDWIDTH_SHARE * 1e9 * self._card.gb_per_s)
+            computing_s = _weighted_operations(activity) / (1e12 * self._card.tflops)
+            self.seconds = max(self.seconds, self._host_s) + GAP_S + max(moving_s, computing_s)
+
+
+def _tensors(value: object) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _tensors(each)
+
+
+def _moved_bytes(activity: Activity) -> float:
+    sizes = [
+        each.element_size() * math.prod(size for size, stride in zip(each.shape, each.stride(), strict=True) if stride)
+        for each in _tensors([activity.arguments, activity.result])
+    ]
+    if activity.name in ("gather", "scatter_", "index_select"):
+        return 2 * min(sizes)
+    return sum(sizes) * (2 if activity.result is None else 1)  # such operations write to their arguments
+
+
+def _weighted_operations(activity: Activity) -> float:
+    """The operations of a launch, in units of the card's peak in 16 bits."""
+    tensors = [*_tensors(activity.arguments)]
+    if "attention" in activity.name:
+        sequences, heads, length, width = tensors[0].shape
+        return 2 * sequences * heads * length**2 * width * (2.5 if "backward" in activity.name else 1) / ATTENTION_SHARE
+    if activity.name.removesuffix("_") not in ("mm", "addmm", "bmm", "baddbmm", "_int_mm"):
+        return 0.0
+    left, right = tensors[-2:]
+    return left.numel() * right.shape[-1] * left.element_size() / PRODUCT_SHARE
+
+
+def _empty_model(manifest: Manifest, savings: Savings, device: torch.device) -> Transformer:
+    with torch.device("meta"):
+        model = Transformer(manifest.model)
+    if savings.checkpointing:
+        enable_activation_checkpointing(model)
+    for parameter in model.parameters() if savings.small_weights else ():
+        parameter.data = parameter.data.bfloat16()
+    return model.to_empty(device=device)
+
+
+def count(row: Row, recorder: Recorder) -> dict[str, Any]:
+    """Take a first step of the optimizer, so that it has its state, and count the next whole step."""
+    gc.collect()
+    torch.accelerator.empty_cache()
+    device = torch.device(KIND, 0)
+    manifest = planned_run(row.preset, overrides=row.settings)
+    inner = manifest.inner
+    recorder.meter.foreign_bytes = ALL_BYTES - int(row.card.free_gib * 2**30)
+    is_fused = has_fused_attention(device, row.precision.dtype)
+    estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
+    savings = estimate.cheapest_savings(None)
+    size = min(estimate.micro_batch_size(savings), inner.step_sequences)
+    recorder.meter.foreign_bytes = 0  # so that an estimate that is too low shows in the figures
+    model = _empty_model(manifest, savings, device)
+    mixed = MixedPrecision(model, row.precision)
+    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=size)
+    optimizer = build_optimizer(
+        model, inner.optimizer, weight_decay=0.1, muon_dtype=row.precision.dtype, state_bits=savings.state_bits
+    )
+    optimizer.step()
+    clock = Clock(row.card)
+    recorder.observers[:] = [clock.observe]
+    meter = recorder.meter
+    meter.num_launches = meter.num_syncs = meter.peak_bytes = 0
+    gradients.compute(torch.zeros(inner.step_sequences, inner.sequence_tokens + 1, dtype=torch.int64))
+    torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+    optimizer.step()
+    operations = FLOPS_PER_WEIGHT * manifest.num_trained * inner.step_sequences * inner.sequence_tokens
+    return {
+        "launches": meter.num_launches,
+        "syncs": meter.num_syncs,
+        "peak_bytes": meter.peak_bytes,
+        "forecast_bytes": round(estimate.needed_bytes(micro_batch_size=size, savings=savings)),
+        "micro_batch_size": size,
+        "savings": savings.names(has_adapters=False),
+        "share_of_peak": round(operations / clock.seconds / (1e12 * row.card.tflops), 3),
+    }
+
+
+def main() -> None:
+    """Count and print."""
+    parser = arguments_for(__doc__)
+    parser.add_argument("--only", nargs="+", default=list(ROWS), choices=list(ROWS))
+    arguments = parser.parse_args()
+    recorder = install(Card(memory_bytes=ALL_BYTES, has_values=False))
+    rows = {}
+    for name in arguments.only:
+        rows[name] = row = count(ROWS[name], recorder)
+        print(
+            f"{name}: {row['launches']} launches, {row['syncs']} syncs, {row['peak_bytes'] / 2**30:.2f} GiB, expected "
+            f"{row['forecast_bytes'] / 2**30:.2f}; {100 * row['share_of_peak']:.0f} % of the peak; micro-batch size "
+            f"{row['micro_batch_size']}; {', '.join(row['savings']) or 'no savings'}",
+            flush=True,
+        )
+    finish({"rows": rows}, arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,29 @@
+"""The GPU and the swarm of a test."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from node.machine.devices import best_device
+from tests.gpu.gpu import Gpu
+from tests.gpu.standin.card import KIND
+from tests.net.swarm import RealSwarm
+
+
+@pytest.fixture
+def gpu(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Gpu:
+    """The card that the decorator `on` has chosen (scenarios.py)."""
+    card, is_real = request.param
+    kind = best_device()
+    if is_real and kind == "cpu":
+        pytest.skip("torch finds no GPU; `make test` runs the same scenarios on a stand-in")
+    if is_real and kind == "mps":
+        pytest.skip("the scenarios need a GPU with its own memory")
+    return Gpu(card=card, kind=kind if is_real else KIND, folder=tmp_path_factory.mktemp("gpu"))
+
+
+@pytest.fixture(scope="module")
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealSwarm]:
+    """One swarm per test file."""
+    with RealSwarm(tmp_path_factory.mktemp("swarm")) as swarm:
+        yield swarm

@@ -1,0 +1,94 @@
+"""The GPU of a test: a stand-in or a real card. Only the processes that the test starts use it."""
+
+import functools
+import os
+import pickle
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from tests.gpu.real_card import limit_memory, watch
+from tests.gpu.standin.card import KIND, Card
+from tests.gpu.standin.install import install
+from tests.gpu.standin.meter import Meter, Recorder
+
+_ROOT = Path(__file__).parents[2]
+_VARIABLE = "LLM_NODE_TEST_GPU"
+_RECORDERS: list[Recorder] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gpu:
+    """A GPU for one node at a time.
+
+    Attributes:
+        card: for a real card, only a `memory_bytes` other than the default has an effect.
+        kind: the device type, such as `standin` or `cuda`.
+        folder: takes the counters.
+    """
+
+    card: Card
+    kind: str
+    folder: Path
+
+    @property
+    def is_real(self) -> bool:
+        return self.kind != KIND
+
+    @property
+    def device(self) -> torch.device:
+        """Only for a process that has the GPU. pytest's own process does not know the stand-in."""
+        return torch.device(self.kind, 0)
+
+    @property
+    def meter(self) -> Meter:
+        """The current counters, in any process. See real_card.py for those of a real card."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        return Meter.in_file(self.folder / "meter")
+
+    @property
+    def recorder(self) -> Recorder:
+        """Takes observers of each launch. Only for a process that has the stand-in."""
+        return _RECORDERS[0]
+
+    @property
+    def program(self) -> Callable[[], None]:
+        """`llm-node` on a machine with this GPU, for `Fork` and `RealSwarm`."""
+        return functools.partial(_main, self)
+
+    def plug_in(self) -> None:
+        """Give this GPU to the current process, and to the Python processes that it starts, as `doctor` does."""
+        self._attach()
+        # Torch loads the plug-ins for devices from all packages on the path when it is imported.
+        package = self.folder / "test_gpu-0.dist-info"
+        package.mkdir(exist_ok=True)
+        (package / "METADATA").write_text("Name: test-gpu\nVersion: 0\n")
+        (package / "entry_points.txt").write_text(f"[torch.backends]\ntest_gpu = {__name__}:attach_inherited_gpu\n")
+        os.environ[_VARIABLE] = pickle.dumps(self).hex()
+        os.environ["PYTHONPATH"] = os.pathsep.join([str(self.folder), str(_ROOT), os.environ.get("PYTHONPATH", "")])
+        sys.path.append(str(self.folder))
+
+    def _attach(self) -> None:
+        meter = self.meter
+        if not self.is_real:
+            meter.allocated_bytes = meter.reserved_bytes = 0  # an earlier process may have been killed
+            _RECORDERS.append(install(self.card, meter))
+            return
+        if self.card.memory_bytes != Card().memory_bytes:
+            limit_memory(self.device, self.card.memory_bytes)
+        watch(self.device, meter)
+
+
+def attach_inherited_gpu() -> None:
+    """Torch calls this in the processes that are started after `Gpu.plug_in`."""
+    pickle.loads(bytes.fromhex(os.environ[_VARIABLE]))._attach()
+
+
+def _main(gpu: Gpu) -> None:
+    from tests.net.process import main_with_pauses  # the project may be half imported when torch loads this module
+
+    gpu.plug_in()
+    main_with_pauses()

@@ -1,0 +1,75 @@
+"""Counts what a GPU does. The counters can be in a file, so that a test can read those of another process."""
+
+import ctypes
+import mmap
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, Self
+
+
+class Meter(ctypes.Structure):
+    """The counters of a GPU.
+
+    Attributes:
+        allocated_bytes: memory of the tensors that exist.
+        reserved_bytes: also includes freed memory, until `empty_cache` is called. Other programs cannot use it.
+        peak_bytes: the maximum of `allocated_bytes`.
+        foreign_bytes: memory that another program uses. Tests can change it at any time. Unlike on a real card, it
+            can also take reserved memory, so that a test can make the next allocation fail.
+    """
+
+    num_launches: int
+    num_syncs: int
+    to_device_bytes: int
+    to_host_bytes: int
+    allocated_bytes: int
+    reserved_bytes: int
+    peak_bytes: int
+    foreign_bytes: int
+    _fields_ = [(name, ctypes.c_int64) for name in __annotations__]
+
+    @classmethod
+    def in_file(cls, path: Path) -> Self:
+        """Counters that all processes with this path share. A missing file is created."""
+        with path.open("a+b") as file:
+            file.truncate(ctypes.sizeof(cls))
+            return cls.from_buffer(mmap.mmap(file.fileno(), 0))
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """A kernel launch, a wait for the GPU, or a copy between the GPU and main memory.
+
+    Attributes:
+        name: torch's name of the operation without its overload, such as `mm`.
+    """
+
+    kind: Literal["launch", "sync", "to_device", "to_host"]
+    name: str
+    arguments: Sequence[Any] = ()
+    result: Any = None
+
+
+class Recorder:
+    """Counts each activity, and passes it to the `observers`. An observer that keeps tensors keeps their memory in use."""
+
+    def __init__(self, meter: Meter) -> None:
+        self.meter = meter
+        self.observers: list[Callable[[Activity], None]] = []
+        self._lock = threading.RLock()
+
+    def record(self, activity: Activity) -> None:
+        with self._lock:
+            match activity.kind:
+                case "launch":
+                    self.meter.num_launches += 1
+                case "sync":
+                    self.meter.num_syncs += 1
+                case "to_device":
+                    self.meter.to_device_bytes += activity.result.nbytes
+                case "to_host":
+                    self.meter.to_host_bytes += activity.result.nbytes
+        for observer in self.observers:
+            observer(activity)

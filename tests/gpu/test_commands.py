@@ -1,0 +1,85 @@
+"""The commands other than `join` that compute, on a machine with a GPU."""
+
+import json
+import re
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from node.machine.home import Home
+from tests.gpu.gpu import Gpu
+from tests.gpu.scenarios import on
+from tests.gpu.standin.card import Card
+from tests.net.process import Fork
+from tests.node.cli.runner import done
+from tests.node.results.conftest import chat_home as chat_home
+
+pytestmark = pytest.mark.net
+
+MODEST = Card(has_bf16=False, has_float64=False)
+TOO_SMALL = Card(memory_bytes=16 << 10)
+
+
+def output_of(gpu: Gpu, *arguments: str) -> str:
+    """Run a command that must succeed."""
+    errors = gpu.folder / "errors"
+    with tempfile.TemporaryDirectory() as temporary:  # the path of pytest's may be too long for sockets
+        process = Fork(arguments, temporary=Path(temporary), errors=errors, program=gpu.program)
+        with process.stdout:
+            output = process.stdout.read()
+        assert process.wait() == 0, output + errors.read_text()
+    return output
+
+
+def assert_used_if_large_enough(gpu: Gpu) -> None:
+    """A few launches only show that the card was tried out."""
+    assert (gpu.meter.num_launches > 30) == (gpu.card != TOO_SMALL)
+
+
+@on(Card())
+def test_doctor_finds_that_the_gpu_works(gpu: Gpu, tmp_path: Path) -> None:
+    findings = json.loads(output_of(gpu, "doctor", "--json", f"--home={tmp_path}"))["findings"]
+    assert {finding["level"] for finding in findings if finding["check"] == "gpu"} == {"ok"}, findings
+    assert_used_if_large_enough(gpu)
+
+
+@on(Card(name="Unusual GPU", has_bf16=False, wrong_in="int8", compiler="fails"))
+def test_the_report_has_each_precision_and_no_personal_data(gpu: Gpu, tmp_path: Path) -> None:
+    output = output_of(gpu, "doctor", "--report", "--json", f"--home={tmp_path}")
+    card, *lines = (each["text"] for each in json.loads(output)["findings"] if each["check"] == "gpu")
+    results = dict(line.split(": ", 1) for line in lines)
+    assert card.startswith("Unusual GPU, 8.0 GiB; bf16: no")
+    assert re.fullmatch(r"[\d,]+ tokens/s, error 0\.\d\d %", results["fp16"])
+    assert "NOT_SUPPORTED" in results["bf16"]
+    assert "compiling failed" in results["fp16, compiled"]
+    assert all("not exact" in text for name, text in results.items() if "int8" in name)
+    assert not any(private in output for private in (str(tmp_path), str(Path.home()), sys.prefix))
+
+
+@on(Card())
+def test_estimate_measures_the_gpu(gpu: Gpu) -> None:
+    assert f"this machine's {gpu.kind}" in output_of(gpu, "estimate", "--kind=this", "--json")
+    assert_used_if_large_enough(gpu)
+
+
+@on(Card(), MODEST, TOO_SMALL)
+def test_generate_writes_the_same_text_as_on_a_cpu(gpu: Gpu, chat_home: Home) -> None:
+    arguments = "generate", "### User:\nAgain\n\n### Assistant:\n", f"--home={chat_home.root}", "--temperature=0"
+    assert output_of(gpu, *arguments) == done(*arguments, "--device=cpu")
+    assert_used_if_large_enough(gpu)
+
+
+@on(Card(), MODEST)
+def test_chat_samples_an_answer(gpu: Gpu, chat_home: Home) -> None:
+    assert output_of(gpu, "chat", "Zebra c", f"--home={chat_home.root}", "--temperature=0.1") == "Fine.\n"
+    assert_used_if_large_enough(gpu)
+
+
+@on(Card(), MODEST, TOO_SMALL)
+def test_evaluate_finds_the_same_loss_as_on_a_cpu(gpu: Gpu, chat_home: Home) -> None:
+    arguments = "evaluate", f"--home={chat_home.root}", "--json"
+    found = json.loads(output_of(gpu, *arguments))["heldout"]["loss"]
+    assert found == pytest.approx(json.loads(done(*arguments, "--device=cpu"))["heldout"]["loss"], abs=1e-3)
+    assert_used_if_large_enough(gpu)

@@ -1,0 +1,84 @@
+"""The checks and choices before a peer first trains on a GPU."""
+
+import logging.handlers
+
+import pytest
+import torch
+
+from model.layers.precision import Precision
+from model.presets import PRESETS
+from node.organiser.new_run import planned_run
+from node.training.choose_precision import choose_precision
+from node.training.memory_estimate import MemoryEstimate
+from protocol.errors import UserError
+from tests.benchmarks.gpu_step import ALL_BYTES, CardModel, Row, count
+from tests.gpu.gpu import Gpu
+from tests.gpu.scenarios import in_own_process, on
+from tests.gpu.standin.card import Card
+
+pytestmark = pytest.mark.net
+
+
+def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tuple[str, list[str]]:
+    logging.getLogger().addHandler(handler := logging.handlers.BufferingHandler(100))
+    setting = choose_precision(PRESETS["1m"], gpu.device, wanted=wanted, compiles=compiles, sequence_tokens=64)
+    return str(setting), [record.getMessage() for record in handler.buffer]
+
+
+@on(Card())
+@in_own_process
+def test_a_sound_gpu_passes_in_every_precision(gpu: Gpu) -> None:
+    for wanted in ("fp32", "bf16", "fp16", "int8"):
+        choice, warnings = choice_and_warnings(gpu, wanted)
+        assert (choice[:4], warnings) == (wanted, [])
+
+
+@on(Card(wrong_in="int8"), Card(wrong_in="bf16"))
+@in_own_process
+def test_a_precision_with_wrong_results_is_not_used(gpu: Gpu) -> None:
+    assert gpu.card.wrong_in is not None
+    choice, (warning,) = choice_and_warnings(gpu, gpu.card.wrong_in)
+    assert gpu.card.wrong_in not in choice
+    assert f"fails in {gpu.card.wrong_in}" in warning
+
+
+@on(Card(compiler="wrong"))
+@in_own_process
+def test_a_compiler_with_wrong_results_is_not_used(gpu: Gpu) -> None:
+    choice, (warning,) = choice_and_warnings(gpu, "bf16", compiles=True)
+    assert choice == "bf16"
+    assert "fails in bf16, compiled (its gradient differs from the CPU's by" in warning
+
+
+@on(Card(wrong_in="fp32"))
+@in_own_process
+def test_a_gpu_that_is_wrong_in_fp32_does_not_train(gpu: Gpu) -> None:
+    with pytest.raises(UserError, match=r"cannot train \(its gradient differs"):
+        choice_and_warnings(gpu, "fp32")
+
+
+@on(
+    Card(memory_bytes=ALL_BYTES, has_values=False),
+    Card(memory_bytes=ALL_BYTES, has_values=False, has_fused_attention=False),
+)
+@in_own_process
+def test_the_estimate_is_close_to_the_memory_that_a_step_uses(gpu: Gpu) -> None:
+    most = 1.2 if gpu.card.has_fused_attention else 1.4  # the estimate allows for torch's least frugal attention
+    settings = {"model.num_layers": 6, "inner.step_sequences": 4}
+    for free_gib, precision in ((9.0, Precision(torch.bfloat16, int8=True)), (1.7, Precision(torch.float16))):
+        found = count(Row("100m", CardModel(1, 1, free_gib), precision, settings), gpu.recorder)
+        assert 0.97 < found["forecast_bytes"] / found["peak_bytes"] < most, found
+
+
+@on(Card(memory_bytes=ALL_BYTES, has_values=False))
+@in_own_process
+def test_a_peer_gives_up_the_cheapest_thing_first(gpu: Gpu) -> None:
+    def savings(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:
+        gpu.meter.foreign_bytes = ALL_BYTES - int(gibibytes * 2**30)
+        estimate = MemoryEstimate(planned_run("1b"), ALL_BYTES, gpu.device, precision=Precision(dtype))
+        return estimate.cheapest_savings(None).names(has_adapters=False)
+
+    assert savings(40) == []
+    assert savings(22.5) == savings(17) == ["8-bit optimizer state"]
+    assert savings(13) == savings(7.5, torch.float16) == ["8-bit optimizer state", "activation checkpointing"]
+    assert savings(7.5) == ["8-bit optimizer state", "activation checkpointing", "16-bit weights"]

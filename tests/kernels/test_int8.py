@@ -1,0 +1,105 @@
+"""Matrix products in int8, natively and in torch."""
+
+import itertools
+import math
+from collections.abc import Iterator
+
+import pytest
+import torch
+from torch import Tensor
+
+from kernels import int8
+
+CPU = torch.device("cpu")
+needs_native = pytest.mark.skipif(int8._library() is None, reason="the int8 kernel needs an x86 CPU with AVX2, and gcc")
+
+
+@pytest.fixture(params=[pytest.param("native", marks=needs_native), "torch"])
+def _either(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "torch":
+        monkeypatch.setattr(int8, "_library", lambda: None)
+
+
+@pytest.fixture
+def _new_choice() -> Iterator[None]:
+    int8._cpu_product.cache_clear()
+    yield
+    int8._cpu_product.cache_clear()
+
+
+def random(*shape: int, seed: int = 0) -> Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def error(found: Tensor, exact: Tensor) -> float:
+    return float((found - exact).norm() / exact.norm())
+
+
+def three_products(x: Tensor, weight: Tensor, grad: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    rows, weights = int8.rounded(x), int8.rounded(weight)
+    return int8.times_transposed(rows, weights, dtype=x.dtype), int8.times(grad, weights), int8.times(grad.T, rows)
+
+
+@pytest.mark.usefixtures("_either")
+@pytest.mark.parametrize(("tokens", "width", "outputs"), [(101, 128, 192), (1, 64, 64), (30, 48, 20), (9, 7, 64)])
+def test_all_three_products_are_close_to_those_in_fp32(tokens: int, width: int, outputs: int) -> None:
+    x, weight, grad = random(tokens, width), random(outputs, width, seed=1), 1e-9 * random(tokens, outputs, seed=2)
+    for found, exact in zip(three_products(x, weight, grad), (x @ weight.T, grad @ weight, grad.T @ x), strict=True):
+        assert error(found, exact) < 0.015
+
+
+@needs_native
+@pytest.mark.usefixtures("six_threads")
+def test_the_native_kernels_agree_with_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    arguments = random(203, 192), random(448, 192, seed=1), random(203, 448, seed=2)
+    native = three_products(*arguments)
+    monkeypatch.setattr(int8, "_library", lambda: None)
+    for found, expected in zip(native, three_products(*arguments), strict=True):
+        assert error(found, expected) < 5e-4, "only a few values may be rounded in the other direction"
+
+
+@needs_native
+@pytest.mark.usefixtures("six_threads")
+@pytest.mark.parametrize(("rows", "inner", "width"), [(1, 1, 1), (5, 513, 72), (197, 1100, 64)])
+def test_the_native_product_is_exact_in_every_layout(rows: int, inner: int, width: int) -> None:
+    a, b = ((100 * random(*shape)).clamp(-127, 127).to(torch.int8) for shape in ((rows, inner), (inner, width)))
+    for left, right in itertools.product((a, a.T.contiguous().T), (b, b.T.contiguous().T)):
+        assert torch.equal(int8._multiply_natively(left, right), a.int() @ b.int())
+
+
+@pytest.mark.usefixtures("_either")
+def test_an_outlier_channel_leaves_the_others_enough_bits() -> None:
+    """Without the rotation, the error would be 0.45."""
+    x = random(50, 256)
+    x[:, 3] = 200.0
+    assert error(int8.restored(int8.rounded(x))[:, 64:], x[:, 64:]) < 0.07
+
+
+@pytest.mark.usefixtures("_either")
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+def test_values_that_are_not_finite_stay_so_and_zeros_stay_zero(value: float) -> None:
+    """Otherwise a diverged peer, or an overflow in fp16, would go unnoticed."""
+    x, weight, grad = torch.zeros(3, 8, 64).unbind()
+    weight = random(64, 64)
+    assert not any(each.any() for each in three_products(x, weight, grad))
+    x[2, 5] = grad[2, 5] = value
+    assert not any(each.isfinite().all() for each in three_products(x, weight, grad))
+
+
+def saturating(a: Tensor, b: Tensor) -> Tensor:
+    """What oneDNN does with AVX2: each sum of two products has 16 bits."""
+    products = (a.int() + 128)[:, :, None] * b.int()
+    pairs = (products[:, ::2] + products[:, 1::2]).clamp(-(2**15), 2**15 - 1)
+    return (pairs.sum(dim=1) - 128 * b.int().sum(dim=0)).int()
+
+
+def test_sums_that_saturate_are_noticed() -> None:
+    assert int8.has_exact_sums(CPU)
+    assert not int8.has_exact_sums(CPU, saturating)
+
+
+@needs_native
+@pytest.mark.usefixtures("_new_choice")
+def test_a_cpu_on_which_torch_saturates_uses_our_product(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "_int_mm", saturating)
+    assert int8.has_exact_sums(CPU)

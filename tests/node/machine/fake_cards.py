@@ -1,0 +1,98 @@
+"""GPUs that answer torch's questions about their names and memory. They compute nothing."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import torch
+
+GIB = 1 << 30
+
+
+@dataclass
+class Card:
+    """One GPU. `taken_bytes` are used by other programs."""
+
+    name: str = "large"
+    total_memory: int = 80 * GIB
+    taken_bytes: int = 0
+    has_bf16: bool = True
+    fraction: float = 1.0
+
+
+class Cards:
+    """Stands for a module such as `torch.cuda`."""
+
+    def __init__(self, cards: tuple[Card, ...]) -> None:
+        self._cards = cards
+        self._current = 0
+        self.num_releases = 0
+
+    def get_device_properties(self, device: torch.device | str) -> Card:
+        index = torch.device(device).index
+        return self._cards[self._current if index is None else index]
+
+    def mem_get_info(self, device: torch.device) -> tuple[int, int]:
+        card = self.get_device_properties(device)
+        if card.taken_bytes >= card.total_memory:
+            raise RuntimeError("CUDA error: out of memory")
+        return card.total_memory - card.taken_bytes, card.total_memory
+
+    def memory_reserved(self, device: torch.device) -> int:
+        return 0
+
+    memory_allocated = memory_reserved
+
+    def set_device(self, device: torch.device | str) -> None:
+        self._current = torch.device(device).index or 0
+
+    @contextlib.contextmanager
+    def device(self, device: torch.device) -> Iterator[None]:
+        before = self._current
+        self.set_device(device)
+        yield
+        self._current = before
+
+    def is_bf16_supported(self, including_emulation: bool) -> bool:
+        return self._cards[self._current].has_bf16
+
+    def set_per_process_memory_fraction(self, fraction: float, device: torch.device) -> None:
+        self.get_device_properties(device).fraction = fraction
+
+    def empty_cache(self) -> None:
+        self.num_releases += 1
+
+
+def plug_in(monkeypatch: pytest.MonkeyPatch, *cards: Card, kind: str = "cuda") -> Cards:
+    """Let this machine have these GPUs."""
+    module = Cards(cards)
+    monkeypatch.setattr(torch, "get_device_module", lambda device: module)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device(kind))
+    monkeypatch.setattr(torch.accelerator, "device_count", lambda: len(cards))
+    monkeypatch.setattr(torch, "set_float32_matmul_precision", lambda precision: None)
+    monkeypatch.setattr("node.peer.options.has_fused_attention", lambda device, dtype: True)
+    monkeypatch.setattr("platform.release", lambda: "6.8.0-generic")
+    return module
+
+
+def refuse_tensors(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
+    """Let every copy to a GPU run out of memory; returns a list to which the GPU of each attempt is added."""
+    attempts: list[torch.device] = []
+    real_to, real_zeros = torch.Tensor.to, torch.zeros
+
+    def to(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+        if args and isinstance(args[0], torch.device) and args[0].type == "cuda":
+            attempts.append(args[0])
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return real_to(tensor, *args, **kwargs)
+
+    def zeros(*args: Any, **kwargs: Any) -> torch.Tensor:
+        if str(kwargs.get("device")).startswith("cuda"):
+            raise RuntimeError("CUDA error: out of memory")
+        return real_zeros(*args, **kwargs)
+
+    monkeypatch.setattr(torch.Tensor, "to", to)
+    monkeypatch.setattr(torch, "zeros", zeros)
+    return attempts

@@ -1,0 +1,213 @@
+"""Peers whose memory runs out, or is taken by another program."""
+
+import asyncio
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from model.optim import InnerOptimizer
+from node.limits import own_pause
+from node.machine.home import Home
+from node.peer import training
+from node.peer.memory_budget import FORGET_FAILURE_S, MAX_FAILURES, MEASURE_AGAIN_S, RETRY_AFTER_S, MemoryBudget
+from node.peer.options import PeerOptions
+from node.peer.whole_model import WholeModel
+from node.pipeline.worker import StageWorker
+from node.training.memory_estimate import MemoryEstimate
+from node.training.training_state import TrainingState
+from protocol.errors import OutOfMemoryError, first_leaf
+from tests.node.machine.fake_cards import GIB
+from tests.node.runs import Run, changed, tiny_run
+from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm
+from tests.protocol.samples import virtual
+
+
+class Memory:
+    """Lets the estimates treat the CPU as a GPU with its own memory, and records the estimate of each training."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.free_bytes = GIB
+        self.planned_bytes: list[int] = []
+        self._monkeypatch = monkeypatch
+        for module in ("node.training.memory_estimate", "node.peer.memory_budget"):
+            monkeypatch.setattr(f"{module}.has_own_memory", lambda device: True)
+        monkeypatch.setattr("node.peer.memory_budget.total_bytes", lambda device: GIB)
+        monkeypatch.setattr("node.training.memory_estimate.free_on", lambda device, main_bytes: self.free_bytes)
+        monkeypatch.setattr("node.peer.memory_budget.allowed_gpu_bytes", lambda device: self.free_bytes)
+        choose_recipe = vars(training)["choose_recipe"]
+
+        def choose(options: PeerOptions, estimate: MemoryEstimate, **others: Any) -> Any:
+            self.planned_bytes.append(estimate.bytes_for_steps())
+            return choose_recipe(options, estimate, **others)
+
+        monkeypatch.setattr(training, "choose_recipe", choose)
+
+    def runs_out(self, owner: type, name: str, *, when: Callable[[], bool] | None = None) -> list[weakref.ref[Any]]:
+        """Let a method fail, by default once; returns a list to which its object is added at each failure."""
+        method = getattr(owner, name)
+        failed: list[weakref.ref[Any]] = []
+
+        def failing(this: Any, *args: Any, **kwargs: Any) -> Any:
+            if when() if when else not failed:
+                failed.append(weakref.ref(this))
+                raise torch.OutOfMemoryError("CUDA out of memory.\nSee the documentation")
+            return method(this, *args, **kwargs)
+
+        self._monkeypatch.setattr(owner, name, failing)
+        return failed
+
+
+@pytest.fixture
+def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
+    return Memory(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (WholeModel, "__init__"),
+        (InnerOptimizer, "step"),
+        (TrainingState, "end_round"),
+        (TrainingState, "checkpoint"),
+        (TrainingState, "keep_better_result"),
+    ],
+)
+@virtual
+async def test_a_peer_finishes_the_run_wherever_memory_runs_out(
+    run: Run, tmp_path: Path, memory: Memory, caplog: pytest.LogCaptureFixture, owner: type, name: str
+) -> None:
+    failed = memory.runs_out(owner, name)
+    swarm = VirtualSwarm(run, tmp_path)
+    async with asyncio.timeout(300):
+        assert (await swarm.live("a")).finished
+    assert len(swarm.events("a", "finished")) == 1
+    assert memory.planned_bytes == [GIB, int(0.8 * GIB)]
+    assert failed[0]() is None, "the first model is deleted"
+    assert caplog.messages == [
+        "memory ran out (CUDA out of memory.); this peer continues from its checkpoint with less memory"
+    ]
+
+
+@pytest.mark.parametrize("name", ["infer", "loss", "backward", "commit"])
+@virtual
+async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(
+    run: Run, tmp_path: Path, memory: Memory, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=0, model__num_layers=2, pipeline__stages=2), tmp_path)
+    async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", "b", step_s=0.2)
+        await swarm.until("a", "iteration", complete=True)
+        memory.runs_out(StageWorker, name)
+        while len(memory.planned_bytes) < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        swarm.recorded["a"].clear()
+        await swarm.until("a", "iteration", complete=True)
+        await swarm.until("a", "iteration", complete=True, number=swarm.peers["a"].progress.iteration + 2)
+        swarm.stop()
+    assert memory.planned_bytes[2] == int(0.8 * GIB)
+    assert len(caplog.messages) == 1
+
+
+@virtual
+async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
+    tmp_path: Path, memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.peer.peer.FORGET_FAILURE_S", 20.0)
+    run = tiny_run(tmp_path / "run", sync__total_rounds=0, model__num_layers=4, inner__sequence_tokens=64)
+    memory.free_bytes = int(1.11 * MemoryEstimate(run[0].manifest).least_bytes())
+    swarm = VirtualSwarm(run, tmp_path)
+    async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", step_s=2.0)
+        await asyncio.sleep(50.0)
+        assert len(memory.planned_bytes) == 1
+        memory.free_bytes = GIB
+        await asyncio.sleep(80.0)
+        swarm.stop()
+    assert [bool(event["savings"]) for event in swarm.events("a", "training")] == [True, False]
+
+
+@virtual
+async def test_a_peer_that_never_trains_ends_with_one_line(run: Run, tmp_path: Path, memory: Memory) -> None:
+    failed = memory.runs_out(InnerOptimizer, "step", when=lambda: True)
+    with pytest.raises(ExceptionGroup) as caught:
+        await VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path).live("a")
+    assert isinstance(error := first_leaf(caught.value), OutOfMemoryError)
+    assert "\n" not in str(error)
+    assert len(failed) == MAX_FAILURES
+
+
+@virtual
+async def test_a_peer_that_has_trained_keeps_trying_slowly(run: Run, tmp_path: Path, memory: Memory) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
+    async with asyncio.timeout(3000), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", micro_batch_size=2)
+        await swarm.until("a", "step")
+        failed = memory.runs_out(InnerOptimizer, "step", when=lambda: len(failed) <= MAX_FAILURES)
+        await asyncio.sleep(2.5 * RETRY_AFTER_S)
+        assert len(failed) == 4
+        swarm.recorded["a"].clear()
+        await swarm.until("a", "step")
+        swarm.stop()
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+@virtual
+async def test_a_peer_waits_for_a_full_gpu_and_can_be_stopped_meanwhile(
+    run: Run, tmp_path: Path, memory: Memory, stages: int
+) -> None:
+    swarm = VirtualSwarm(
+        changed(run, sync__total_rounds=0, model__num_layers=stages, pipeline__stages=stages), tmp_path
+    )
+    memory.free_bytes = 0
+    async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", "b")
+        await asyncio.sleep(2 * MEASURE_AGAIN_S)
+        (pause,) = swarm.events("a", "paused")
+        assert "too little memory is free" in pause["why"]
+        swarm.stop("b")
+        await asyncio.sleep(2.0)
+        assert "b" in swarm.summaries
+        memory.free_bytes = GIB
+        await swarm.until("a", "training")
+        swarm.stop()
+    assert (swarm.summaries["a"].stage is None) == (stages == 1)
+
+
+@virtual
+async def test_free_memory_is_measured_again_after_a_pause(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
+    swarm.with_limits = {"a"}
+    home = Home.at(swarm.folder("a"))
+    async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a")
+        await swarm.until("a", "step")
+        own_pause.pause(home.pause)
+        await swarm.until("a", "paused", reason="owner")
+        monkeypatch.setattr("node.peer.options.memory_for_training", lambda limit_bytes: -GIB)
+        home.pause.unlink()
+        await swarm.until("a", "paused", reason="load")
+        swarm.stop()
+
+
+@virtual
+async def test_failures_are_forgotten_and_a_micro_batch_size_that_no_longer_fits_is_dropped(
+    run: Run, memory: Memory
+) -> None:
+    options = PeerOptions(micro_batch_size=2, precision="fp32")
+    budget = MemoryBudget(run[0].manifest, options, VirtualCompute(seconds_per_call=0.0))
+    for tokens in (1, 2):
+        budget.count_failure("memory ran out", tokens=tokens)
+    assert await budget.pause() is None
+    assert budget.estimate.usable_share == pytest.approx(0.64)
+    await asyncio.sleep(FORGET_FAILURE_S + 1)
+    await budget.pause()
+    assert budget.estimate.usable_share == 1.0
+    assert budget.options(has_trained=True).micro_batch_size == 2
+    memory.free_bytes = 1000
+    assert budget.options(has_trained=True).micro_batch_size == 0
