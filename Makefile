@@ -24,7 +24,7 @@ SHOW_LOG = { cat $(LOG); echo "The installation failed. pip's output is above, a
 	  { echo "llm-node needs Python 3.11 or newer, but $(PYTHON) is `$(PYTHON) --version`; name another: make PYTHON=python3.11"; exit 1; }
 	@echo "Installing into .venv: a minute if pip has the packages in its cache, a few minutes if it must download them"
 	@$(PYTHON) -m venv .venv
-	@$(INSTALL) '.[status]' || { echo "That failed; trying without \`llm-node status\`, which needs a C compiler and GMP"; \
+	@$(INSTALL) '.[status]' || { echo "That failed; trying without py-libp2p, which is optional and needs a C compiler and GMP"; \
 	  install_quietly . || $(SHOW_LOG); }
 	@touch $@
 
@@ -54,7 +54,7 @@ check: .venv/testing           ## code style, types, and imports between package
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
-NAMES ?= attack churn compression data epochs gpu_step limits partial pipeline precision scale schedule speedup sync training utilisation web
+NAMES ?= attack churn compression data epochs gpu_step library limits partial pipeline precision scale schedule speedup sync training utilisation web
 bench: .venv/testing           ## the benchmarks, or some: make bench NAMES="sync scale"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 

@@ -13,7 +13,7 @@ So one exchange moves our weights by at most CLIP_FACTOR · s, and partners that
 partners are far away, none is refused for its distance: after a partition, the two halves are far from each other.
 
 A slow peer trains little, so the updates of faster trusted peers exceed its limit. They are accepted fully if they do not raise
-our loss on a short text (`Slice.apply`). Stages of a pipeline cannot measure a loss, so the limits always apply.
+our loss on a short text (partner_checks.py). Stages of a pipeline cannot measure a loss, so the limits always apply.
 
 All this also holds for partners with a public invitation, but a loss check never lifts their limits. They must pass it
 in addition (averaging/public_partners.py).
@@ -75,6 +75,9 @@ class Verdict:
     weight: float
 
 
+REFUSED = Verdict(kind="refused", weight=0.0)
+
+
 class Admission:
     """The history of one peer's exchanges of one slice."""
 
@@ -117,7 +120,7 @@ class Admission:
         """
         if not distance < math.inf:
             self._far_in_a_row.append((peer, WEAK_EVIDENCE))
-            return Verdict(kind="refused", weight=0.0)
+            return REFUSED
         usual = self.limit(own)
         limit = max(usual, proven)
         if own > 0.0:  # rounds without training do not count
@@ -129,7 +132,7 @@ class Admission:
         is_far = distance > REFUSE_FACTOR * limit and not proven
         self._meetings.append((peer, is_far))
         if is_far and self._are_others_near(peer):
-            return Verdict(kind="refused", weight=0.0)
+            return REFUSED
         scale = min(1.0, limit / distance) if distance > 0.0 else 1.0
         trust = 1.0 if proven else self._trust(peer)
         weight = scale * (NEWCOMER_WEIGHT + (1.0 - NEWCOMER_WEIGHT) * trust)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor, nn
@@ -10,7 +11,37 @@ from torch import Tensor, nn
 from kernels.huge_pages import in_huge_pages
 
 
-class FlatParameters:
+class FlatWeights:
+    """One vector θ that has the values of several tensors, one after the other.
+
+    Args:
+        shapes: of the tensors, by name.
+        num_buffer_values: this many values at the end of θ are not learnt by gradients, such as BatchNorm's statistics.
+    """
+
+    def __init__(self, shapes: Mapping[str, torch.Size], theta: Tensor, *, num_buffer_values: int = 0) -> None:
+        self.shapes = shapes
+        self.theta = theta
+        self.num_buffer_values = num_buffer_values
+
+    def views(self, flat: Tensor) -> dict[str, Tensor]:
+        """The parameters by name as views of any vector that is laid out like θ.
+
+        Raises:
+            RuntimeError: `flat` has another length.
+        """
+        pieces = torch.split(flat, [shape.numel() for shape in self.shapes.values()])
+        return {name: piece.view(shape) for (name, shape), piece in zip(self.shapes.items(), pieces, strict=True)}
+
+    def names_in(self, span: slice) -> list[str]:
+        """The names of the parameters that have values in θ[span]."""
+        begin, end, _ = span.indices(self.theta.numel())
+        ends = itertools.accumulate(shape.numel() for shape in self.shapes.values())
+        places = zip(self.shapes, itertools.pairwise([0, *ends]), strict=True)
+        return [name for name, (first, last) in places if first < end and begin < last]
+
+
+class FlatParameters(FlatWeights):
     """All trained parameters of a module as one contiguous vector θ.
 
     The parameters become views of θ. So the optimizer writes into θ, and adding a correction to θ changes the model at
@@ -32,10 +63,10 @@ class FlatParameters:
         if len(kinds) > 1:
             raise ValueError("parameters must have one type and be on one device")
         self._parameters = parameters
-        self._shapes = {name: parameter.shape for name, parameter in parameters.items()}
-        numel = sum(shape.numel() for shape in self._shapes.values())
+        shapes = {name: parameter.shape for name, parameter in parameters.items()}
+        numel = sum(shape.numel() for shape in shapes.values())
         device, dtype = kinds.pop()
-        self.theta = in_huge_pages(torch.empty(numel, device=device, dtype=dtype))
+        super().__init__(shapes, in_huge_pages(torch.empty(numel, device=device, dtype=dtype)))
         for name, view in self.views(self.theta).items():
             view.copy_(parameters[name].detach())
             parameters[name].data = view
@@ -46,19 +77,3 @@ class FlatParameters:
         for name, view in self.views(vector).items():
             self._parameters[name].grad = view
         return vector
-
-    def views(self, flat: Tensor) -> dict[str, Tensor]:
-        """The parameters by name as views of any vector that is laid out like θ.
-
-        Raises:
-            RuntimeError: `flat` has another length.
-        """
-        pieces = torch.split(flat, [shape.numel() for shape in self._shapes.values()])
-        return {name: piece.view(shape) for (name, shape), piece in zip(self._shapes.items(), pieces, strict=True)}
-
-    def names_in(self, span: slice) -> list[str]:
-        """The names of the parameters that have values in θ[span]."""
-        begin, end, _ = span.indices(self.theta.numel())
-        ends = itertools.accumulate(shape.numel() for shape in self._shapes.values())
-        places = zip(self._shapes, itertools.pairwise([0, *ends]), strict=True)
-        return [name for name, (first, last) in places if first < end and begin < last]

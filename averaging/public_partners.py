@@ -17,6 +17,8 @@ from typing import Any
 
 from protocol.identity import PeerId
 
+MAX_PUBLIC_SHARE = 0.5
+"""All public partners of a round together have at most this share of the mean."""
 PROBATION_ROUNDS = 3
 MAX_PROBATION_ROUNDS = 48
 MIN_CHECK_SHARE = 0.1

@@ -43,6 +43,7 @@ class Replica:
 
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; changed in place.
+        num_buffer_values: this many values at the end of θ get no outer momentum, which could make a variance negative.
         loss: returns the loss on a short text if θ[span] were replaced by the given values; None if it cannot be measured.
     """
 
@@ -51,12 +52,14 @@ class Replica:
         theta: Tensor,
         *,
         num_slices: int = 1,
+        num_buffer_values: int = 0,
         loss: Callable[[slice, Tensor], float | None] = lambda span, values: None,
     ) -> None:
         self.theta = theta
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """Each slice as it was after its last turn; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize()
+        self._num_learnt = theta.numel() - num_buffer_values
         self._spans = slice_spans(theta.numel(), num_slices)
         self.slices = [
             Slice(
@@ -92,7 +95,7 @@ class Replica:
         """
         number = round % len(self.slices)
         current = self.slices[number]
-        current.take_momentum_step()
+        current.take_momentum_step(num_values=max(0, self._num_learnt - self._spans[number].start))
         update = current.pack(round=round, tokens=0 if current.is_behind else self._tokens[number])
         self._tokens[number] = 0
         return update

@@ -1,7 +1,7 @@
-"""The status document. The page, `/api/v1/status`, `/metrics` and the stream `/llm-node/status/4` all show its content.
+"""The status document. The page, `/api/v1/status`, `/metrics` and the stream `/llm-node/status/5` all show its content.
 
 bootstrap/summary.py builds the document, and `parse_document` checks a document from another peer. Both use the same
-strict schema. An example of a program that reads it is node/swarm/light_client.py. All lists have a maximum length, so
+strict schema. An example of a program that reads it is node/swarm/fetch.py. All lists have a maximum length, so
 that the document stays below MAX_DOCUMENT_BYTES in a very large swarm. Peers choose their own names, which are shown in
 browsers and terminals, so characters that are not printable are replaced.
 """
@@ -15,13 +15,14 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from bootstrap.store import ValRound
 from protocol.errors import DeadlineError, ProtocolError
+from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
 from protocol.link import PREFIX, Link
 from protocol.records import ExchangeOutcome, Loss, PauseReason
 from protocol.transport import Stream, Transport
 from protocol.wire import Hash, PeerIdText, read_frame, write_frame
 
-STATUS_PROTOCOL = "/llm-node/status/4"
+STATUS_PROTOCOL = "/llm-node/status/5"
 MAX_DOCUMENT_BYTES = 2 << 20
 MAX_PEERS = 500
 """Largest number of peers in the list. The totals include all peers."""
@@ -41,11 +42,6 @@ PeerState = Literal["joining", "training", "paused", "leaving", "serving", "sile
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`."""
 Reason = Literal[PauseReason, "silent", "refused", "probation", "behind", "connection", "duty", "throttled", "slow"]
 """Why a peer adds less than the others. bootstrap/reasons.py has a sentence for each."""
-
-
-def printable(text: str) -> str:
-    """Replace all characters that are not printable (controls, escapes, bidirectional marks) by ·."""
-    return text if text.isprintable() else "".join(char if char.isprintable() else "·" for char in text)
 
 
 def _printable_lines(text: str) -> str:
@@ -87,6 +83,12 @@ class RunStatus(_Strict):
     round_s: Seconds
     is_open: bool
     """Whether strangers can join."""
+    is_custom: bool
+    """Whether the peers train the organiser's own model in a script. Otherwise losses are in nats per token."""
+    unit: ShortText
+    """What all fields with `tokens` in their name count, in the plural."""
+    has_loss: bool
+    """Whether the peers measure a held-out loss."""
 
 
 class StageStatus(_Strict):
@@ -121,9 +123,9 @@ class SwarmStatus(_Strict):
     tokens_per_s: Rate
     tokens: Count
     train_loss: Loss | None
-    """Median over the training peers, nats per token."""
+    """Median over the training peers."""
     val_loss: Loss | None
-    """Mean over peers at the newest round that at least half of them have measured, nats per token."""
+    """Mean over peers at the newest round that at least half of them have measured."""
     val_round: Count | None
     exchanges_ok: Count
     exchanges_failed: Count

@@ -1,6 +1,7 @@
 """The status document as Prometheus metrics.
 
 The labels are peer ids and not names, because a peer could otherwise create any number of time series by changing its name.
+The names of the metrics are the same in every run. What `tokens` counts is in the label `unit` of `llm_node_run_info`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,11 +17,11 @@ _SWARM_GAUGES = {
     "paused": "Trainers that their owners' limits have paused",
     "epochs": "How often the trusted peers have used the data",
     "run_left_s": "Seconds of training until the run ends",
-    "train_loss": "Median training loss in nats per token",
+    "train_loss": "Median training loss{loss_unit}",
     "round": "Round that half of the trainers have reached",
-    "tokens_per_s": "Tokens trained per second by all live peers",
-    "val_loss": "Mean validation loss in nats per token at the newest measured round",
-    "tokens": "Tokens trained in this run",
+    "tokens_per_s": "{Unit} trained per second by all live peers",
+    "val_loss": "Mean validation loss{loss_unit} at the newest measured round",
+    "tokens": "{Unit} trained in this run",
     "exchanges_ok": "Averages since the present peers started; both partners count each",
     "exchanges_failed": "Exchanges without an average since the present peers started",
     "sent_bytes": "Payload bytes sent since the present peers started",
@@ -32,9 +33,9 @@ _STAGE_GAUGES = {
 }
 _PEER_GAUGES = {
     "round": "Round the peer is in",
-    "tokens_per_s": "Tokens trained per second",
-    "train_loss": "Training loss in nats per token",
-    "val_loss": "Validation loss in nats per token",
+    "tokens_per_s": "{Unit} trained per second",
+    "train_loss": "Training loss{loss_unit}",
+    "val_loss": "Validation loss{loss_unit}",
     "age_s": "Seconds since the peer's newest record arrived",
 }
 
@@ -55,19 +56,20 @@ class _DocumentCollector(Collector):
         run = document["run"]
         swarm = document["swarm"]
         peers = document["peers"]
-        info = GaugeMetricFamily("llm_node_run_info", "The run", labels=["run", "name", "partners"])
-        info.add_metric([run["id"], run["name"], run["partners"]], 1)
+        info = GaugeMetricFamily("llm_node_run_info", "The run", labels=["run", "name", "partners", "unit"])
+        info.add_metric([run["id"], run["name"], run["partners"], run["unit"]], 1)
         yield info
+        words = {"Unit": run["unit"].capitalize(), "loss_unit": "" if run["is_custom"] else " in nats per token"}
         for field, text in _SWARM_GAUGES.items():
             if swarm[field] is not None:
-                yield GaugeMetricFamily(f"llm_node_swarm_{field}", text, value=swarm[field])
+                yield GaugeMetricFamily(f"llm_node_swarm_{field}", text.format_map(words), value=swarm[field])
         for field, text in _STAGE_GAUGES.items():
             family = GaugeMetricFamily(f"llm_node_stage_{field}", text, labels=["stage"])
             for stage in document["stages"]:
                 family.add_metric([str(stage["stage"])], stage[field])
             yield family
         for field, text in _PEER_GAUGES.items():
-            family = GaugeMetricFamily(f"llm_node_peer_{field}", text, labels=["peer", "role"])
+            family = GaugeMetricFamily(f"llm_node_peer_{field}", text.format_map(words), labels=["peer", "role"])
             for peer in peers:
                 if peer[field] is not None:
                     family.add_metric([peer["peer"], peer["role"]], peer[field])

@@ -14,7 +14,7 @@ MIN_WINDOW, NUM_WINDOWS = 3, 20
 
 
 class RoundLoss(NamedTuple):
-    """The held-out loss after a number of rounds, in nats per token."""
+    """The held-out loss after a number of rounds."""
 
     round: int
     loss: float
@@ -29,9 +29,12 @@ def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Seque
     """
     found = []
     if (best := best_before_rise(losses)) is not None:
+        # The organiser's node cannot measure the loss of a custom model, so it does not know the best checkpoint.
+        lowest = f"{best.loss:.4g}" if manifest.custom else f"{best.loss:.3f}"
+        keeps_best = "" if manifest.custom else ", which keeps the best checkpoint"
         found.append(
-            f"The held-out loss has begun to rise; it was lowest in round {best.round}, at {best.loss:.3f}. The model may "
-            "be overfitting. The organiser can end the run with `llm-node finish`, which keeps the best checkpoint."
+            f"The held-out loss has begun to rise; it was lowest in round {best.round}, at {lowest}. The model may "
+            f"be overfitting. The organiser can end the run with `llm-node finish`{keeps_best}."
         )
     if manifest.sync.total_tokens and training and not any(record.is_trusted for record in training):
         found.append(
@@ -53,6 +56,6 @@ def best_before_rise(losses: Sequence[RoundLoss]) -> RoundLoss | None:
         return None
     best = medians.index(min(medians))
     halfway = (best + len(medians) - 1) // 2
-    if medians[-1] <= max((1.0 + MIN_RISE) * medians[best], medians[halfway]):
+    if medians[-1] <= max(medians[best] + MIN_RISE * abs(medians[best]), medians[halfway]):
         return None
     return min(windows[best], key=lambda each: each.loss)

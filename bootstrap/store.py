@@ -78,7 +78,7 @@ class StoredExchange(NamedTuple):
 
 
 class ValRound(NamedTuple):
-    """Validation losses of one round over peers, nats per token."""
+    """Validation losses of one round over peers."""
 
     round: Round
     mean: Loss

@@ -2,7 +2,8 @@
 
 Peers may publish false numbers. To limit the effect, the swarm's round is the one that half of the training peers have
 reached. The validation curve leaves out rounds far ahead of it, and losses far above that of a uniform guess
-(ln vocab_size), which also cause a warning. Public peers count for the round and the losses only if no trusted peer does. All
+(ln vocab_size), which also cause a warning; a custom model has no such limit.
+Public peers count for the round and the losses only if no trusted peer does. All
 other numbers are shown as published, beside the name of the peer.
 """
 
@@ -116,12 +117,15 @@ def _run(manifest: Manifest, total_rounds: int) -> RunStatus:
         name=manifest.name,
         organiser=manifest.organiser,
         partners="all" if manifest.sync.partners == "all" else str(manifest.num_partners),
-        data=manifest.data.kind,
-        parameters=manifest.model.num_parameters,
+        data="local" if manifest.custom else manifest.data.kind,
+        parameters=manifest.num_parameters,
         total_rounds=total_rounds,
         epochs=manifest.num_epochs,
         round_s=manifest.sync.round_s,
         is_open=manifest.is_open,
+        is_custom=manifest.custom is not None,
+        unit=manifest.unit,
+        has_loss=manifest.custom is None or manifest.custom.has_loss,
     )
 
 
@@ -183,7 +187,7 @@ def _clock(run: RunStatus, swarm_round: int, round_left_s: float | None) -> _Swa
 
 def _with_tokens(clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord]) -> _SwarmTime:
     """Add the epochs. If the run has a length in tokens, the speed of the trusted peers gives the time left."""
-    clock = clock._replace(epochs=ledger.epochs if manifest.data.train_tokens else None)
+    clock = clock._replace(epochs=ledger.epochs if manifest.train_tokens else None)
     if not manifest.sync.total_tokens:
         return clock
     clock = clock._replace(done_share=max(ledger.used_share, clock.done_share or 0.0))
@@ -259,7 +263,7 @@ def _newest_common(points: list[ValRound], num_training: int) -> ValRound | None
 
 def _credible_loss(manifest: Manifest) -> float:
     # An untrained model guesses uniformly, with a loss of ln(vocab_size). A bad start may double it, but not more.
-    return 2.0 * math.log(manifest.model.vocab_size)
+    return 2.0 * manifest.guessing_loss
 
 
 def _exchanges(stored: list[StoredExchange], latest: Mapping[PeerId, SeenRecord]) -> list[ExchangeStatus]:

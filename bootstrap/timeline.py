@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from bootstrap.document import MAX_MARKS, MAX_POINTS, Curve, CurveMark, CurvePoint, display_name
 from bootstrap.store import SeenRecord
 from protocol.directory import GONE_AFTER_S
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import PeerId
 
 SAVE_EVERY_S = 60.0
@@ -66,7 +66,7 @@ class Timeline:
             number = last + 1
             stride = 1 << (number // (MAX_POINTS - 1)).bit_length()
             self._state.points = {key: point for key, point in points.items() if key % stride == 0}
-            numbers = [round(swarm[name], 4) if swarm[name] else swarm[name] for name in CurvePoint._fields[1:]]
+            numbers: list[Any] = [swarm[name] and _rounded(swarm[name]) for name in CurvePoint._fields[1:]]
             self._state.points[number] = CurvePoint(round(now_s, 1), *numbers)
         if abs(now_s - self._saved_at_s) >= SAVE_EVERY_S:
             self._saved_at_s = now_s
@@ -102,6 +102,11 @@ class Timeline:
         if self._path is not None and (self._state.points or self._state.changes):
             with contextlib.suppress(OSError):
                 write_atomically(self._path, [self._state.model_dump_json().encode()], is_cache=True)
+
+
+def _rounded(number: float) -> float:
+    """Four decimals, or four digits of a small number. The loss of a custom model may be tiny."""
+    return round(number, 4) if abs(number) >= 1 else float(f"{number:.4g}")
 
 
 def encode_csv(document: Mapping[str, Any]) -> str:

@@ -3,3 +3,7 @@
 Start with lattice.py, the 4-bit format of the weights, and outer_step.py, which averages weights in this format.
 rotated.py is the format of activations and gradients in pipelines. int8.py has the matrix products of training.
 """
+
+from kernels.name_clash import hide_hugging_face_kernels
+
+hide_hugging_face_kernels()

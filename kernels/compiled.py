@@ -22,6 +22,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen
@@ -60,6 +61,7 @@ class _Call(NamedTuple):
 
 _counts: Counter[_Call] = Counter()
 _compiled: dict[_Call, Callable[..., Any]] = {}
+_pinned: ContextVar[dict[_Call, Callable[..., Any]]] = ContextVar("pinned")
 
 
 def compilable(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]:
@@ -76,8 +78,27 @@ def compilable(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]
             return function(*arguments)
         call = _Call(run, tuple(map(_layout, arguments)), torch.get_num_threads())
         _counts[call] += 1
-        result: T = _compiled.get(call, function)(*arguments)
+        result: T = _pinned.get(_compiled).get(call, function)(*arguments)
         return result
+
+    return run
+
+
+def pinned(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]:
+    """`function`, but all its calls use only the versions of `compilable` functions that exist now.
+
+    Activation checkpointing needs this. A version that arrives between the two passes would save other tensors.
+    """
+    if torch.compiler.is_compiling():
+        return function
+    versions = dict(_compiled)
+
+    def run(*arguments: *Arguments) -> T:
+        token = _pinned.set(versions)
+        try:
+            return function(*arguments)
+        finally:
+            _pinned.reset(token)
 
     return run
 

@@ -1,6 +1,6 @@
 """The learning-rate schedule: a linear rise, a plateau, and in the last two fifths of a run a linear fall to a tenth.
 
-All results are shares of the peak learning rate. node/training/schedule.py measures the progress of a run.
+All results are shares of the peak learning rate. node/rounds/schedule.py measures the progress of a run.
 """
 
 _MAX_RISE_SHARE = 0.1

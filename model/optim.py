@@ -11,7 +11,7 @@ The state may have 8 bits per value (model/moments.py), and the weights 16. A st
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -20,7 +20,7 @@ from torch.optim.adamw import adamw
 
 from kernels.outer_step import write_rounded
 from kernels.threads import in_threads
-from model.moments import MEAN, MEAN_SQUARE, MOMENTUM, Moments, State, moment_bytes, pieces_of
+from model.moments import MEAN, MEAN_SQUARE, MOMENTUM, Moments, moment_bytes, pieces_of
 from model.muon import in_batches, orthogonalised
 from model.transformer import trained_parameters
 
@@ -38,11 +38,8 @@ MAX_PARALLEL_BATCHES = 8
 Group = dict[str, Any]
 
 
-class InnerOptimizer:
+class InnerOptimizer(torch.optim.Optimizer):
     """Muon for some parameters and AdamW for all others.
-
-    It has the attributes and methods of torch's optimizers that this project needs. It does not derive from their base
-    class, because the first use of that class loads torch's compiler, which takes 2 seconds and 70 MB.
 
     Args:
         groups: each has the keys `params` and `weight_decay`, and may have `uses_muon`, which is only for matrices.
@@ -54,13 +51,12 @@ class InnerOptimizer:
     def __init__(
         self, groups: Iterable[Group], *, muon_dtype: torch.dtype = torch.float32, state_bits: int = 32
     ) -> None:
-        self.param_groups: list[Group] = [{"lr": 0.0, "smoothing": 1.0, "uses_muon": False} | group for group in groups]
-        self.state: dict[Tensor, State] = {}
+        super().__init__(groups, {"lr": 0.0, "smoothing": 1.0, "uses_muon": False})
         self.muon_dtype = muon_dtype
         self._moments = Moments(self._parameters()[0].device, bits=state_bits)
 
     @torch.no_grad()
-    def step(self) -> None:
+    def step(self) -> None:  # type: ignore[override]
         """Change all parameters that have a gradient."""
         for group in self.param_groups:
             if not (parameters := [parameter for parameter in group["params"] if parameter.grad is not None]):
@@ -72,14 +68,13 @@ class InnerOptimizer:
             else:
                 self._step_adamw(parameters, group)
 
-    def state_dict(self) -> dict[int, State]:
-        """The state of each parameter by its number."""
-        return {i: self.state[p] for i, p in enumerate(self._parameters()) if p in self.state}
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a copy of the "state" that `state_dict` returned, with any `state_bits`. The groups keep their settings.
 
-    def load_state_dict(self, saved: Mapping[int, Mapping[str, Tensor]]) -> None:
-        """Restore a copy of what `state_dict` returned, with any `state_bits`."""
+        The base class would convert the state to the dtype of the parameters, which destroys 8-bit values.
+        """
         parameters = self._parameters()
-        for index, state in saved.items():
+        for index, state in state_dict["state"].items():
             self.state[parameters[index]] = self._moments.converted(state)
 
     def _parameters(self) -> list[Tensor]:

@@ -14,10 +14,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
+from kernels.compiled import pinned
 from model.compiling import LayerCompiler
 from model.layers.attention import Attention, KeyValueCache
-from model.layers.checkpointing import checkpointed
 from model.layers.feed_forward import FeedForward
 from model.layers.loss import head_loss
 from model.layers.norm import RMSNorm
@@ -42,18 +43,26 @@ class DecoderLayer(nn.Module):
 
     def forward(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden` [B, T, W]."""
-
-        def compute(hidden: Tensor) -> Tensor:
+        if not (self.checkpointing and torch.is_grad_enabled()):
             return self._compiler.call(DecoderLayer.compute, self, hidden, tables, cache)
-
-        if self.checkpointing and torch.is_grad_enabled():
-            return checkpointed(compute, hidden, self.parameters())
-        return compute(hidden)
+        # Autocast's cache would keep a 16-bit copy of all weights, and share it with the passes of other threads.
+        device = hidden.device.type
+        with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
+            return self._compiler.call(DecoderLayer.compute_checkpointed, self, hidden, tables, cache)
 
     def compute(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden`, and keep what the backward pass needs."""
         hidden = hidden + self.self_attn(self.input_layernorm(hidden), tables, cache)
         out: Tensor = hidden + self.mlp(self.post_attention_layernorm(hidden))
+        return out
+
+    def compute_checkpointed(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
+        """Transform `hidden`, and let the backward pass compute it again. The layer uses no random numbers.
+
+        This is compiled as a whole, so both passes use the same code even if compiling fails between them.
+        """
+        compute = pinned(self.compute)
+        out: Tensor = checkpoint(compute, hidden, tables, cache, use_reentrant=False, preserve_rng_state=False)
         return out
 
 

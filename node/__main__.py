@@ -78,16 +78,13 @@ class _Warnings(logging.StreamHandler[TextIO]):
 
 def _missing(error: ImportError) -> str:
     """The error message for a package that is missing or was not built for this machine."""
-    from protocol.installation import install_command, repair_remedy
+    from protocol.helpers.install_hints import repair_remedy
 
     what = f"the package {error.name.partition('.')[0]}" if error.name else "a package"
     problem = f"cannot be loaded on this machine ({_one_line(error)})"
     if isinstance(error, ModuleNotFoundError):
         problem = "is missing"
-    remedy = repair_remedy()
-    if error.name and error.name.startswith("libp2p"):
-        remedy = f"install a C compiler and the library GMP, and run: {install_command('libp2p', extra='status')}"
-    return f"llm-node: {what} {problem}; {remedy}"
+    return f"llm-node: {what} {problem}; {repair_remedy()}"
 
 
 def _one_line(error: Exception) -> str:

@@ -65,5 +65,12 @@ def _scaled(number: float, units: tuple[str, ...]) -> str:
 
 
 def loss_text(loss: float | None) -> str:
-    """A loss with three decimals, or a dash if there is none."""
-    return "–" if loss is None else f"{loss:.3f}"
+    """A loss with three decimals, or with three digits if it is very small or large. A dash if there is none."""
+    if loss is None:
+        return "–"
+    return f"{loss:.3f}" if 0.1 <= abs(loss) < 1000 or loss == 0 else f"{loss:.3g}"
+
+
+def speed_text(per_s: float) -> str:
+    """Like `count`, but a small number has one decimal. A custom run may train less than one of its units per second."""
+    return f"{per_s:.1f}" if 0 < per_s < 10 else count(per_s)

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from protocol.errors import ProtocolError, UserError
-from protocol.files import rename_durably, write_atomically
+from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.identity import BlobId
 
 LEAF_BYTES = 1 << 20

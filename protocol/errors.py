@@ -19,6 +19,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from protocol.helpers.safe_text import escaped
+
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
@@ -99,12 +101,6 @@ def first_problem(error: ValidationError, prefix: str, *, remedy: str = "; corre
         message = f"{'.'.join(map(str, problem['loc']))}: {message}"
     more = error.error_count() - 1
     return f"{prefix}: {escaped(message)}" + (f" (and {more} more)" if more else "")
-
-
-def escaped(text: str) -> str:
-    """`text` in at most 300 printable characters. An unknown key may contain line breaks or terminal commands."""
-    text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode("ascii") for char in text)
-    return text if len(text) <= 300 else text[:299] + "…"
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -6,7 +6,7 @@
 
 A lot is one of the equal parts of a shard. A large dataset has one part per shard. A small dataset has more, so that many
 peers can share it, and so that the progress of a run grows in small steps. A block is as many lots as fit into a record.
-All these numbers follow from the manifest. With local data, a lot is only a number of tokens.
+All these numbers follow from the manifest. With local data or a custom model, a lot is only a number of tokens.
 """
 
 import math
@@ -40,10 +40,11 @@ class Lots:
     def of_run(cls, manifest: Manifest) -> Self:
         """An epoch has about BLOCK_LOTS lots or more, and so has a shorter run. But a lot has at least one sequence."""
         total_tokens = manifest.sync.total_tokens
-        num_shards = manifest.data.num_shards
-        epoch_tokens = manifest.data.train_tokens or total_tokens or _LOCAL_EPOCH_TOKENS
+        num_shards = 1 if manifest.custom else manifest.data.num_shards
+        sequence_tokens = 1 if manifest.custom else manifest.inner.sequence_tokens
+        epoch_tokens = manifest.train_tokens or total_tokens or _LOCAL_EPOCH_TOKENS
         num_wanted = BLOCK_LOTS * epoch_tokens // (num_shards * min(epoch_tokens, total_tokens or epoch_tokens))
-        num_sequences = epoch_tokens // (num_shards * manifest.inner.sequence_tokens) - 1
+        num_sequences = epoch_tokens // (num_shards * sequence_tokens) - 1
         num_parts = max(1, min(num_wanted, num_sequences))
         num_per_epoch = num_shards * num_parts
         total = -(-total_tokens * num_per_epoch // epoch_tokens)  # rounded up

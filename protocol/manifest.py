@@ -12,18 +12,19 @@ import hashlib
 import json
 import math
 import tomllib
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self, TypeVar, get_args
 
 import tomlkit
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic.fields import FieldInfo
 from tomlkit.items import Table
 
-from protocol.errors import UserError, escaped, first_problem
+from protocol.errors import UserError, first_problem
+from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId, RunId
 from protocol.wire import Hash, PeerIdText
 
-FORMAT: Final = 10
+FORMAT: Final = 11
 MAX_SOURCES = 32
 MAX_TOTAL_TOKENS = 10**15
 MAX_PARTNERS = 16
@@ -58,7 +59,12 @@ class Section(BaseModel):
     """One table of the manifest."""
 
     model_config = ConfigDict(
-        strict=True, frozen=True, extra="forbid", allow_inf_nan=False, use_attribute_docstrings=True
+        strict=True,
+        frozen=True,
+        extra="forbid",
+        allow_inf_nan=False,
+        use_attribute_docstrings=True,
+        serialize_by_alias=True,
     )
 
 
@@ -220,7 +226,7 @@ class SyncSpec(Section):
 
 
 class PipelineSpec(Section):
-    """How a model that is too large for one peer is split (docs/PIPELINE.md)."""
+    """How a model that is too large for one peer is split (docs/pipeline.md)."""
 
     stages: int = Field(default=1, ge=1, le=64)
     """Number of pipeline stages; with 1 every peer trains the whole model."""
@@ -263,7 +269,7 @@ class InitialStateSpec(Section):
     """SHA-256 of random initial weights (see model/initial_weights.py)."""
     files: list[Hash] = Field(default=[], max_length=257)
     """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
-    Empty for random weights."""
+    Empty for random weights. A custom model has one file."""
     published: PublishedSpec | None = None
     """Name, precision and other files of the published model. Exports keep them."""
 
@@ -281,10 +287,28 @@ class InitialStateSpec(Section):
         return self
 
 
-class Manifest(Section):
-    """A validated run manifest."""
+class CustomSpec(Section):
+    """The organiser's own model, which the peers train in their own scripts (docs/library.md)."""
 
-    format: Literal[10] = FORMAT
+    num_values: int = Field(ge=1, le=10**11)
+    """Number of values in the tensors of initial_state.files, which the peers average."""
+    unit: str = Field(default="samples", pattern=r"^[a-z][a-z -]{0,23}$")
+    """What the scripts count, in the plural. It replaces tokens."""
+    has_loss: bool = True
+    """Whether every script measures a held-out loss. Without it, partners cannot be checked, so all must be trusted."""
+
+
+S = TypeVar("S", bound=Section)
+
+
+class Manifest(Section):
+    """A validated run manifest.
+
+    A run trains either a language model or a `custom` one. Only the first has `model`, `tokenizer`, `data` and `inner`. For
+    the second, these properties raise UserError.
+    """
+
+    format: Literal[11] = FORMAT
     """Version of this file format."""
     name: Name
     """Name of the run: lower-case letters, digits, - and _, at most 64."""
@@ -292,17 +316,73 @@ class Manifest(Section):
     """Peer id of the organiser, whose key signs the manifest."""
     is_open: bool = False
     """Whether anyone who knows an address of the run can join it, with the rights of a public invitation."""
-    model: ModelSpec
-    tokenizer: TokenizerSpec
-    data: DataSpec
-    inner: InnerSpec
+    optional_model: ModelSpec | None = Field(default=None, alias="model")
+    optional_tokenizer: TokenizerSpec | None = Field(default=None, alias="tokenizer")
+    optional_data: DataSpec | None = Field(default=None, alias="data")
+    optional_inner: InnerSpec | None = Field(default=None, alias="inner")
+    custom: CustomSpec | None = None
     sync: SyncSpec = SyncSpec()
     pipeline: PipelineSpec = PipelineSpec()
     initial_state: InitialStateSpec
 
     @property
+    def model(self) -> ModelSpec:
+        return self._required(self.optional_model)
+
+    @property
+    def tokenizer(self) -> TokenizerSpec:
+        return self._required(self.optional_tokenizer)
+
+    @property
+    def data(self) -> DataSpec:
+        return self._required(self.optional_data)
+
+    @property
+    def inner(self) -> InnerSpec:
+        return self._required(self.optional_inner)
+
+    def _required(self, section: S | None) -> S:
+        if section is None:
+            raise UserError(
+                f"{self.name} trains its organiser's own model, which this command cannot compute; take part with "
+                "llm_node.Swarm in the organiser's script, or get the weights with `llm-node export FOLDER`"
+            )
+        return section
+
+    @property
+    def unit(self) -> str:
+        """What the peers count, in the plural. The code calls it tokens in either case."""
+        return "tokens" if self.custom is None else self.custom.unit
+
+    @property
+    def train_tokens(self) -> int:
+        """The size of the run's dataset; 0 if each peer has its own data."""
+        return 0 if self.optional_data is None else self.optional_data.train_tokens
+
+    @property
+    def guessing_loss(self) -> float:
+        """The loss of random guessing; infinite for a custom model, about whose loss nothing is known."""
+        return math.inf if self.custom else math.log(self.model.vocab_size)
+
+    def loss_margin(self, nats: float, *, at: float) -> float:
+        """A tolerance for comparing with the loss `at`. A custom loss may have any size, so the tolerance grows with it."""
+        return nats * max(1.0, abs(at)) if self.custom else nats
+
+    @property
+    def max_snapshot_bytes(self) -> int:
+        """Size limit of a snapshot: 4 bytes per trained parameter, and 1 MiB for the header."""
+        return 4 * self.num_trained + (1 << 20)
+
+    @property
+    def num_parameters(self) -> int:
+        """The size of the model, as far as it is known."""
+        return self.custom.num_values if self.custom else self.model.num_parameters
+
+    @property
     def num_trained(self) -> int:
         """Number of parameters that are trained and sent: those of the adapters if there are any, else all."""
+        if self.custom:
+            return self.custom.num_values
         model = self.model
         rank = self.inner.lora_rank
         if not rank:
@@ -314,6 +394,8 @@ class Manifest(Section):
     @property
     def num_trained_per_peer(self) -> int:
         """The part of `num_trained` that one peer has. If the model is split, that of the largest stage."""
+        if self.custom:
+            return self.custom.num_values
         model, num_stages = self.model, self.pipeline.stages
         num_matrices = 1 if model.tie_embeddings else 2
         outside_layers = 0 if self.inner.lora_rank else (num_matrices * model.vocab_size + 1) * model.hidden_size
@@ -361,15 +443,17 @@ class Manifest(Section):
     @property
     def num_epochs(self) -> float | None:
         """The length of the run in epochs; None if it has no length in tokens, or the size of the data is unknown."""
-        return (
-            self.sync.total_tokens / self.data.train_tokens
-            if self.sync.total_tokens and self.data.train_tokens
-            else None
-        )
+        return self.sync.total_tokens / self.train_tokens if self.sync.total_tokens and self.train_tokens else None
 
     @property
     def why_only_trusted(self) -> str:
         """Why this run cannot have peers with public invitations; empty if it can."""
+        if self.custom:
+            return (
+                ""
+                if self.custom.has_loss
+                else "its scripts measure no loss with which a stranger's work could be checked"
+            )
         if self.data.kind == "local":
             return "strangers could learn about the volunteers' local data from the weights"
         if self.pipeline.stages > 1:
@@ -391,6 +475,21 @@ class Manifest(Section):
 
     @model_validator(mode="after")
     def _sections_agree(self) -> Self:
+        sections = {name: getattr(self, f"optional_{name}") for name in ("model", "tokenizer", "data", "inner")}
+        for name, section in sections.items():
+            if (section is None) == (self.custom is None):
+                raise ValueError(f"[{name}] is missing; add it" if section is None else f"[custom] excludes [{name}]")
+        if self.custom is None:
+            self._check_language_model()
+        elif len(self.initial_state.files) != 1 or self.pipeline.stages > 1:
+            raise ValueError("a custom model needs one file in initial_state.files, and cannot be split into stages")
+        if self.sync.total_rounds and self.sync.total_tokens:
+            raise ValueError("sync.total_rounds and sync.total_tokens both set the length of the run; set one to 0")
+        if self.is_open and self.why_only_trusted:
+            raise ValueError(f"this run cannot be open, because {self.why_only_trusted}; leave out --open")
+        return self
+
+    def _check_language_model(self) -> None:
         if len(self.initial_state.files) not in (0, 1 + self.model.num_layers):
             raise ValueError("initial_state.files must have one file for embedding and head, and one per layer")
         if self.inner.lora_rank and not self.initial_state.files:
@@ -411,11 +510,6 @@ class Manifest(Section):
                 "--data local cannot be used with stages, because other peers could read the text from the activations; "
                 "use one stage, or --lora"
             )
-        if self.sync.total_rounds and self.sync.total_tokens:
-            raise ValueError("sync.total_rounds and sync.total_tokens both set the length of the run; set one to 0")
-        if self.is_open and self.why_only_trusted:
-            raise ValueError(f"this run cannot be open, because {self.why_only_trusted}; leave out --open")
-        return self
 
     @classmethod
     def from_toml(cls, text: str) -> Self:
@@ -467,6 +561,12 @@ class Manifest(Section):
         return RunId(hashlib.sha256(self.canonical()).hexdigest())
 
     @property
+    def blobs(self) -> list[str]:
+        """All blobs that the manifest names."""
+        of_text = [] if self.custom else [self.tokenizer.blob, self.data.heldout, self.data.index]
+        return [*filter(None, of_text), *self.initial_state.blobs]
+
+    @property
     def tokenizer_blob(self) -> BlobId:
         """The blob id of the tokenizer."""
         return BlobId(self.tokenizer.blob)
@@ -478,7 +578,7 @@ def describe_fields() -> str:
         "**What the manifest holds** (`--set section.field=value`; `init` replaces some defaults to fit the model):"
     ]
     for name, field in Manifest.model_fields.items():
-        section = field.annotation
+        section, name = (*get_args(field.annotation), field.annotation)[0], field.alias or name
         if isinstance(section, type) and issubclass(section, Section):
             lines.append(f"**[{name}]** {(section.__doc__ or '').strip()}")
             lines += [_describe(key, sub) for key, sub in section.model_fields.items()]
@@ -495,7 +595,7 @@ def _describe(name: str, field: FieldInfo) -> str:
 def _add_fields(table: tomlkit.TOMLDocument | Table, section: Section) -> None:
     """Add the fields of `section` that have a value, each below its description."""
     for name, field in type(section).model_fields.items():
-        value = getattr(section, name)
+        value, name = getattr(section, name), field.alias or name
         if isinstance(value, Section):
             inner = tomlkit.table()
             _add_fields(inner, value)

@@ -24,7 +24,8 @@ MAX_LINKS = 24
 _DOMAIN = "record"
 
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
-Loss = Annotated[float, Field(ge=0.0, le=1e6)]
+Loss = Annotated[float, Field(ge=-1e6, le=1e6)]
+"""The loss of a custom model may be negative."""
 Seconds = Annotated[float, Field(ge=0.0, le=1e6)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
 Stage = Annotated[int, Field(ge=0, lt=64)]

@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 from typing import Literal, Self
 
 from protocol.errors import ProtocolError, TransportError
+from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.slots import Member, Slots
-from protocol.tasks import Tasks
 from protocol.throttle import Throttle
 
 logger = logging.getLogger(__name__)
@@ -293,7 +293,7 @@ class Incoming:
         self.gate: Gatekeeper | None = None
         self.num_bugs = 0
         """Handlers that ended with an unexpected exception."""
-        self.tasks = Tasks()
+        self.tasks = BackgroundTasks()
         self._slots = Slots(per_peer=per_peer, in_total=in_total)
         self._guests: dict[asyncio.Timeout, PeerId] = {}
         self._served: dict[asyncio.Timeout, PeerId] = {}

@@ -1,7 +1,6 @@
 """Settings for all tests, and a list of the skipped tests with the reasons."""
 
 import os
-import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
@@ -16,15 +15,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Use the same examples in each run, and have no time limit per example, which tests would exceed on a busy machine.
 settings.register_profile("llm-node", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("llm-node")
-
-
-@pytest.fixture
-def no_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes it an error to load torch's compiler, which would take a peer 1 to 2 seconds and 70 MB."""
-    for name in ("torch._dynamo", "torch.fx.experimental.symbolic_shapes"):
-        monkeypatch.setitem(sys.modules, name, None)
-    if "torch" in sys.modules:
-        monkeypatch.delitem(vars(sys.modules["torch"]), "_dynamo", raising=False)
 
 
 @pytest.fixture

@@ -1,7 +1,9 @@
-"""The wheel has everything that the program needs, and runs without the checkout. Nothing is downloaded."""
+"""The wheel installs one name, and runs without the checkout and beside a user's modules. Nothing is downloaded."""
 
+import importlib.metadata
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +18,10 @@ from tests.net.process import ROOT
 from tests.net.swarm import LISTEN, RUN_SETTINGS, init_arguments
 
 PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
+EXTENSIONS = {
+    name + sysconfig.get_config_var("EXT_SUFFIX")
+    for name in ("kernels/_outer_step", "kernels/_int8", "node/pipeline/planning/_simulate")
+}
 VARIABLES = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
@@ -28,17 +34,23 @@ def run(*command: object, folder: Path, **variables: str) -> str:
     return done.stdout
 
 
-def build_wheel(folder: Path, **variables: str) -> Path:
-    """Build from a copy, so that the checkout gets no build files."""
+def copy_of_sources(folder: Path) -> Path:
+    """The tests build from a copy, so that the checkout gets no build files."""
     source = folder / "source"
-    for package in PACKAGES:
+    for package in ("llm_node", *PACKAGES):
         shutil.copytree(ROOT / package, source / package, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    run(*PIP, "wheel", "--no-deps", "--no-index", "--no-build-isolation", source, folder=folder, **variables)
-    shutil.rmtree(source)
-    (wheel,) = folder.glob("*.whl")
-    return wheel
+    return source
+
+
+def build(kind: str, source: Path, **variables: str) -> Path:
+    """Build a "wheel", an "sdist" or an "editable" wheel, as pip does."""
+    run(
+        sys.executable, "-c", f"import setuptools.build_meta as b; b.build_{kind}('{kind}')", folder=source, **variables
+    )
+    (built,) = (source / kind).iterdir()
+    return built
 
 
 def install(wheel: Path, folder: Path) -> Path:
@@ -60,45 +72,130 @@ def files_in(wheel: Path) -> set[str]:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_wheel(tmp_path_factory.mktemp("wheel"))
+    """A wheel that was built from the sdist."""
+    folder = tmp_path_factory.mktemp("wheel")
+    run("tar", "-xf", build("sdist", copy_of_sources(folder)), folder=folder)
+    (unpacked,) = folder.glob("llm_node-*")
+    return build("wheel", unpacked)
 
 
-def test_the_wheel_has_every_file_of_the_packages_and_both_extensions(wheel: Path) -> None:
-    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*") if path.is_file()]
-    sources = {
-        str(path.relative_to(ROOT)) for path in paths if path.suffix not in (".pyc", ".so") and path.name[0] != "."
-    }
-    suffix = sysconfig.get_config_var("EXT_SUFFIX")
-    assert files_in(wheel) == sources | {
-        f"kernels/_outer_step{suffix}",
-        f"kernels/_int8{suffix}",
-        f"node/pipeline/planning/_simulate{suffix}",
-    }
+@pytest.fixture(scope="module")
+def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The `bin` of an environment with the wheel and a stand-in for Hugging Face's package `kernels`."""
+    folder = tmp_path_factory.mktemp("environment")
+    programs = install(wheel, folder)
+    (packages,) = folder.glob("lib/*/site-packages")
+    (packages / "kernels.py").write_text("OWNER = 'Hugging Face'")
+    requirements = importlib.metadata.requires("transformers") or []
+    version = next(found[1] for line in requirements if (found := re.match(r"kernels.*?>=([\d.]+)", line)))
+    metadata = packages / f"kernels-{version}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Name: kernels\nVersion: {version}\n")
+    return programs
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """A user's folder, whose modules have the same names as ours."""
+    (tmp_path / "protocol").mkdir()
+    for name in ("model.py", "node.py", "protocol/__init__.py"):
+        (tmp_path / name).write_text("OWNER = 'user'")
+    return tmp_path
+
+
+def test_the_wheel_has_every_file_and_the_extensions_below_one_name(wheel: Path) -> None:
+    def sources(package: str) -> set[str]:
+        paths = (path for path in (ROOT / package).rglob("*") if path.is_file() and path.name[0] != ".")
+        return {str(path.relative_to(ROOT)) for path in paths if path.suffix not in (".pyc", ".so")}
+
+    program = EXTENSIONS.union(*map(sources, PACKAGES))
+    assert files_in(wheel) == sources("llm_node") | {f"llm_node/_program/{name}" for name in program}
 
 
 def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, tmp_path: Path) -> None:
-    plain = build_wheel(tmp_path, CC="no-such-compiler")
+    plain = build("wheel", copy_of_sources(tmp_path), CC="no-such-compiler")
     assert files_in(plain) == {name for name in files_in(wheel) if not name.endswith(".so")}
 
 
-def test_the_installed_wheel_trains_outside_the_checkout_even_with_a_long_tmpdir(wheel: Path, tmp_path: Path) -> None:
-    programs = install(wheel, tmp_path / "environment")
-    code = f"for name in {PACKAGES}: print(__import__(name).__file__)"
-    assert all(
-        Path(line).is_relative_to(tmp_path)
-        for line in run(programs / "python", "-c", code, folder=tmp_path).splitlines()
-    )
-    temporary = tmp_path / ("t" * 90)
+def test_an_editable_installation_has_one_name_and_the_extensions(tmp_path: Path) -> None:
+    source = copy_of_sources(tmp_path)
+    programs = install(build("editable", source), tmp_path / "environment")
+    code = f"import importlib.util as u; print([name for name in {('llm_node', *PACKAGES)} if u.find_spec(name)])"
+    assert run(programs / "python", "-c", code, folder=tmp_path) == "['llm_node']\n"
+    assert run(programs / "llm-node", "--version", folder=tmp_path).startswith("llm-node ")
+    assert all((source / name).is_file() for name in EXTENSIONS)
+
+
+def test_python_m_llm_node_and_its_children_ignore_the_modules_of_the_current_folder(
+    programs: Path, project: Path
+) -> None:
+    (project / "tokenizers.py").write_text("raise ImportError('this module belongs to the user')")
+    doctor = str(programs / "python"), "-m", "llm_node", "doctor", "--json", "--home=home"
+    # Its exit code depends on the machine.
+    findings = subprocess.run(doctor, cwd=project, env=VARIABLES, capture_output=True, text=True).stdout
+    assert "the native kernels load" in findings
+    assert "belongs to the user" not in findings
+
+
+SCRIPT = f"""
+import sys
+import torch
+import llm_node
+
+llm_node.Swarm
+print(llm_node.create_run(torch.nn.Linear(64, 64), home="home"))
+print([name for name in {(*PACKAGES, "hivemind")} if name in sys.modules])
+import kernels, model
+print(kernels.OWNER, model.OWNER)
+"""
+
+
+def test_a_script_uses_the_api_and_keeps_its_own_modules(programs: Path, project: Path) -> None:
+    (project / "train.py").write_text(SCRIPT)
+    assert run(programs / "python", "train.py", folder=project).splitlines() == ["run.toml", "[]", "Hugging Face user"]
+    assert (project / "run.toml").is_file()
+
+
+def test_mypy_finds_the_types_of_the_api(programs: Path, project: Path) -> None:
+    (project / "typed.py").write_text("import llm_node\nreveal_type(llm_node.create_run)")
+    # Checking torch and transformers would take a minute.
+    (project / "mypy.ini").write_text("[mypy]\nfollow_imports = skip\n[mypy-llm_node.*]\nfollow_imports = normal")
+    output = run(sys.executable, "-m", "mypy", f"--python-executable={programs / 'python'}", "typed.py", folder=project)
+    assert "-> pathlib.Path" in output
+
+
+LIBRARIES = """
+import logging, pathlib, sys
+import llm_node
+sys.path.insert(0, str(pathlib.Path(llm_node.__file__).with_name("_program")))
+logging.basicConfig(stream=sys.stdout)
+import node.results.tasks
+import bitsandbytes, transformers.integrations.hub_kernels  # bitsandbytes looks only on CPUs with AVX512-BF16
+"""
+
+
+def test_libraries_in_our_processes_do_not_take_our_kernels_for_those_of_hugging_face(
+    programs: Path, project: Path
+) -> None:
+    assert "kernels" not in run(programs / "python", "-c", LIBRARIES, folder=project)
+
+
+def test_the_installed_wheel_trains_in_a_users_folder_even_with_a_long_tmpdir(programs: Path, project: Path) -> None:
+    temporary = project / ("t" * 90)
     temporary.mkdir()
-    program, organiser = programs / "llm-node", f"--home={tmp_path / 'organiser'}"
-    run(program, *init_arguments(tmp_path, RUN_SETTINGS), organiser, folder=tmp_path)
+    program, organiser = programs / "llm-node", f"--home={project / 'organiser'}"
+    run(program, *init_arguments(project, RUN_SETTINGS), organiser, folder=project)
     command = [str(program), "bootstrap", "run.toml", LISTEN, "--events", organiser]
-    with subprocess.Popen(command, cwd=tmp_path, env=VARIABLES, stdout=subprocess.PIPE, text=True) as bootstrap:
+    with subprocess.Popen(command, cwd=project, env=VARIABLES, stdout=subprocess.PIPE, text=True) as bootstrap:
         try:
             assert bootstrap.stdout is not None
             link = next(event["link"] for event in map(json.loads, bootstrap.stdout) if event["event"] == "serving")
             join = program, "join", LISTEN, "--rounds=2", "--no-compile", "--events", "--home=peer"
-            output = run(*join, folder=tmp_path, LLM_NODE_PEER=link, TMPDIR=str(temporary))
+            output = run(*join, folder=project, LLM_NODE_PEER=link, TMPDIR=str(temporary))
+            status = "status", "--json", "--timeout=300", f"--peer={link}"
+            without_extra = "import sys; sys.modules['libp2p'] = None; from llm_node.__main__ import main; main()"
+            document = run(programs / "python", "-c", without_extra, *status, folder=project, TMPDIR=str(temporary))
         finally:
             bootstrap.terminate()
     assert json.loads(output.splitlines()[-1])["tokens"] > 0
+    assert json.loads(document)["run"]["name"] == "my-run"

@@ -10,11 +10,12 @@ import { drawOwnNode } from "./own_node.js";
 import { drawPeers } from "./peers.js";
 import { drawSamples } from "./samples.js";
 import { drawSwarm } from "./swarm.js";
+import { drawWording } from "./wording.js";
 
 const REFRESH_MS = 3000;
 const HIDDEN_MS = 250;
 const PATIENCE_MS = 10000;
-const PARTS = [drawGlance, drawChart, drawSamples, drawSwarm, drawContributors, drawJoin, drawPeers, drawLogs];
+const PARTS = [drawWording, drawGlance, drawChart, drawSamples, drawSwarm, drawContributors, drawJoin, drawPeers, drawLogs];
 
 export function draw(status) {
   byId("main").hidden = false;

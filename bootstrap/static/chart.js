@@ -86,13 +86,14 @@ function drawLegend() {
 
 // Leaves room for the marks below the curve. It also puts a flat line in the middle.
 function lossRange(_plot, low, high) {
-  const margin = Math.max(0.05 * (high - low), 0.01 * high, 0.01);
+  const margin = Math.max(0.05 * (high - low), 0.01 * Math.abs(high)) || 0.01;
   return [low - 2.5 * margin, high + margin];
 }
 
 function options() {
   const common = { stroke: colour("--quiet"), ticks: { show: false }, font: `12px ${getComputedStyle(element).fontFamily}` };
   const ticks = axis === "time" ? { incrs: TIME_STEPS, values: timeTicks } : { values: (_plot, all) => all.map(count) };
+  const lossAxis = status.run.is_custom ? { size: 68, values: (_plot, all) => all.map(loss) } : { size: 42 };
   const hasFewDots = ({ data }) => data[2].filter((value) => value !== null).length <= MAX_DOTS;
   return {
     width: element.clientWidth,
@@ -103,11 +104,11 @@ function options() {
     scales: { x: { time: false, range: (_plot, _low, high) => [0, Math.max(high, 1)] }, y: { range: lossRange } },
     axes: [
       { ...common, ...ticks, size: 30, space: 70, grid: { show: false } },
-      { ...common, size: 42, space: 45, grid: { stroke: colour("--line"), width: 1 } },
+      { ...common, ...lossAxis, space: 45, grid: { stroke: colour("--line"), width: 1 } },
     ],
     series: [
       {},
-      { stroke: colour("--accent"), fill: colour("--band"), width: 2, spanGaps: true, points: { show: false } },
+      { stroke: colour("--accent"), fill: colour("--band"), fillTo: ({ scales }) => scales.y.min, width: 2, spanGaps: true, points: { show: false } },
       { stroke: colour("--second"), width: 2, spanGaps: true, points: { show: hasFewDots, size: 7, fill: colour("--second") } },
     ],
     hooks: { draw: [drawMarks], setCursor: [drawLegend] },
@@ -125,8 +126,8 @@ export function drawChart(newStatus) {
   const data = [points.map((point) => point.x), points.map((point) => point.train), heldOut(points)];
   if (plot === null) plot = new uPlot(options(), data, element);
   else plot.setData(data);
-  const now = `${loss(swarm.train_loss)} on training text, and ${loss(swarm.val_loss)} on unseen text`;
-  element.setAttribute("aria-label", `The loss over ${axis}. It is now ${now}.`);
+  const now = `${loss(swarm.train_loss)} on training data, and ${loss(swarm.val_loss)} on unseen data`;
+  element.setAttribute("aria-label", `The loss over ${axis === "time" ? axis : status.run.unit}. It is now ${now}.`);
   drawLegend();
 }
 

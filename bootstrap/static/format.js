@@ -14,7 +14,16 @@ export const inWords = (n) => spoken.format(n);
 
 export const plural = (n, noun) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
 
-export const loss = (x) => (x === null ? UNKNOWN : x < 100 ? x.toFixed(3) : compact.format(x));
+// The loss of a custom model may have any size and sign.
+export function loss(x) {
+  if (x === null) return UNKNOWN;
+  const size = Math.abs(x);
+  if (size >= 100) return compact.format(x);
+  return size >= 0.1 || x === 0 ? x.toFixed(3) : size >= 0.001 ? x.toPrecision(3) : x.toExponential(2);
+}
+
+// A custom run may train less than one of its units per second.
+export const speed = (n) => (n > 0 && n < 10 ? n.toFixed(1) : count(n));
 
 export const percent = (share) => (share > 0 && share < 0.01 ? "under 1\u00a0%" : `${whole(100 * share)}\u00a0%`);
 

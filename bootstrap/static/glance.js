@@ -1,7 +1,7 @@
 // The heading and the four tiles: does the model learn, who trains it, how fast, and for how long. Notices follow them.
 
 import { byId, make, setTexts } from "./dom.js";
-import { count, duration, inWords, loss, percent, whole } from "./format.js";
+import { count, duration, inWords, loss, percent, speed, whole } from "./format.js";
 
 const DATA = { stdlib: "Python's standard library", files: "text that the organiser chose", local: "their own private text" };
 // Smaller changes of the loss are noise.
@@ -14,8 +14,18 @@ function losses({ curve }) {
   return heldOut.length > 1 ? heldOut : curve.points.map((p) => p[5]).filter((value) => value !== null);
 }
 
+// A custom loss may be negative, so a change in percent would mean nothing.
+function customLearning(values, run) {
+  if (values.length < 2) return values.length || run.has_loss ? ["Too early", "to tell"] : ["Unknown", "no loss is reported"];
+  const [first, now, best] = [values[0], values.at(-1), Math.min(...values)];
+  if (now - best > SETBACK * Math.max(Math.abs(best), first - best)) return ["Setback", `loss ${loss(now)}, at best ${loss(best)}`];
+  if (first - now <= MIN_CHANGE * Math.abs(first)) return ["Not yet", "loss no lower than at the start"];
+  return ["Yes", `loss down from ${loss(first)} to ${loss(now)}`];
+}
+
 function learning(status) {
   const values = losses(status);
+  if (status.run.is_custom) return customLearning(values, status.run);
   if (values.length < 2 || values[0] === 0) return ["Too early", "to tell"];
   const now = values.at(-1);
   const best = Math.min(...values);
@@ -60,21 +70,26 @@ function others({ peers, training, paused }) {
   return parts.map(([n, state]) => `${count(n)} ${state}`).join(", ") || (training ? "run by volunteers" : "none right now");
 }
 
+function about(run) {
+  const size = `It has ${inWords(run.parameters)} parameters`;
+  if (run.is_custom) return `Volunteers train the organiser's own model together. ${size}.`;
+  return `Volunteers train one language model together. ${size} and learns from ${DATA[run.data] ?? run.data}.`;
+}
+
 export function drawGlance(status) {
   const { run, swarm } = status;
   const [verdict, evidence] = learning(status);
   const [left, rounds] = timeLeft(status);
   setTexts({
     "run-name": run.name,
-    "run-about": `Volunteers train one language model together. It has ${inWords(run.parameters)} parameters ` +
-      `and learns from ${DATA[run.data] ?? run.data}.`,
+    "run-about": about(run),
     "run-id": `Run ${run.id.slice(0, 16)}…`,
     learning: verdict,
     "learning-note": evidence,
     "num-peers": count(swarm.training),
     "num-peers-note": others(swarm),
     tokens: count(swarm.tokens),
-    speed: `${count(swarm.tokens_per_s)} more each second`,
+    speed: `${speed(swarm.tokens_per_s)} more each second`,
     left,
     "left-note": rounds,
   });

@@ -16,7 +16,9 @@ export function drawJoin({ run, swarm, join }) {
   setText(byId("join-closed"), isFinished ? "This run is finished. Thank you to all who helped." : closed);
   if (!isOffered) return;
   setTexts({
-    "join-command": `llm-node join --peer ${join.link}`,
+    "join-command": run.is_custom
+      ? `llm_node.Swarm("${join.link}", model, optimizer, loss=held_out_loss)`
+      : `llm-node join --peer ${join.link}`,
     "join-memory": `about ${bytes(join.memory_bytes)}`,
     "join-disk": `up to ${bytes(join.disk_bytes)}`,
     "join-download": `about ${bytes(join.download_bytes)}`,

@@ -1,7 +1,7 @@
 // "Your node": what this peer has added, its limits, and the buttons to pause it. The server decides who may see it.
 
 import { byId, make, setChildren, setPill, setTexts } from "./dom.js";
-import { bytes, count, percent } from "./format.js";
+import { bytes, count, percent, speed } from "./format.js";
 
 let node = null;
 let status = null;
@@ -23,8 +23,8 @@ export function drawOwnNode(newNode, newStatus) {
   setTexts({
     "own-name": node.name,
     "own-toggle": node.can_resume ? "Resume" : "Pause",
-    "own-tokens": `${count(node.tokens)} tokens${share}`,
-    "own-speed": `${count(node.tokens_per_s)} tokens/s`,
+    "own-tokens": `${count(node.tokens)} ${status.run.unit}${share}`,
+    "own-speed": `${speed(node.tokens_per_s)} ${status.run.unit}/s`,
     "own-exchanges": count(node.exchanges_ok),
     "own-traffic": bytes(node.month_bytes),
     "own-limits": node.limits.join("; ") || "none",

@@ -1,9 +1,9 @@
 // The table of peers, each with the reason why it is paused, slow or refused; and the warnings.
 
 import { byId, make, setPill, setText, shortList } from "./dom.js";
-import { UNKNOWN, bytes, count, duration, loss, peerName, shortId, whole } from "./format.js";
+import { UNKNOWN, bytes, duration, loss, peerName, shortId, speed, whole } from "./format.js";
 
-const LABELS = [...byId("peers").tHead.rows[0].cells].slice(2).map((cell) => cell.textContent);
+const HEADINGS = [...byId("peers").tHead.rows[0].cells].slice(2);
 
 // "relayed" means that the peer reaches some other nodes only through a relay.
 function link(peer) {
@@ -12,7 +12,7 @@ function link(peer) {
 
 // The texts of a row. They change less often than the peer's numbers.
 function texts(peer) {
-  const work = peer.role === "trainer" ? [whole(peer.round), count(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
+  const work = peer.role === "trainer" ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
   return {
     name: peerName(peer),
     id: shortId(peer.peer) + (peer.stage === null ? "" : ` · stage ${peer.stage}`) + ` · ${link(peer)}`,
@@ -30,7 +30,7 @@ function row({ name, id, about, state, label, why, numbers }) {
   const doing = make("td", "", setPill(make("span", "pill"), state, label), " ", make("span", "why quiet small", why));
   const cells = numbers.map((text, i) => {
     const cell = make("td", "number", text);
-    cell.dataset.label = LABELS[i];
+    cell.dataset.label = HEADINGS[i].textContent;
     return cell;
   });
   return make("tr", "", who, doing, ...cells);

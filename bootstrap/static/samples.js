@@ -40,6 +40,7 @@ function show() {
 
 export function drawSamples({ run, samples }) {
   sets = samples;
+  byId("samples").hidden = run.is_custom;
   byId("samples-shown").hidden = sets.length === 0;
   byId("samples-empty").hidden = sets.length !== 0;
   setText(byId("samples-empty"), run.data === "local"

@@ -2,7 +2,7 @@
 // A few peers form a ring and have names. Many fill a disc, in the pattern of a sunflower, which has even gaps for any number.
 
 import { byId, make, setChildren, setText } from "./dom.js";
-import { count, peerName, plural } from "./format.js";
+import { count, peerName, plural, speed } from "./format.js";
 
 const MAX_RING = 12;
 const MAX_NAMED = 8;
@@ -66,9 +66,9 @@ function layout(peers, stages, width) {
 }
 
 function stageShape({ stage, area: { x, y, ry } }) {
-  const speed = `${stage.microbatches_per_s.toFixed(1)} micro-batches per second`;
+  const about = `${stage.microbatches_per_s.toFixed(1)} micro-batches per second`;
   return shape("g", { class: "stage", "data-state": stage.peers ? "held" : "lost" },
-    shape("title", {}, speed),
+    shape("title", {}, about),
     shape("circle", { cx: x, cy: y, r: ry + 3 }),
     shape("text", { x, y: y + ry + 21 }, `Stage ${stage.stage}`),
     shape("text", { x, y: y + ry + 37, class: "note" }, stage.peers ? plural(stage.peers, "computer") : "no computer"));
@@ -95,7 +95,7 @@ function exchangeShapes({ exchanges, swarm }, places) {
 // The area of a dot grows with the peer's speed.
 function dotShape(peer, { x, y, size }, fastest) {
   const r = size * (0.5 + 0.5 * Math.sqrt(peer.tokens_per_s / fastest));
-  const about = `${peerName(peer)}: ${peer.state}, ${count(peer.tokens_per_s)} tokens/s. ${peer.why}`;
+  const about = `${peerName(peer)}: ${peer.state}, ${speed(peer.tokens_per_s)} ${status.run.unit}/s. ${peer.why}`;
   return shape("circle", { class: "dot", "data-state": peer.state, cx: x, cy: y, r }, shape("title", {}, about));
 }
 
@@ -140,7 +140,7 @@ export function drawSwarm(newStatus) {
     return group.peers.map((peer, i) => [peer.peer, spots[i]]);
   }));
   const shown = peers.filter((peer) => places.has(peer.peer));
-  const fastest = Math.max(1, ...shown.map((peer) => peer.tokens_per_s));
+  const fastest = Math.max(0.1, ...shown.map((peer) => peer.tokens_per_s));
   const dots = shown.map((peer) => dotShape(peer, places.get(peer.peer), fastest));
   const lines = exchangeShapes(status, places);
   const isCrowded = groups.some((group) => group.peers.length > MAX_RING);

@@ -5,7 +5,7 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class SourcePlace:
     """Where a record is in its source.
 
     Attributes:
@@ -33,7 +33,7 @@ class Conversation:
     messages: list[dict[str, Any]]
     tools: list[dict[str, Any]] | None
     answers: tuple[int, ...]
-    place: Place
+    place: SourcePlace
 
 
 Document = str | Conversation

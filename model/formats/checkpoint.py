@@ -23,7 +23,7 @@ from torch import Tensor
 
 from model.formats.weights import decode_tensors, encode_chunks
 from protocol.errors import CheckpointError
-from protocol.files import HASH, write_atomically
+from protocol.helpers.atomic_files import HASH, write_atomically
 
 _LOG = logging.getLogger(__name__)
 _NAME = re.compile(r"\d{8}(-[0-9a-f]{64}\.checkpoint|\.json)")

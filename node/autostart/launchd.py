@@ -9,7 +9,7 @@ from pathlib import Path
 from node.autostart.manager import RESTART_S, STOP_S, DeleteFile, Job, RunProgram, Step, WriteFile, service_name
 from protocol.errors import UserError
 
-_REMEDY = "this user must be logged in at the Mac's screen (docs/ALWAYS_ON.md)"
+_REMEDY = "this user must be logged in at the Mac's screen (docs/always-on.md)"
 
 
 class Launchd:

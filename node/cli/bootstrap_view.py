@@ -13,7 +13,7 @@ from node.events.network import LeftAlone, NoLongerAlone, RunPublished, SwarmCha
 
 if TYPE_CHECKING:
     pass
-from node.cli.pasting import pasteable
+from node.cli.pasting import join_command, pasteable
 from node.cli.printing import print_message
 
 
@@ -41,7 +41,7 @@ class BootstrapView:
         match event:
             case RunPublished():
                 self._say(f"Run {event.name} ({event.run[:12]}) is published. Trusted volunteers join it with:")
-                self._say(f"  llm-node join --peer {event.link}")
+                self._say(f"  {join_command(event.link, is_custom=event.is_custom)}")
                 if event.is_open:
                     self._say("Anyone can join with fewer rights, and watch with `llm-node status --peer ADDRESS`, at:")
                 else:

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from rich.table import Table
 from rich.text import Text
 
-from bootstrap.document import printable
 from bootstrap.store import SeenRecord
 from node.organiser.invitation_book import InvitationBook
 from node.state.approved import KeptCheckpoint, current
 from node.units import duration, loss_text, size
 from protocol.directory import GONE_AFTER_S
+from protocol.helpers.safe_text import printable
 
 _MAX_PEERS = 10
 """Peers that are listed per invitation."""
@@ -33,13 +33,15 @@ def invitation_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: 
 
 
 def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> Table:
-    """The kept checkpoints, oldest first."""
-    table = _table("round", "loss", "approved", "size", "from", "")
+    """The kept checkpoints, oldest first. Those of a custom model have no loss, so the column is left out."""
+    has_loss = any(each.approved.loss is not None for each in checkpoints)
+    table = _table("round", *["loss"] * has_loss, "approved", "size", "from", "")
     for each in checkpoints:
         note = "current" if each is current(checkpoints) else "rolled back" if each.is_discarded else ""
         source = printable(each.source) + ("" if each.is_from_trusted else " (public)")
         age = f"{duration(now_s - each.approved_at_s)} ago"
-        cells = [str(each.approved.round), loss_text(each.approved.loss), age, size(each.size_bytes), source, note]
+        loss = [loss_text(each.approved.loss)] * has_loss
+        cells = [str(each.approved.round), *loss, age, size(each.size_bytes), source, note]
         table.add_row(*map(Text, cells))
     return table
 

@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from rich import progress as bars
 from rich.console import Console
 
-from model.data.reading.report import ReadReport, printable
+from model.data.reading.report import ReadReport
 from model.data.shards import Tokens, boundary
 from model.tokenizer import Tokenizer
 from node.organiser.run_data import Progress, SourceResult
 from protocol.blobs import BlobStore
+from protocol.helpers.safe_text import escaped
 from protocol.manifest import Manifest
 
 _UPDATE_S = 0.1
@@ -85,4 +86,4 @@ def marked_sample(tokens: Tokens, tokenizer: Tokenizer) -> str:
             text = f"{text[: _MAX_PART_CHARS * 3 // 4]} … {text[-_MAX_PART_CHARS // 4 :]}"
         parts.append(f"[[{text}]]" if is_trained else text)
     shown = "".join(parts[:_MAX_PARTS]).rstrip() + " …" * any(part.strip() for part in parts[_MAX_PARTS:])
-    return "\n".join(map(printable, shown.expandtabs(4).split("\n")))
+    return "\n".join(map(escaped, shown.expandtabs(4).split("\n")))

@@ -24,6 +24,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
+from llm_node._command import command_line
 from node.cli.pasting import pasteable
 from node.cli.safe_stream import safe_stream
 from protocol.errors import UserError
@@ -43,9 +44,6 @@ PATIENCE = 4.0
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")}
 """Without the user's options for `join`, which are meant for a real run."""
 ENVIRONMENT |= {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}  # all processes share this machine's cores
-SOURCE = Path(__file__).parents[2]
-"""The current folder of the commands. Python imports modules from there first, and the user's own folder may contain a
-`model.py`."""
 MARKER = ".llm-node-demo"
 """This file marks the folder of a demo, which the next demo may delete."""
 
@@ -120,7 +118,7 @@ class _Demo:
     def _command(self, *arguments: str) -> str:
         """Run one command to its end and return what it printed."""
         self._show_command(arguments)
-        done = subprocess.run(_llm_node(arguments), capture_output=True, text=True, env=ENVIRONMENT, cwd=SOURCE)
+        done = subprocess.run(command_line(*arguments), capture_output=True, text=True, env=ENVIRONMENT)
         if done.returncode:
             raise UserError(f"llm-node {arguments[0]} failed: {_last_line(done.stderr)}")
         return done.stdout
@@ -131,7 +129,7 @@ class _Demo:
         arguments = (*arguments, "--events", f"--name={name}", f"--home={self._folder / name}")
         with (self._folder / f"{name}.err").open("w") as errors:
             process = subprocess.Popen(
-                _llm_node(arguments), stdout=subprocess.PIPE, stderr=errors, text=True, env=ENVIRONMENT, cwd=SOURCE
+                command_line(*arguments), stdout=subprocess.PIPE, stderr=errors, text=True, env=ENVIRONMENT
             )
         child = Child(name, process)
         self._children.append(child)
@@ -254,10 +252,6 @@ def _interrupt(_number: int, _frame: object) -> NoReturn:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
-
-
-def _llm_node(arguments: tuple[str, ...]) -> list[str]:
-    return [sys.executable, "-m", "node", *arguments]
 
 
 def _last_line(text: str) -> str:

@@ -16,16 +16,14 @@ if TYPE_CHECKING:
 
 def run_lines(manifest: Manifest) -> list[str]:
     """A description of the run, one sentence per line."""
-    model, sync, data, pipeline = manifest.model, manifest.sync, manifest.data, manifest.pipeline
-    text = f"{count(data.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
-    layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
+    sync, pipeline = manifest.sync, manifest.pipeline
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
     partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
     stages = f"Split into {pipeline.stages} stages; a peer trains one, a micro-batch visits {pipeline.path_length}"
     download = size(first_download_bytes(manifest))
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
-        f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}",
+        _model_line(manifest),
         *([stages] if pipeline.stages > 1 else []),
         f"Length: {_length(manifest)}",
         f"Rounds of {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
@@ -34,13 +32,22 @@ def run_lines(manifest: Manifest) -> list[str]:
     ]
 
 
+def _model_line(manifest: Manifest) -> str:
+    if manifest.custom:
+        return f"Model: {count(manifest.num_trained)} values of the organiser's own model; data: each script's own"
+    model, data = manifest.model, manifest.data
+    text = f"{count(data.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
+    layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
+    return f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}"
+
+
 def _length(manifest: Manifest) -> str:
     sync = manifest.sync
     if sync.total_rounds:
         return f"{length_text(sync.total_rounds * sync.round_s)} of training ({sync.total_rounds:,} rounds)"
     if not sync.total_tokens:
         return "no fixed end"
-    tokens = f"{count(sync.total_tokens)} tokens"
+    tokens = f"{count(sync.total_tokens)} {manifest.unit}"
     if manifest.num_epochs is None:
         return tokens
     epochs = epochs_text(manifest.num_epochs)
@@ -67,7 +74,7 @@ def summary_lines(summary: Summary) -> list[str]:
     """What this peer contributed, and what its owner can do next."""
     rounds = f"{summary.rounds} round{'s' * (summary.rounds != 1)}"
     lines = [
-        f"Trained on {summary.tokens:,} tokens in {rounds}. Exchanges with other peers: {summary.exchanges_ok}, "
+        f"Trained on {summary.tokens:,} {summary.unit} in {rounds}. Exchanges with other peers: {summary.exchanges_ok}, "
         f"failed: {summary.exchanges_failed}. Sent {size(summary.sent_bytes)}, received {size(summary.received_bytes)}."
     ]
     if summary.val_loss_start is not None and summary.val_loss_end is not None:

@@ -11,7 +11,7 @@ from node.results.evaluation import Comparison
 from node.results.trained_model import TrainedModel
 
 Scores = Mapping[tuple[str, str], tuple[float, float | None]]
-"""See `Tasks.scores`."""
+"""See `HarnessTasks.scores`."""
 
 
 def evaluation_document(

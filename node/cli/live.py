@@ -20,18 +20,16 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from bootstrap.document import printable
 from node.events.disk import CheckpointSaved
-from node.events.event import EventText, NodeEvent
+from node.events.event import EventText, NodeEvent, peer_name
 from node.units import count, duration, epochs_done_text, size
-from protocol.identity import PeerId
 from protocol.records import ExchangeNote
 
 if TYPE_CHECKING:
     from node.peer.peer import Peer
 from node.cli.pasting import pasteable
 from node.cli.printing import OUTCOME_STYLE, print_message
-from node.units import loss_text
+from node.units import loss_text, speed_text
 
 REFRESH_S = 0.5
 NUM_EXCHANGES = 4
@@ -101,7 +99,8 @@ class LiveView:
         held_out = loss_text(progress.val_loss)
         if progress.first_val_loss is not None and progress.rounds_done:
             held_out += f" (first {loss_text(progress.first_val_loss)})"
-        speed = f"{count(progress.tokens_per_s)} tokens/s · {count(progress.session_tokens)} tokens contributed"
+        unit = peer.manifest.unit
+        speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"
         if progress.time_to_first_step_s is None:
             speed = "working on the first step, which can take minutes"
         rows: list[tuple[str, RenderableType]] = [
@@ -148,7 +147,7 @@ def _run(peer: Peer) -> str:
         left = (
             f"{'about ' * (rounds != session.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"
         )
-    if not manifest.data.train_tokens:
+    if not manifest.train_tokens:
         return left
     return f"{epochs_done_text(session.ledger.epochs, manifest.num_epochs)} · {left}"
 
@@ -172,6 +171,4 @@ def _exchanges(peer: Peer) -> RenderableType:
 def _partner(peer: Peer, note: ExchangeNote) -> Text:
     if note.partner is None:
         return Text("no partner was free" if note.outcome == "alone" else "", style="dim")
-    record = peer.service.directory.all_records.get(PeerId(note.partner))
-    name = "" if record is None else printable(record.name).strip()
-    return Text.assemble("with ", f"{name} " if name else "", (f"…{note.partner[-8:]}", "dim"))
+    return Text(f"with {peer_name(note.partner, peer.service.directory.all_records)}")

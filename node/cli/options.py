@@ -89,6 +89,7 @@ TokensOption = Annotated[
     str | None,
     typer.Option(
         "--tokens",
+        "--samples",
         metavar="NUMBER",
         help="End the run after this many tokens, such as 2B or 500M. Only the work of trusted peers counts.",
     ),

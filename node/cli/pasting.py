@@ -47,6 +47,13 @@ def repeat_option(flag: str, value: str) -> None:
     _given[flag] = value
 
 
+def join_command(link: str, *, is_custom: bool) -> str:
+    """How a volunteer joins with a link. A custom run needs the organiser's script."""
+    if is_custom:
+        return f'llm_node.Swarm("{link}", model, optimizer, ...)  # in the training script'
+    return f"{_NAME} join --peer {link}"
+
+
 def has_command(text: str) -> bool:
     """Whether `text` names a command. Such a text must be printed without inserting line breaks."""
     return _COMMAND.search(text) is not None
@@ -67,8 +74,8 @@ def _with_options(arguments: str) -> str:
 def _program() -> str:
     """What starts this program in the user's shell."""
     started = Path(sys.argv[0])
-    if started.parts[-2:] == ("node", "__main__.py"):
-        return shlex.join([sys.executable, "-m", "node"])
+    if started.parts[-2:] == ("llm_node", "__main__.py"):
+        return shlex.join([sys.executable, "-m", "llm_node"])
     if started.name != _NAME or not started.is_file():  # another program has called us
         return _NAME
     on_path = shutil.which(_NAME)

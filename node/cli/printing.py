@@ -10,6 +10,7 @@ from rich.text import Text
 
 from node.cli.pasting import has_command, pasteable
 from node.events.event import EventText, NodeEvent
+from node.events.limits import Paused
 from node.events.network import Connecting
 
 OUTCOME_STYLE = {
@@ -34,6 +35,14 @@ def print_event(console: Console, event: NodeEvent) -> None:
     message = event.describe()
     if message is not None and not isinstance(event, Connecting):  # a command that cannot connect prints only its error
         print_message(console, message)
+
+
+def print_for_script(console: Console, event: NodeEvent) -> None:
+    """Print the level and the text of an event, which `llm_node.Swarm` logs. A pause stops the script, so it is a warning."""
+    if (message := event.describe()) is not None:
+        level = "warning" if isinstance(event, Paused) else message.level
+        console.file.write("".join(f"{level} {line}\n" for line in pasteable(message.text).splitlines()))
+        console.file.flush()
 
 
 def print_message(console: Console, message: EventText) -> None:

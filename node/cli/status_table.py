@@ -18,7 +18,7 @@ from node.units import count, duration, epochs_done_text, size
 if TYPE_CHECKING:
     pass
 from node.cli.printing import OUTCOME_STYLE
-from node.units import loss_text
+from node.units import loss_text, speed_text
 
 _MAX_ROWS = 20
 _NAME_CHARS = 18
@@ -31,7 +31,6 @@ _STATE_STYLES = {
     "leaving": "dim",
     "silent": "red",
 }
-_COLUMNS = ("round", "tokens/s", "train", "val", "sent", "received")
 
 
 def render_status(document: Mapping[str, Any]) -> RenderableType:
@@ -49,7 +48,7 @@ def render_status(document: Mapping[str, Any]) -> RenderableType:
         parts.append(_stage_line(document["stages"]))
     parts += [Text(f"! {warning}", style="yellow") for warning in [*document["notices"], *document["warnings"]]]
     has_peers = any(peer["role"] == "trainer" for peer in peers)
-    parts += [Text(), _peer_table(peers) if has_peers else Text("no peers yet", style="dim")]
+    parts += [Text(), _peer_table(peers, run["unit"]) if has_peers else Text("no peers yet", style="dim")]
     if len(peers) > _MAX_ROWS:
         parts.append(Text(f"and {len(peers) - _MAX_ROWS} more peers", style="dim"))
     parts += [_reason_line(peer) for peer in peers if peer["why"]][:_MAX_REASONS]
@@ -62,14 +61,14 @@ def _swarm_line(swarm: Mapping[str, Any], run: Mapping[str, Any]) -> Text:
     rounds = f"round {swarm['round']}" + (f" of {run['total_rounds']}" if run["total_rounds"] else "")
     val = "held-out loss not measured yet"
     if swarm["val_loss"] is not None:
-        val = f"held-out loss {swarm['val_loss']:.3f} (round {swarm['val_round']})"
+        val = f"held-out loss {loss_text(swarm['val_loss'])} (round {swarm['val_round']})"
     parts = [
-        val,
+        *([val] if run["has_loss"] else []),
         rounds + (f", {duration(swarm['run_left_s'])} left" if swarm["run_left_s"] else ""),
         *([] if swarm["epochs"] is None else [epochs_done_text(swarm["epochs"], run["epochs"])]),
         f"{swarm['training']} of {swarm['peers']} peers training",
-        f"{count(swarm['tokens_per_s'])} tokens/s",
-        f"{count(swarm['tokens'])} tokens",
+        f"{speed_text(swarm['tokens_per_s'])} {run['unit']}/s",
+        f"{count(swarm['tokens'])} {run['unit']}",
         f"{count(swarm['exchanges_ok'])} exchanges, {count(swarm['exchanges_failed'])} failed",
     ]
     return Text(" · ".join(parts))
@@ -88,12 +87,12 @@ def _stage_line(stages: list[Mapping[str, Any]]) -> Text:
     return line
 
 
-def _peer_table(peers: list[Mapping[str, Any]]) -> Table:
+def _peer_table(peers: list[Mapping[str, Any]], unit: str) -> Table:
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="dim")
     table.add_column("peer", no_wrap=True)
     table.add_column("state", no_wrap=True)
     table.add_column("link", no_wrap=True)
-    for name in _COLUMNS:
+    for name in ("round", f"{unit}/s", "train", "val", "sent", "received"):
         table.add_column(name, justify="right", no_wrap=True)
     for peer in peers[:_MAX_ROWS]:
         table.add_row(*_peer_row(peer))
@@ -110,7 +109,7 @@ def _peer_row(peer: Mapping[str, Any]) -> list[Text]:
         state.append(f" {peer['age_s']:.0f} s")
     numbers = ["–", "–"]
     if peer["role"] == "trainer":
-        numbers = [str(peer["round"]), count(peer["tokens_per_s"])]
+        numbers = [str(peer["round"]), speed_text(peer["tokens_per_s"])]
     numbers += [loss_text(peer["train_loss"]), loss_text(peer["val_loss"])]
     numbers += [size(peer["sent_bytes"]), size(peer["received_bytes"])]
     link = Text("relayed", style="yellow") if peer["num_relayed"] else Text("direct")

@@ -24,11 +24,11 @@ from node.cli.commands.limits import IS_RESTART
 from node.cli.descriptions import limits_line, run_lines, summary_lines
 from node.cli.live import LiveView
 from node.cli.pasting import has_command, pasteable
-from node.cli.printing import print_event, print_json
+from node.cli.printing import print_event, print_for_script, print_json
 from node.cli.safe_stream import safe_stream
 from node.events.log import EventLog
 from node.events.logged import LogToEvents
-from node.events.training import StopRequested
+from node.events.rounds import StopRequested
 from node.limits.monitor import LimitsMonitor
 from node.machine.home import Home
 from node.organiser.serve import ServeOptions, serve_run
@@ -68,6 +68,9 @@ def run_bootstrap(
 def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Link | None, as_json: bool) -> None:
     """Take part in a run until it ends or a signal arrives, and print a summary."""
     console = Console(file=safe_stream(sys.stdout))
+    if options.script is not None:
+        options.script.leave_with_script()
+    has_lines = not as_json and options.script is None
     live = LiveView(console) if console.is_terminal and not as_json else None
 
     async def main(log: EventLog) -> Summary:
@@ -80,7 +83,7 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Li
     def report(log: EventLog, summary: Summary) -> None:
         if as_json:
             log.emit(summary)
-        else:
+        elif has_lines:
             _print_lines(console, summary_lines(summary))
 
     async def take_part(log: EventLog, monitor: LimitsMonitor) -> Summary:
@@ -91,7 +94,7 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Li
 
             async def on_start(peer: Peer) -> None:
                 _on_signals(lambda: _leave(peer, this, log))
-                if not as_json:
+                if has_lines:
                     _print_lines(console, [*run_lines(peer.manifest), limits_line(monitor.limits)])
                 if live is not None:
                     await stack.enter_async_context(live.showing(peer))
@@ -100,7 +103,8 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Li
 
     with _event_log() as log, open_cluster(options) as cluster:
         options = replace(options, cluster=cluster)
-        log.listen(partial(print_json, console) if as_json else live or partial(print_event, console))
+        printer = print_json if as_json else print_event if has_lines else print_for_script
+        log.listen(live or partial(printer, console))
         summary = _run(main(log))
         report(log, summary)
     if summary.is_replaced:

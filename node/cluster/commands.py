@@ -10,7 +10,7 @@ from torch import distributed as dist
 
 from node.cluster.rank import Rank
 from node.cluster.rank_model import RankPlan
-from node.cluster.torchrun import Place
+from node.cluster.torchrun import RankPlace
 from protocol.errors import UserError
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ class Cluster:
         place: this process's position in the cluster; it must be rank 0.
     """
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: RankPlace) -> None:
         self.place = place
         self._own: Rank | None = None
         self._failure: Exception | None = None

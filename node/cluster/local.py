@@ -17,7 +17,7 @@ from torch import distributed as dist
 from node.cluster.commands import Cluster
 from node.cluster.rank import RankLostError, follow, ignore_stop_signals
 from node.cluster.rank_model import RankPlan
-from node.cluster.torchrun import Place
+from node.cluster.torchrun import RankPlace
 from node.machine.compute import end_with_parent
 from protocol.errors import OutOfMemoryError, UserError
 
@@ -40,7 +40,7 @@ class LocalCluster(Cluster):
 
     def __init__(self, gpus: Sequence[int]) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="ranks-")
-        super().__init__(Place(0, len(gpus), gpus[0], len(gpus), f"file://{self._folder.name}/meeting"))
+        super().__init__(RankPlace(0, len(gpus), gpus[0], len(gpus), f"file://{self._folder.name}/meeting"))
         self._gpus = gpus
         self._processes: list[SpawnProcess] = []
 
@@ -108,7 +108,7 @@ class LocalCluster(Cluster):
         Path(self._folder.name, "meeting").unlink(missing_ok=True)  # it has the addresses of the old processes
 
 
-def _main(place: Place, started: Connection) -> None:
+def _main(place: RankPlace, started: Connection) -> None:
     """Main function of the other ranks."""
     ignore_stop_signals()
     end_with_parent()

@@ -39,7 +39,7 @@ class ShardedOptimizer(InnerOptimizer):
         self._ranks = ranks
 
     @torch.no_grad()
-    def step(self) -> None:
+    def step(self) -> None:  # type: ignore[override]
         self._clip()
         num_ranks = self._ranks.size()
         for group in self.param_groups:
@@ -71,11 +71,11 @@ class ShardedOptimizer(InnerOptimizer):
             self._add_updates([matrix], update[None], group, longest_side=max(shape))
 
     def gather_state(self) -> OptimizerState:
-        """On rank 0, the `state_dict` that a single process would have, in main memory. It has 32 bits, because the
+        """On rank 0, the state that a single process would have, in main memory. It has 32 bits, because the
         blocks of 8-bit values differ between the ranks."""
         parameters = self._parameters()
         found: OptimizerState = {}
-        for index, state in self.state_dict().items():
+        for index, state in sorted(self.state_dict()["state"].items()):
             rows = parameters[index]
             for key in self._keys(rows):
                 whole: Tensor | None = state[key]
@@ -87,7 +87,7 @@ class ShardedOptimizer(InnerOptimizer):
         return found
 
     def scatter_state(self, indices: Sequence[int], saved: OptimizerState | None) -> None:
-        """Restore the `state_dict` of a single process. Only rank 0 has it as `saved`; the others know its keys."""
+        """Restore the state of a single process. Only rank 0 has it as `saved`; the others know its keys."""
         parameters = self._parameters()
         in_fp32 = Moments(torch.device("cpu"), bits=32)
         for index in indices:
@@ -101,7 +101,7 @@ class ShardedOptimizer(InnerOptimizer):
                 else:
                     own[key] = torch.empty_like(rows)
                     scatter_rows(own[key], self._shapes[rows][0], whole=wholes.get(key), source=0, group=self._ranks)
-            self.load_state_dict({index: own})
+            self.load_state_dict({"state": {index: own}})
 
     def _keys(self, rows: Tensor) -> tuple[str, ...]:
         uses_muon = any(each is rows for group in self.param_groups if group["uses_muon"] for each in group["params"])

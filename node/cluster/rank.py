@@ -18,7 +18,7 @@ from torch import distributed as dist
 
 from node.cluster.rank_model import RankModel, RankPlan
 from node.cluster.replicated_model import ReplicatedModel
-from node.cluster.torchrun import Place
+from node.cluster.torchrun import RankPlace
 from node.machine.compute import lower_priority, release_freed_memory, reuse_freed_memory
 from node.machine.devices import all_gpus, is_cpu, select_device
 from node.training.layer_trial import ComputeMode, LayerTrial
@@ -40,7 +40,7 @@ class Rank:
         UserError: the ranks cannot reach each other.
     """
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: RankPlace) -> None:
         self._place = place
         self._group: dist.ProcessGroup | None = None
         self._model: RankModel | None = None
@@ -126,7 +126,7 @@ def _reason(error: Exception) -> str:
     return line.partition(". ")[0][:200] or type(error).__name__
 
 
-def follow(place: Place) -> None:
+def follow(place: RankPlace) -> None:
     """Run the commands of rank 0 until it leaves. This is all that the other ranks do.
 
     Raises:

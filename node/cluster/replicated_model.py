@@ -48,13 +48,13 @@ class ReplicatedModel(RankModel):
         )
 
     def gather_optimizer(self) -> OptimizerState:
-        return self._optimizer.state_dict()
+        return dict(self._optimizer.state_dict()["state"])
 
     def scatter_optimizer(self, indices: Sequence[int], *, saved: OptimizerState | None = None) -> None:
         for index in indices:
             state: list[Any] = [saved and {key: value.to("cpu", copy=True) for key, value in saved[index].items()}]
             dist.broadcast_object_list(state, 0, group=self._group)
-            self._optimizer.load_state_dict({index: state[0]})
+            self._optimizer.load_state_dict({"state": {index: state[0]}})
 
     def gather_weights(self, names: Sequence[str], *, into: Mapping[str, Tensor] | None = None) -> None:
         if into is not None:

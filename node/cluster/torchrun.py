@@ -4,7 +4,7 @@ import os
 from typing import NamedTuple
 
 
-class Place(NamedTuple):
+class RankPlace(NamedTuple):
     """The place of a process in a cluster.
 
     Args:
@@ -21,11 +21,11 @@ class Place(NamedTuple):
     address: str
 
 
-def torchrun_place() -> Place | None:
+def torchrun_place() -> RankPlace | None:
     """The place of this process, if torchrun has started it together with others."""
     if "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
         return None
     rank, num_ranks, gpu, num_local_ranks = (
         int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
     )
-    return Place(rank, num_ranks, gpu, num_local_ranks, "env://")
+    return RankPlace(rank, num_ranks, gpu, num_local_ranks, "env://")

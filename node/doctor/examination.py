@@ -14,7 +14,7 @@ from node.doctor.hardware import USUAL_PRESET, check_devices, check_disk, check_
 from node.doctor.installation import check_compiler, check_extras, check_kernels
 from node.doctor.own_files import check_home, check_limits
 from node.doctor.run_access import RunNode, check_clock, check_invitation, check_run
-from node.doctor.supervisor import Assignment
+from node.doctor.supervisor import CheckRequest
 from node.limits.monitor import LimitsMonitor
 from node.machine.home import Home
 from node.organiser.new_run import planned_run
@@ -22,22 +22,22 @@ from node.peer.find_run import Wanted
 from node.peer.options import PeerOptions
 from protocol.errors import UserError
 from protocol.gate import Gate
+from protocol.helpers.install_hints import repair_remedy
 from protocol.identity import Identity, is_identity_held
-from protocol.installation import repair_remedy
 from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.link import Link
 
 
-async def examine(assignment: Assignment) -> AsyncIterator[Finding]:
+async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
     """Run all checks but that of the packages."""
-    home = Home(Path(assignment.home))
-    scratch = Home(Path(assignment.scratch))
+    home = Home(Path(request.home))
+    scratch = Home(Path(request.scratch))
     visitor = Identity.load_or_create(scratch.identity)
     async with contextlib.AsyncExitStack() as stack:
         # First, because p2pd needs some seconds to let the router open its port.
-        finding, transport = await _start_node(stack, visitor, assignment)
+        finding, transport = await _start_node(stack, visitor, request)
         yield finding
         for check in (check_kernels, check_compiler, check_extras):
             yield check()
@@ -46,8 +46,8 @@ async def examine(assignment: Assignment) -> AsyncIterator[Finding]:
             yield finding
         finding, identity = check_home(home)
         yield finding
-        link = Link.decode(assignment.link) if assignment.link else None
-        wanted = Wanted(home, tuple(assignment.addresses), link, PeerOptions())
+        link = Link.decode(request.link) if request.link else None
+        wanted = Wanted(home, tuple(request.addresses), link, PeerOptions())
         node = None
         if not wanted.given and wanted.folder is None:
             yield Finding("run", "ok", "none joined yet; give a link to test the network too")
@@ -56,27 +56,28 @@ async def examine(assignment: Assignment) -> AsyncIterator[Finding]:
             yield finding
         manifest = node.membership.manifest if node else wanted.remembered.manifest if wanted.remembered else None
         sized = manifest or planned_run(USUAL_PRESET)
-        yield check_memory(sized, devices=devices, is_peer_running=is_identity_held(home.identity))
+        if not sized.custom:  # only the script knows what its model needs
+            yield check_memory(sized, devices=devices, is_peer_running=is_identity_held(home.identity))
         yield check_disk(sized, home=home, folder=wanted.folder)
         finding, monitor = await check_limits(home, manifest)
         yield finding
         if transport is not None and node is not None:
             member = identity or visitor
-            async for finding in _with_node(transport, node, wanted, member, monitor, port=assignment.port):
+            async for finding in _with_node(transport, node, wanted, member, monitor, port=request.port):
                 yield finding
 
 
 async def _start_node(
-    stack: contextlib.AsyncExitStack, identity: Identity, assignment: Assignment
+    stack: contextlib.AsyncExitStack, identity: Identity, request: CheckRequest
 ) -> tuple[Finding, Libp2pTransport | None]:
-    listen = on_all_interfaces(assignment.port)
+    listen = on_all_interfaces(request.port)
     try:
         for address in listen:
             check_port_is_free(address)
     except UserError:  # the home's peer may be listening there, and then it answers the dial-back
         listen = on_all_interfaces(0)
-    runtime = Home(Path(assignment.scratch)).runtime
-    config = DaemonConfig(runtime_dir=runtime, listen=listen, port_mapping=assignment.port_mapping)
+    runtime = Home(Path(request.scratch)).runtime
+    config = DaemonConfig(runtime_dir=runtime, listen=listen, port_mapping=request.port_mapping)
     transport = Libp2pTransport(identity=identity, config=config, validator=None)
     Gate(transport)  # refuses all peers
     try:

@@ -9,8 +9,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from node.doctor.finding import Finding
-from protocol.errors import escaped
-from protocol.installation import repair_remedy
+from protocol.helpers.install_hints import repair_remedy
+from protocol.helpers.safe_text import escaped
 
 _PACKAGES = {
     "numpy": "numpy",
@@ -25,6 +25,7 @@ _EXTRAS = {
     "data": ("datasets", "pyarrow"),
     "tasks": ("lm_eval", "transformers", "accelerate"),
     "privacy": ("opacus",),
+    "tensorboard": ("tensorboardX",),
     "simulate": ("matplotlib",),
 }
 _ROOT = Path(__file__).parents[2]

@@ -13,7 +13,8 @@ from node.peer.find_run import Wanted
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration
-from protocol.errors import LlmNodeError, ProtocolError, UserError, escaped
+from protocol.errors import LlmNodeError, ProtocolError, UserError
+from protocol.helpers.safe_text import escaped
 from protocol.identity import Identity, PeerId
 from protocol.invitations import Certificate
 from protocol.libp2p.transport import MAX_CLOCK_DIFFERENCE_S, Libp2pTransport

@@ -28,7 +28,7 @@ _REMEDY = "reinstall llm-node with a torch build for this machine, and update th
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
+class CheckRequest:
     """What the checking process is told. It arrives on standard input, because a link is a password.
 
     Attributes:
@@ -52,7 +52,7 @@ class Assignment:
 def findings(
     home: Home, *, link: str, addresses: list[str], port: int, port_mapping: bool = True, is_report: bool = False
 ) -> Iterator[Finding]:
-    """Run all checks, and yield each finding as soon as it is known. See `Assignment` for the arguments."""
+    """Run all checks, and yield each finding as soon as it is known. See `CheckRequest` for the arguments."""
     command = [sys.executable, "-P", "-m", "node.doctor.worker"]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     with (
@@ -60,7 +60,7 @@ def findings(
         Popen(command, env=variables, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, bufsize=0, process_group=0) as worker,
     ):
         try:
-            assignment = Assignment(
+            request = CheckRequest(
                 home=str(home.root),
                 scratch=scratch,
                 link=link,
@@ -69,19 +69,19 @@ def findings(
                 port_mapping=port_mapping,
                 is_report=is_report,
             )
-            yield from _follow(worker, assignment)
+            yield from _follow(worker, request)
         finally:
             _stop(worker)
             shutil.rmtree(Home(Path(scratch)).runtime, ignore_errors=True)
 
 
-def _follow(worker: Popen[bytes], assignment: Assignment) -> Iterator[Finding]:
+def _follow(worker: Popen[bytes], request: CheckRequest) -> Iterator[Finding]:
     assert worker.stdin is not None
     assert worker.stdout is not None
-    worker.stdin.write(json.dumps(asdict(assignment)).encode())
+    worker.stdin.write(json.dumps(asdict(request)).encode())
     worker.stdin.close()
     where = "while loading torch"
-    while select.select([worker.stdout], [], [], REPORT_TIMEOUT_S if assignment.is_report else CHECK_TIMEOUT_S)[0]:
+    while select.select([worker.stdout], [], [], REPORT_TIMEOUT_S if request.is_report else CHECK_TIMEOUT_S)[0]:
         if not (line := worker.stdout.readline()):
             if code := worker.wait():
                 reason = signal.strsignal(-code) if code < 0 else f"exit code {code}"

@@ -10,12 +10,13 @@ from typing import TextIO
 
 from node.doctor.finding import Finding
 from node.doctor.installation import check_packages
-from node.doctor.supervisor import Assignment
-from protocol.errors import escaped, first_leaf
-from protocol.installation import repair_remedy
+from node.doctor.supervisor import CheckRequest
+from protocol.errors import first_leaf
+from protocol.helpers.install_hints import repair_remedy
+from protocol.helpers.safe_text import escaped
 
 
-async def _findings(assignment: Assignment) -> AsyncIterator[Finding]:
+async def _findings(request: CheckRequest) -> AsyncIterator[Finding]:
     yield (packages := check_packages())
     if packages.level == "failure":  # every other check needs them
         return
@@ -23,11 +24,11 @@ async def _findings(assignment: Assignment) -> AsyncIterator[Finding]:
         from node.doctor.examination import examine
         from node.doctor.report import report
 
-        if assignment.is_report:
+        if request.is_report:
             for finding in report():
                 yield finding
             return
-        async for finding in examine(assignment):
+        async for finding in examine(request):
             yield finding
     except Exception as error:  # a task root
         cause = first_leaf(error)
@@ -35,8 +36,8 @@ async def _findings(assignment: Assignment) -> AsyncIterator[Finding]:
         yield Finding("doctor", "failure", text, f"report this as a bug, or {repair_remedy()}")
 
 
-async def _report(assignment: Assignment, output: TextIO) -> None:
-    async for finding in _findings(assignment):
+async def _report(request: CheckRequest, output: TextIO) -> None:
+    async for finding in _findings(request):
         output.write(json.dumps(asdict(finding)) + "\n")
         output.flush()
 
@@ -44,7 +45,7 @@ async def _report(assignment: Assignment, output: TextIO) -> None:
 def _main() -> None:
     with os.fdopen(os.dup(1), "w") as output:
         os.dup2(2, 1)  # libraries and drivers may print, too
-        asyncio.run(_report(Assignment(**json.load(sys.stdin)), output))
+        asyncio.run(_report(CheckRequest(**json.load(sys.stdin)), output))
     os._exit(0)  # a driver that hangs while it is unloaded must not keep the user waiting
 
 

@@ -26,8 +26,12 @@ class CheckpointApproved(NodeEvent):
 
     round: int
     loss: float | None
+    is_custom: bool = False
+    """This node cannot compute the loss of a custom model."""
 
     def sentence(self) -> str:
+        if self.is_custom:
+            return f"Approved the model of round {self.round}"
         if self.loss is None:
             return f"Approved the model of round {self.round}; there is too little memory to measure its loss"
         return f"Approved the model of round {self.round}; loss {self.loss:.3f} on the organiser's text"
@@ -96,7 +100,7 @@ class LengthReached(NodeEvent):
     total_rounds: int
 
     def sentence(self) -> str:
-        return f"The swarm has trained on all tokens of this run; it ends after {self.total_rounds} rounds"
+        return f"The swarm has reached the length of this run; it ends after {self.total_rounds} rounds"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import ClassVar, Literal
 
-from bootstrap.document import printable
+from node.units import loss_text
+from protocol.helpers.safe_text import printable
+from protocol.identity import PeerId
+from protocol.records import PeerRecord
 
 Level = Literal["detail", "info", "warning"]
 """`warning` is for problems. The live view leaves out `detail`."""
@@ -56,9 +60,13 @@ class NodeEvent:
         return json.dumps({"t": round(time.time(), 3), "event": self.NAME, **asdict(self)}) + "\n"
 
 
-def short_id(peer: str) -> str:
-    """`peer …1a2b3c4d`. All peer ids begin alike, so their end is shown."""
-    return f"peer …{peer[-8:]}"
+def peer_name(peer: str, records: Mapping[PeerId, PeerRecord]) -> str:
+    """The printable name in a peer's record. The end of its id replaces a missing name, and is added to one that another
+    peer has too. All ids begin alike."""
+    names = {each: " ".join(printable(record.name).split()) for each, record in records.items()}
+    if not (name := names.pop(PeerId(peer), "")):
+        return f"peer …{peer[-8:]}"
+    return f"{name} (…{peer[-8:]})" if name in names.values() else name
 
 
 def peers_in_words(number: int) -> str:
@@ -68,4 +76,4 @@ def peers_in_words(number: int) -> str:
 
 def loss_clause(loss: float | None) -> str:
     """The end of a sentence that gives the held-out loss, if there is one."""
-    return "" if loss is None else f"; held-out loss {loss:.3f}"
+    return "" if loss is None else f"; held-out loss {loss_text(loss)}"

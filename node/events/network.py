@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from node.events.event import NodeEvent
-from node.units import count, duration
+from node.units import duration, loss_text, speed_text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +41,7 @@ class RunPublished(NodeEvent):
     link: str
     """A trusted invitation. It is a secret."""
     is_open: bool
+    is_custom: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,12 +82,13 @@ class SwarmChanged(NodeEvent):
     round: int
     val_loss: float | None
     tokens_per_s: float
+    unit: str = "tokens"
 
     def sentence(self) -> str:
         parts = [f"{self.training} of {self.peers} peers training", f"round {self.round}"]
         if self.val_loss is not None:
-            parts.append(f"held-out loss {self.val_loss:.3f}")
-        return " · ".join([*parts, f"{count(self.tokens_per_s)} tokens/s"])
+            parts.append(f"held-out loss {loss_text(self.val_loss)}")
+        return " · ".join([*parts, f"{speed_text(self.tokens_per_s)} {self.unit}/s"])
 
 
 @dataclass(frozen=True, kw_only=True)

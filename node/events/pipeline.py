@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from node.events.event import NodeEvent, short_id
+from node.events.event import NodeEvent
 
 RebuiltFrom = Literal["snapshot", "published", "neighbours"]
 
@@ -53,10 +53,11 @@ class HopFailed(NodeEvent):
     microbatch: int
     kind: str
     peer: str
+    peer_name: str
     reason: str
 
     def sentence(self) -> str:
-        return f"Peer …{self.peer[-8:]} did not accept micro-batch {self.microbatch} ({self.kind}): {self.reason}"
+        return f"Micro-batch {self.microbatch} ({self.kind}) was not accepted by {self.peer_name}: {self.reason}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,16 +69,14 @@ class PlanAdopted(NodeEvent):
 
     number: int
     planner: str
+    planner_name: str
     iteration_s: float
     microbatches: int
     search_s: float | None
     """How long the search took, if this peer made the plan."""
 
     def sentence(self) -> str:
-        return (
-            f"Using plan {self.number} of {short_id(self.planner)}; "
-            f"expected time per iteration: {self.iteration_s:.2f} s"
-        )
+        return f"Using plan {self.number} of {self.planner_name}; expected time per iteration: {self.iteration_s:.2f} s"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -40,9 +40,10 @@ class CheckpointResumed(NodeEvent):
     round: int
     step: int
     tokens: int
+    unit: str = "tokens"
 
     def sentence(self) -> str:
-        return f"Continuing from the checkpoint: round {self.round}, step {self.step}, {count(self.tokens)} tokens"
+        return f"Continuing from the checkpoint: round {self.round}, step {self.step}, {count(self.tokens)} {self.unit}"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,7 +4,7 @@ import math
 from pathlib import Path
 
 from protocol.errors import UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 
 
 def paused_until_s(path: Path) -> float:

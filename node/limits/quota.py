@@ -6,7 +6,7 @@ from collections import Counter
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 
 
 class MonthlyTraffic:

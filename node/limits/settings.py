@@ -9,8 +9,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 from tomlkit.exceptions import TOMLKitError
 
 from node.limits.schedule import parse_days, parse_hours
-from protocol.errors import UserError, escaped
-from protocol.files import write_atomically
+from protocol.errors import UserError
+from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.safe_text import escaped
 
 BYTES_PER_MBIT = 125_000
 

@@ -61,6 +61,26 @@ class Compute(ABC):
         result = await self.run(function, *args, **kwargs)
         return result, asyncio.get_running_loop().time() - started_s
 
+    async def timed_in_parts(self, start: Callable[[Callable[[], bool]], Iterator[T | None]]) -> tuple[T, float]:
+        """Like `timed`, for work that can take minutes, and that lets other calls run in between.
+
+        Args:
+            start: gets a function `must_pause`. The work yields None soon after that has become true, and at last its result.
+        """
+        is_cancelled = False
+        parts = start(lambda: is_cancelled or self.is_awaited)
+        total_s = 0.0
+        while True:
+            try:
+                result, seconds = await self.timed(next, parts)
+            except asyncio.CancelledError:
+                is_cancelled = True  # the thread must not begin another part
+                raise
+            total_s += seconds
+            if result is not None:
+                return result, total_s
+            await self.let_others_run()  # run all waiting calls now, because each pause is costly
+
     async def run_in_second_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function that takes only milliseconds, without waiting for the functions of `run`. Such calls also run
         one after another."""

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from protocol.errors import ProtocolError, UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import RunId
 from protocol.invitations import Certificate
 from protocol.manifest import InitialStateSpec, Manifest

@@ -24,8 +24,8 @@ _GROUP_FILES = (
 The first two are of cgroup v2, the last is of v1."""
 
 
-LOADED_LATER_BYTES = 150 << 20
-"""Size of the program parts that torch loads only when training begins."""
+LOADED_LATER_BYTES = 205 << 20
+"""Size of the program parts that torch loads only when training begins. Its optimizers load its compiler."""
 _COMPILER_BYTES = 3 << 29
 """The processes that compile need up to 1 GiB for a short time. The rest is a margin."""
 

@@ -28,7 +28,6 @@ from node.state.offers import final_patience_s, vouched_snapshots
 from node.state.snapshot_store import SnapshotStore
 from node.swarm.control_file import ControlFile
 from node.swarm.service import Service
-from node.training.initial_model import max_weights_bytes
 from protocol.blob_transfer import fetch_blob
 from protocol.control import Approved
 from protocol.errors import CheckpointError, LlmNodeError, UserError
@@ -152,6 +151,8 @@ class Approval:
                 yield _Offer(ref, holders, trusted[holders[0]])
         if control.approved is not None and is_wanted(earlier := control.approved.parts[stage]):
             yield offer_of(earlier, None)  # approved by the node that led the run before
+        if self._manifest.custom:  # this node could not check those of public peers
+            return
         if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in directory.departed.values()):
             return
         rivals = self._rivals(trainers.values())
@@ -184,7 +185,7 @@ class Approval:
         return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
 
     async def _download(self, offer: _Offer) -> bool:
-        service, blob, limit = self._service, BlobId(offer.ref.root), max_weights_bytes(self._manifest)
+        service, blob, limit = self._service, BlobId(offer.ref.root), self._manifest.max_snapshot_bytes
         if not service.store.has(blob):
             self._blobs.add(blob)
         is_public = offer.source is not None and not offer.source.is_trusted
@@ -250,7 +251,8 @@ class Approval:
         )
         if await asyncio.to_thread(self._keep, checkpoint):
             service.control_gossip.read_file()
-            service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss))
+            is_custom = self._manifest.custom is not None
+            service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss, is_custom=is_custom))
 
     def _has_better(self, loss: float | None, *, is_usable: bool) -> bool:
         """Whether a kept checkpoint should replace the final weights of a trusted peer. That of a public peer could have a
@@ -295,9 +297,9 @@ class Approval:
     def _objection(self, loss: float | None, *, is_trusted: bool) -> str:
         """Why weights with this loss are not approved; empty if they are."""
         if loss is None:
-            return "" if is_trusted else "there is too little memory to measure its loss"
+            return "" if is_trusted else "it is from a public peer, and this node cannot measure its loss"
         lowest = best(read_approved(self._folder))
-        reference = math.log(self._manifest.model.vocab_size) if lowest is None else lowest.approved.loss or 0.0
+        reference = self._manifest.guessing_loss if lowest is None else lowest.approved.loss or 0.0
         if loss <= (1.0 + MAX_RISE) * reference:  # false for NaN
             return ""
         return f"its loss is {loss:.3f}, but {'random guessing' if lowest is None else 'an earlier one'} has {reference:.3f}"

@@ -12,7 +12,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from protocol.errors import UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.invitations import Ticket
 
 _FILE = "invitations.json"

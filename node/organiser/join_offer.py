@@ -15,6 +15,8 @@ from protocol.errors import UserError
 
 PROGRAM_BYTES = 500_000_000
 """About the memory of a peer without its model: Python, torch and the network daemon."""
+_CUSTOM_BYTES = 22
+"""Bytes per value of a custom model that its peer needs, besides the script's own memory."""
 
 
 class JoinOfferer:
@@ -23,8 +25,11 @@ class JoinOfferer:
     def __init__(self, service: StatusService, controls: Controls) -> None:
         self._service = service
         self._controls = controls
-        estimate = MemoryEstimate(controls.manifest)
-        self._model_bytes = MEMORY_MARGIN * estimate.least_bytes()
+        manifest = controls.manifest
+        least_bytes = (
+            _CUSTOM_BYTES * manifest.num_trained if manifest.custom else MemoryEstimate(manifest).least_bytes()
+        )
+        self._model_bytes = MEMORY_MARGIN * least_bytes
 
     async def poll(self) -> None:
         """Put the current offer into the status document."""

@@ -16,6 +16,7 @@ from model.evaluate import LossSum
 from model.transformer import Stage, Transformer
 from node.machine.device_choice import run_inference
 from node.machine.memory import free_memory_bytes
+from node.script.custom_weights import decode_snapshot
 from node.state.archive import decode_stage
 from node.training.initial_model import initial_model, model_shapes
 from protocol.blobs import BlobStore
@@ -33,11 +34,14 @@ _BATCH_TOKENS = 1024
 def whole_model_loss(
     manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], tokens: Tokens
 ) -> float | None:
-    """The loss on `tokens` [T] in nats per token; None if the frozen weights under the adapters do not fit into memory.
+    """The loss on `tokens` [T] in nats per token; None for a custom model, or if frozen weights do not fit into memory.
 
     Raises:
         CheckpointError: a snapshot does not fit the model, or has values that are not finite.
     """
+    if manifest.custom:  # without its code, only names, shapes and finite values can be checked
+        decode_snapshot(manifest, store, store.read(BlobId(parts[0].root)))
+        return None
     num_loaded = manifest.model.num_parameters * min(1.0, 2 / len(parts))  # the first stage and one more
     if manifest.inner.lora_rank and 2 * num_loaded > free_memory_bytes():
         for number, part in enumerate(parts):

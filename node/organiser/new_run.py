@@ -106,13 +106,15 @@ def make_run(
         if any(result.counts.num_conversations for result in data.results):
             chat_template = encoder.chat_template
         spec = TokenizerSpec(blob=store.put(tokenizer_json), end_of_text=end_of_text, chat_template=chat_template)
-        draft = Manifest.model_validate(draft.model_copy(update={"tokenizer": spec, "data": stored}).model_dump())
+        draft = Manifest.model_validate(
+            draft.model_copy(update={"optional_tokenizer": spec, "optional_data": stored}).model_dump()
+        )
         draft = _length(request, draft).applied_to(draft)
         return draft if draft.initial_state.files else with_initial_state(draft)
     except DataError as error:
         raise _with_model_name(error, request.model, folder) from None
     except ValidationError as error:
-        raise _user_error(error) from None
+        raise setting_error(error) from None
 
 
 def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, Any] | None = None) -> Manifest:
@@ -131,8 +133,8 @@ def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, 
     except DataError as error:
         raise _with_model_name(error, model, folder) from None
     except ValidationError as error:
-        raise _user_error(error) from None
-    return draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": 10**12})})
+        raise setting_error(error) from None
+    return draft.model_copy(update={"optional_data": draft.data.model_copy(update={"train_tokens": 10**12})})
 
 
 def _length(request: RunRequest, draft: Manifest) -> RunLength:
@@ -176,13 +178,13 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
         kind = "local" if "local" in request.data else "stdlib"
     index = None if kind == "local" else NO_HASH
     has_context = "model.max_sequence_tokens" in overrides
-    model = _model_spec(config, _section(overrides, "model"), is_pretrained=is_pretrained)
-    inner = inner_spec(model, _section(overrides, "inner"), is_pretrained=is_pretrained)
+    model = _model_spec(config, take_section(overrides, "model"), is_pretrained=is_pretrained)
+    inner = inner_spec(model, take_section(overrides, "inner"), is_pretrained=is_pretrained)
     if not is_pretrained and not has_context:  # exported models must not claim a longer context than they have learnt
         model = model.model_copy(update={"max_sequence_tokens": inner.sequence_tokens})
     # A published model has not learnt to do without some of its layers.
-    pipeline = PipelineSpec(**({"skip_ratio": 0.0} if is_pretrained else {}) | _section(overrides, "pipeline"))
-    sync = _section(overrides, "sync")
+    pipeline = PipelineSpec(**({"skip_ratio": 0.0} if is_pretrained else {}) | take_section(overrides, "pipeline"))
+    sync = take_section(overrides, "sync")
     draft = Manifest(
         name=request.name,
         organiser=request.organiser,
@@ -261,7 +263,7 @@ def _encoder(draft: Manifest, tokenizer: Tokenizer, chat_template: str) -> Encod
     )
 
 
-def _section(overrides: dict[str, Any], section: str) -> dict[str, Any]:
+def take_section(overrides: dict[str, Any], section: str) -> dict[str, Any]:
     """Remove the settings of one section from `overrides`, and return them without the section's name."""
     names = [name for name in overrides if name.startswith(section + ".")]
     return {name.split(".", 1)[1]: overrides.pop(name) for name in names}
@@ -273,7 +275,8 @@ def _with_model_name(error: DataError, model: str, folder: Path | None) -> UserE
     return UserError(str(error).replace(str(folder), model) if is_downloaded else str(error))
 
 
-def _user_error(error: ValidationError) -> UserError:
+def setting_error(error: ValidationError) -> UserError:
+    """The error for the organiser about a wrong setting."""
     problem = error.errors(include_url=False, include_input=False)[0]
     section = [] if error.title == "Manifest" else [error.title.removesuffix("Spec").lower()]
     where = ".".join([*section, *map(str, problem["loc"])])

@@ -8,7 +8,7 @@ from model.formats.published_files import PublishedFiles
 from node.machine.home import base_path_file
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.manifest import InitialStateSpec, PublishedSpec
 
 

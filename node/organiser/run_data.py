@@ -21,7 +21,7 @@ from model.data.token_file import Piece, TokenFile, temporary_token_file
 from node.units import size
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.manifest import DataSpec, Manifest, SourceSpec
 
 SHARD_TOKENS = 1 << 19

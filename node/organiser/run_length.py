@@ -73,7 +73,7 @@ class RunLength:
         self.check(manifest)
         if not self:
             return manifest
-        tokens = self.tokens or (self.epochs or 0.0) * manifest.data.train_tokens
+        tokens = self.tokens or (self.epochs or 0.0) * manifest.train_tokens
         rounds = (self.days or 0.0) * DAY_S / manifest.sync.round_s
         if tokens > MAX_TOTAL_TOKENS or rounds > MAX_ROUND:
             raise UserError(f"{next(iter(self._given))} is too large; leave it out for a run without end")

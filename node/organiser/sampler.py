@@ -18,7 +18,7 @@ from node.organiser.sample_texts import write_samples
 from node.swarm.status_service import StatusService
 from protocol.control import Approved
 from protocol.errors import LlmNodeError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import BlobId
 
 logger = logging.getLogger(__name__)

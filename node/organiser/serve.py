@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 
-from model.data.shards import decode_tokens
+import numpy as np
+
+from model.data.shards import Tokens, decode_tokens
 from node.events.control import KeyNeedsBackup
 from node.events.log import EventLog
 from node.events.network import NoPublicAddress, RunPublished, SwarmChanged
@@ -27,6 +29,7 @@ from node.organiser.run_data import private_text_file
 from node.organiser.sampler import Sampler
 from node.organiser.timekeeper import Timekeeper
 from node.pipeline.planning.plan_book import PlanBook
+from node.script.custom_weights import fetch_custom_weights
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources
@@ -37,8 +40,8 @@ from protocol.checkup import Checkups
 from protocol.control import Control
 from protocol.directory import validate_entry
 from protocol.errors import UserError
-from protocol.files import write_atomically
 from protocol.gate import Gate
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import BlobId, Identity, PeerId, hold_identity
 from protocol.libp2p.addresses import is_loopback, is_public, is_relayed, one_per_ip_version
 from protocol.libp2p.process import DaemonConfig
@@ -65,11 +68,13 @@ class ServeOptions:
         http: host and port of the status page, or None.
         name: shown on the status page.
         budget_bytes: disk space for approved checkpoints.
+        tensorboard: the folder for the run's curves, or None.
     """
 
     http: tuple[str, int] | None = None
     name: str = ""
     budget_bytes: int = DEFAULT_BUDGET_BYTES
+    tensorboard: Path | None = None
 
 
 async def serve_run(
@@ -147,7 +152,12 @@ async def serve(
                 is_first = not book.tickets
             ticket = controls.publish()
             service.control_gossip.read_file()
-            await fetch_initial_files(manifest, service, None)  # a successor may have only those of one stage
+            # A successor may have only the files of one stage.
+            await (
+                fetch_custom_weights(manifest, service)
+                if manifest.custom
+                else fetch_initial_files(manifest, service, None)
+            )
             _start_watchers(home, service, controls, compute=compute, options=options)
             addresses = await transport.addresses()
             link = Link(run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket).encode()
@@ -159,6 +169,7 @@ async def serve(
                     addresses=addresses,
                     link=link,
                     is_open=service.membership.control.admits_strangers,
+                    is_custom=manifest.custom is not None,
                 )
             )
             if is_first:
@@ -175,17 +186,13 @@ def _start_watchers(
     home: Home, service: StatusService, controls: Controls, *, compute: Compute, options: ServeOptions
 ) -> None:
     manifest = controls.manifest
-    try:
-        text = private_text_file(home.organiser_folder(), manifest.data.heldout).read_bytes()
-    except OSError:  # this home has not run `init`, or there was too little text
-        text = service.store.read(BlobId(manifest.data.heldout))
-    tokens = decode_tokens(text, manifest.model.vocab_size)
+    tokens = _private_tokens(home, manifest, service.store)
     approval = Approval(
         service, folder=controls.folder, compute=compute, tokens=tokens, budget_bytes=options.budget_bytes
     )
     service.on_heartbeat(Timekeeper(service, controls.file).poll)
     service.on_heartbeat(approval.poll)
-    if manifest.data.kind != "local":  # the model could recite the volunteers' private text
+    if not manifest.custom and manifest.data.kind != "local":  # the model could recite the volunteers' private text
         service.on_heartbeat(Sampler(service, folder=controls.folder, compute=compute).poll)
     service.on_heartbeat(_SwarmWatch(service).poll)
     service.on_heartbeat(lambda: _store_link_addresses(service, controls))
@@ -194,6 +201,26 @@ def _start_watchers(
     if manifest.pipeline.stages > 1:
         plans = PlanBook(manifest, payload_bytes=0, transport=service.transport, events=service.events)
         service.on_heartbeat(lambda: plans.follow(service.directory.peers))
+    if options.tensorboard is not None:
+        from node.organiser.tensorboard_log import TensorBoardLog  # needs an optional package
+
+        curves = TensorBoardLog(options.tensorboard, manifest, events=service.events)
+
+        async def write_curves() -> None:
+            curves.write(service.status()["swarm"], service.membership.control.approved)
+
+        service.on_heartbeat(write_curves)
+
+
+def _private_tokens(home: Home, manifest: Manifest, store: BlobStore) -> Tokens:
+    """The text on which checkpoints are checked; empty for a custom model."""
+    if manifest.custom:
+        return np.zeros(0, dtype=np.uint16)
+    try:
+        text = private_text_file(home.organiser_folder(), manifest.data.heldout).read_bytes()
+    except OSError:  # this home has not run `init`, or there was too little text
+        text = store.read(BlobId(manifest.data.heldout))
+    return decode_tokens(text, manifest.model.vocab_size)
 
 
 def _announce_approved(announcement: Announcement, control: Control, manifest: Manifest) -> None:
@@ -231,7 +258,8 @@ class _SwarmWatch:
 
     async def poll(self) -> None:
         """Compare the current status with the last one."""
-        swarm = self._service.status()["swarm"]
+        status = self._service.status()
+        swarm = status["swarm"]
         state = (swarm["peers"], swarm["training"], swarm["round"])
         if state != self._last:
             self._last = state
@@ -242,6 +270,7 @@ class _SwarmWatch:
                     round=swarm["round"],
                     val_loss=swarm["val_loss"],
                     tokens_per_s=swarm["tokens_per_s"],
+                    unit=status["run"]["unit"],
                 )
             )
 
@@ -267,7 +296,11 @@ def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
         return
     with contextlib.suppress(UserError):  # the last run may be of an older version
         last = kept_manifest(runs[-1]).manifest
-        if last.organiser == manifest.organiser and "local" not in (last.data.kind, manifest.data.kind):
+        if (
+            last.organiser == manifest.organiser
+            and not last.custom
+            and "local" not in (last.data.kind, manifest.data.kind)
+        ):
             logger.warning(
                 "volunteers with --follow will join this run, which starts from new weights; to go on with the old model, "
                 "use `llm-node export FOLDER --run %s`, then `llm-node init --model FOLDER`",
@@ -276,8 +309,7 @@ def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
 
 
 def _check_complete(manifest: Manifest, store: BlobStore) -> None:
-    blobs = [manifest.tokenizer.blob, manifest.data.heldout, manifest.data.index, *manifest.initial_state.blobs]
-    missing = [blob for blob in blobs if blob is not None and not store.has(BlobId(blob))]
+    missing = [blob for blob in manifest.blobs if not store.has(BlobId(blob))]
     if missing:
         raise UserError(
             f"blob {missing[0][:12]}… of this run is not in {store.root}; use the same --home as for "

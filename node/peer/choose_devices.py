@@ -31,7 +31,7 @@ def open_cluster(options: PeerOptions) -> Iterator[Cluster | None]:
             cluster = Cluster(place)
             cluster.connect()  # first, so that the other ranks can be told to end
             _check_for_torchrun(options)
-        elif not options.noise and len(gpus := _gpus(options.device)) > 1:
+        elif not options.noise and options.script is None and len(gpus := _gpus(options.device)) > 1:
             cluster = LocalCluster(gpus)
         yield cluster
     finally:

@@ -20,11 +20,11 @@ from collections import Counter
 from dataclasses import dataclass
 
 from averaging.averager import ExchangeLimits
-from node.events.training import ExchangeEnded, FinalAveragingStarted, HandingOver
+from node.events.rounds import ExchangeEnded, FinalAveragingStarted, HandingOver
+from node.rounds.partners import Partners
 from node.state.offers import MIN_FINAL_S, final_patience_s
 from node.state.sharing import drawn_order
 from node.state.snapshots import Snapshots
-from node.training.partners import Partners
 from protocol.identity import PeerId
 from protocol.invitations import member_of
 from protocol.records import PeerRecord, SnapshotRef
@@ -65,7 +65,7 @@ class FinalModel:
         self._partners = partners
         self._snapshots = snapshots
         self._session = snapshots.session
-        self._trainer = snapshots.trainer
+        self._state = snapshots.state
         self._offers = snapshots.offers
         self._view = snapshots.offers.view
         self._peer = self._session.identity.peer_id
@@ -78,12 +78,12 @@ class FinalModel:
         session, partners = self._session, self._session.manifest.sync.partners
         last_round_ends_s = asyncio.get_running_loop().time() + session.clock.left_s(self._round - 1)
         patience_s = final_patience_s(session.manifest)
-        await session.compute.run(self._trainer.end_training)
+        await session.compute.run(self._state.end_training)
         if partners and (trainers := self._view.trainers):
             session.events.emit(FinalAveragingStarted(peers=len(trainers)))
             await self._average_without_training(until_s=last_round_ends_s + patience_s)
         self._partners.averager.close()
-        self._count_loss(await session.compute.run(self._trainer.keep_better_result))
+        self._count_loss(await session.compute.run(self._state.keep_better_result))
         if partners:
             await session.service.beat()
             await self._choose_one(until_s=last_round_ends_s + 2 * patience_s, patience_s=patience_s)
@@ -118,7 +118,7 @@ class FinalModel:
             return Agreement(is_common=False, num_holders=1, num_peers=1 + len(self._view.trainers))
         others, own = self._finishers(), self._own()
         num_holders = 1 + sum(own in record.snapshots for record in others.values())
-        is_alone = not self._trainer.is_shared and not others
+        is_alone = not self._state.is_shared and not others
         is_approved = own is not None and own == self._offers.approved
         is_common = is_approved or (not self._session.has_ended and (num_holders > 1 or is_alone))
         return Agreement(is_common=is_common, num_holders=num_holders, num_peers=1 + len(others))
@@ -130,7 +130,7 @@ class FinalModel:
 
     async def _average_without_training(self, *, until_s: float) -> None:
         """Each peer counts by its speed, as in the rounds before. Otherwise slow peers would dilute the last training."""
-        session, replica = self._session, self._trainer.replica
+        session, replica = self._session, self._state.replica
         loop = asyncio.get_running_loop()
         # Averaging in pairs needs at least log2(number of peers) exchanges until every peer's weights have reached all
         # others.
@@ -147,7 +147,7 @@ class FinalModel:
             limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=round_s)
             results = await self._partners.exchange(update, self._view.trainers, limits=limits, by_speed=False)
             for note in await self._partners.average(update, results, round=self._round):
-                session.events.emit(ExchangeEnded.of(note))
+                session.events.emit(ExchangeEnded.of(note, session.service.directory.all_records))
 
     async def _choose_one(self, *, until_s: float, patience_s: float) -> None:
         """Steps 2 and 3.
@@ -235,11 +235,15 @@ class FinalModel:
         found = await self._snapshots.download(
             ref,
             lambda: self._offers.holders(ref),  # they may leave during the download, once the organiser has a copy
-            max_loss=lambda: math.inf if own_loss is None else own_loss + FINAL_MARGIN,
+            max_loss=lambda: (
+                math.inf
+                if own_loss is None
+                else own_loss + self._session.manifest.loss_margin(FINAL_MARGIN, at=own_loss)
+            ),
         )
         if found is None:
             return False
-        if not is_vouched and not await self._session.compute.run(self._trainer.is_near, found.weights):
+        if not is_vouched and not await self._session.compute.run(self._state.is_near, found.weights):
             self._snapshots.refuse(
                 ref, "no trusted peer vouches for them, and they are far from the weights of this peer"
             )

@@ -25,8 +25,8 @@ from node.swarm.service import Resources
 from node.training.privacy import check_noise
 from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
-from protocol.files import write_atomically
 from protocol.gate import Gate
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import Identity, hold_identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
@@ -75,7 +75,7 @@ async def join(
             events.emit(Listening(addresses=await transport.addresses()))  # others can join through any peer
             if peer_options.noise:
                 check_noise(signed.manifest, peer_options.noise)
-            options = choose_devices(signed.manifest, peer_options)
+            options = peer_options if peer_options.script else choose_devices(signed.manifest, peer_options)
             store = BlobStore(home.blobs)
             store.remove_leftovers()
             remove_old_runs(home, current=signed.manifest.run_id, own=identity.peer_id, events=events)

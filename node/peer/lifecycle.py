@@ -128,6 +128,8 @@ class Lifecycle:
 
     def __init__(self, announcement: Announcement) -> None:
         self.state = PeerState.JOINING
+        self.has_done_work = False
+        """Whether the peer leaves because its work is done, and not because it was stopped."""
         self._announcement = announcement
         self._work: asyncio.Task[None] | None = None
 
@@ -164,4 +166,4 @@ class Lifecycle:
     async def _until_done(self, train: Callable[[], Awaitable[None]]) -> None:
         await train()
         self._work = None
-        self.advance(Trigger.WORK_DONE)  # here, so that no other trigger can come first
+        self.has_done_work = self.advance(Trigger.WORK_DONE)  # here, so that no other trigger can come first

@@ -9,6 +9,7 @@ from node.cluster.commands import Cluster
 from node.cluster.memory import ClusterEstimate
 from node.machine.devices import all_devices, has_fused_attention, num_cores
 from node.machine.memory import memory_for_training
+from node.script.channel import ScriptChannel
 from node.training.choose_precision import likely_precision
 from node.training.memory_estimate import MemoryEstimate
 from protocol.manifest import Manifest
@@ -34,6 +35,7 @@ class PeerOptions:
         compiles: compile the layers for a GPU, or small functions for a CPU.
         noise: strength of the noise that protects `local_data`; 0 for none.
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
+        script: the connection to the user's script that trains a custom model; None if this process trains our decoder.
         age_s: seconds since the command was started; they are part of the time to the first step.
     """
 
@@ -52,11 +54,12 @@ class PeerOptions:
     compiles: bool = False
     noise: float = 0.0
     follows: bool = False
+    script: ScriptChannel | None = None
     age_s: float = 0.0
 
     def may_follow(self, manifest: Manifest) -> bool:
         """Whether this peer may go on to the run of `manifest` without asking its owner."""
-        return self.follows and self.local_data is None and manifest.data.kind != "local"
+        return self.follows and not manifest.custom and self.local_data is None and manifest.data.kind != "local"
 
     def estimate_memory(self, manifest: Manifest) -> MemoryEstimate:
         """The memory that a run needs with these choices, and that is free now."""

@@ -3,11 +3,12 @@
 import time
 from collections.abc import Callable
 
-from bootstrap.document import display_name, printable
+from bootstrap.document import display_name
 from bootstrap.own_node import OwnNodeStatus
 from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
 from node.swarm.announcement import Announcement
+from protocol.helpers.safe_text import printable
 
 
 class OwnerView:

@@ -14,7 +14,7 @@ from node.events.limits import Paused, Resumed
 from node.events.log import EventLog
 from node.limits.monitor import POLL_S, LimitsMonitor, Pause, RunNeeds
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
-from node.peer.memory_budget import MemoryBudget
+from node.peer.workload import Workload
 from node.swarm.session import Session
 from node.training.disk_estimate import max_disk_bytes
 from protocol.manifest import Manifest
@@ -40,10 +40,10 @@ class Pausing:
     """
 
     def __init__(
-        self, session: Session, lifecycle: Lifecycle, monitor: LimitsMonitor | None, memory: MemoryBudget
+        self, session: Session, lifecycle: Lifecycle, monitor: LimitsMonitor | None, workload: Workload
     ) -> None:
         self._session = session
-        self._memory = memory
+        self._workload = workload
         self._lifecycle = lifecycle
         self._monitor = monitor
         self._interrupter: asyncio.Timeout | None = None
@@ -101,7 +101,7 @@ class Pausing:
 
     async def _reason_to_wait(self) -> Pause | None:
         # The owner may also ask for a pause while the memory is measured.
-        return self.wanted or await self._memory.pause() or self.wanted
+        return self.wanted or await self._workload.pause() or self.wanted
 
     def _apply(self, monitor: LimitsMonitor) -> None:
         limits = monitor.limits

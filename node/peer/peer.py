@@ -4,7 +4,7 @@
                              ▲                                       │
                              └── move to a stage that needs peers ◄──┘   (only if the model is split into stages)
 
-lifecycle.py has the states, and training.py the last three steps. A peer that is stopped saves a checkpoint and announces
+lifecycle.py has the states, and stint.py the last three steps. A peer that is stopped saves a checkpoint and announces
 in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
 If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
 """
@@ -14,32 +14,28 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import math
 
-from model.data.shards import Tokens
 from node.events.control import EndAnnounced, LengthReached, NewRunNotJoined, RollingBack
-from node.events.data import WaitingForData
 from node.events.pipeline import StageTaken
-from node.events.training import NewRunFound
+from node.events.rounds import NewRunFound
 from node.limits.monitor import LimitsMonitor
 from node.machine.compute import Compute, out_of_memory_cause, release_freed_memory
 from node.peer.certificates import not_invited
+from node.peer.decoder_workload import DecoderWorkload
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
-from node.peer.memory_budget import FORGET_FAILURE_S, MemoryBudget
 from node.peer.options import PeerOptions
 from node.peer.owner_view import OwnerView
 from node.peer.pausing import Pausing
+from node.peer.script_workload import ScriptWorkload
+from node.peer.stint import Stint
 from node.peer.summary import Summary
-from node.peer.training import Training
+from node.peer.workload import Workload
 from node.pipeline.assignment import Assignment
+from node.rounds.learner import Learner
 from node.swarm.service import Resources
 from node.swarm.session import Session
 from node.swarm.status_service import StatusService
-from node.training.batches import BatchSource, open_source
 from node.training.disk_estimate import check_free_disk
-from node.training.privacy import epsilon
-from node.training.savings import NO_SAVINGS
-from node.training.training_state import TrainingState
 from protocol.errors import LlmNodeError, TransportError, UserError, is_out_of_memory
 from protocol.identity import PeerId
 from protocol.manifest import Manifest
@@ -49,11 +45,10 @@ from protocol.transport import Transport
 
 logger = logging.getLogger(__name__)
 
-DATA_TIMEOUT_S = 120.0
 NEW_RUN_S = 600.0
 """How often a peer asks the organiser's node whether there is a new run."""
 _ENDING_S = 0.1
-"""Time for the cancelled tasks of a training to end. Until then, they keep its model in memory."""
+"""Time for the cancelled tasks of a stint to end. Until then, they keep its model in memory."""
 
 
 class Peer:
@@ -85,28 +80,30 @@ class Peer:
         service_type = functools.partial(StatusService, http=options.http, node=view)
         self.session = Session.create(signed, resources, compute=compute, name=options.name, service_type=service_type)
         self.service, self.progress = self.session.service, self.session.progress
-        self._memory = MemoryBudget(signed.manifest, options, compute)
-        check_free_disk(signed.manifest, resources.store, resources.folder)
-        self._assignment = Assignment(self.session, self._memory.estimate)
+        self._assignment = Assignment(self.session)
         self.lifecycle = Lifecycle(self.session.announcement)
+        self._workload: Workload
+        if options.script is None:
+            self._workload = DecoderWorkload(
+                self.session, options, assignment=self._assignment, lifecycle=self.lifecycle
+            )
+        else:
+            self._workload = ScriptWorkload(self.session, options.script)
+        check_free_disk(signed.manifest, resources.store, resources.folder)
         self.monitor = monitor
-        self._pausing = Pausing(self.session, self.lifecycle, monitor, self._memory)
-        self._training: Training | None = None
-        self._noise_and_tokens: tuple[float, int] | None = None
-        """The least noise and the tokens of the last trainer, from which the privacy is computed."""
-        self._source: BatchSource | None = None
+        self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
+        self._stint: Stint | None = None
         self._last_round = self._data_end_round = 0
         self._offered_run = ""
         """The last rounds and the new run of which the owner has been told."""
         self._is_excluded = False
         self.service.on_heartbeat(self._poll_for_new_run)
         self.service.on_heartbeat(self._obey_control)
-        self.service.on_heartbeat(self._use_freed_memory)
 
     @property
-    def trainer(self) -> TrainingState | None:
-        """The current training state; None before training begins."""
-        return None if self._training is None else self._training.trainer
+    def learner(self) -> Learner | None:
+        """The current learner; None before its weights are loaded."""
+        return None if self._stint is None else self._stint.learner
 
     def stop(self) -> None:
         """Save a checkpoint and leave. The step in progress is dropped. While the peer is JOINING, cancel `run` instead."""
@@ -122,29 +119,24 @@ class Peer:
         self.progress.began_s = asyncio.get_running_loop().time() - self._options.age_s
         async with self.service.running():
             self._check_membership()
-            if (data := await self._prepare()) is not None:
-                await self._train_parts(*data)
+            if await self._prepare():
+                await self._train_in_stints()
         if self._is_excluded:
             self._check_membership()
+        if self.lifecycle.has_done_work or self._pausing.has_missed_end:
+            await self._workload.finish()
         return self.summary()
 
-    async def _prepare(self) -> tuple[BatchSource, Tokens] | None:
-        """Get the data and choose a part of the model; returns None if the peer leaves during a pause."""
-        while await self._wait_until_ready():
+    async def _prepare(self) -> bool:
+        """Get the data and choose a part of the model; returns False if the peer leaves during a pause."""
+        while await self._pausing.wait():
             async with self._pausing.interruptible():
-                self._source, heldout = await self._open_data()
+                await self._workload.prepare()
                 await self._assignment.choose()
-                return self._source, heldout
-        return None
+                return True
+        return False
 
-    async def _wait_until_ready(self) -> bool:
-        """Wait for the end of a pause and for free memory; returns False if the peer leaves instead."""
-        if not await self._pausing.wait():
-            return False
-        await self.session.compute.run(self._assignment.fit, self._memory.estimate)
-        return True
-
-    async def _train_parts(self, source: BatchSource, heldout: Tokens) -> None:
+    async def _train_in_stints(self) -> None:
         """Train the chosen part of the model, and after each move, pause or lack of memory the next one."""
         assignment = self._assignment
         previous: int | None = None
@@ -152,7 +144,7 @@ class Peer:
         while True:
             memory_problem = ""
             try:
-                memory_problem = await self._train_part(source, heldout)
+                memory_problem = await self._run_stint()
             except (TransportError, UserError):
                 if previous is None or not self.lifecycle.advance(Trigger.MOVE_FAILED):
                     raise
@@ -163,33 +155,32 @@ class Peer:
                     return
                 if assignment.next_stage is not None:
                     target, previous = assignment.next_stage, assignment.stage
-                elif memory_problem and previous is not None and self.trainer is None:  # the new stage is too large
+                elif memory_problem and previous is not None and self.learner is None:  # the new stage is too large
                     target, previous = previous, None
                 else:
                     target, previous = assignment.stage, None
             await self._delete_model()
             if memory_problem:
-                self._memory.count_failure(memory_problem, tokens=self.progress.session_tokens)
+                self._workload.count_memory_failure(memory_problem)
                 logger.warning("%s; this peer continues from its checkpoint with less memory", memory_problem)
-            if not await self._wait_until_ready():
+            if not await self._pausing.wait():
                 return
             await (assignment.take(target) if target in (None, *assignment.fitting) else assignment.choose())
 
-    async def _train_part(self, source: BatchSource, heldout: Tokens) -> str:
-        """Run one `Training`. If memory runs out, this returns the cause, and else an empty string."""
+    async def _run_stint(self) -> str:
+        """Run one stint. If memory runs out, this returns the cause, and else an empty string."""
         if (stage := self._assignment.stage) is not None:
             self.session.events.emit(StageTaken(stage=stage, stages=self.manifest.pipeline.stages))
-        self._training = Training(
+        self._stint = Stint(
             self.session,
             assignment=self._assignment,
             lifecycle=self.lifecycle,
-            options=self._memory.options(has_trained=self.progress.session_tokens > 0),
-            estimate=self._memory.estimate,
+            max_rounds=self._options.max_rounds,
             must_pause=lambda: self._pausing.wanted is not None,
         )
         try:
             async with self._pausing.interruptible():
-                await self._training.run(source, heldout)
+                await self._stint.run(self._workload)
         except Exception as error:  # raised again unless memory ran out
             if not is_out_of_memory(error):
                 raise
@@ -197,15 +188,9 @@ class Peer:
         return ""
 
     async def _delete_model(self) -> None:
-        """There may not be enough memory for two models, and in a pause the owner may need the GPU.
-
-        Raises:
-            OutOfMemoryError: memory ran out in the ranks of torchrun, which this peer cannot start again.
-        """
-        self._note_privacy()
-        self._training = None
-        if self._options.cluster is not None:
-            await self.session.compute.run(self._options.cluster.unload)
+        """There may not be enough memory for two models, and in a pause the owner may need the GPU."""
+        self._stint = None
+        await self._workload.release()
         await asyncio.sleep(_ENDING_S)
         await self.session.compute.run(release_freed_memory)
 
@@ -224,8 +209,9 @@ class Peer:
             time_to_first_step_s=progress.time_to_first_step_s,
             finished=bool(total and progress.round >= total),
             stage=self._assignment.stage,
-            agreed=None if self._training is None else self._training.agreed,
-            privacy=self._protection(),
+            agreed=None if self._stint is None else self._stint.agreed,
+            unit=self.manifest.unit,
+            privacy=self._workload.privacy(),
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,
             has_missed_end=self._pausing.has_missed_end,
@@ -243,13 +229,6 @@ class Peer:
         elif found.manifest.run_id != self._offered_run:
             self._offered_run = found.manifest.run_id
             self.session.events.emit(NewRunNotJoined(name=found.manifest.name))
-
-    async def _use_freed_memory(self) -> None:
-        """Otherwise one evening with a game would slow this peer for the rest of the run."""
-        await asyncio.sleep(FORGET_FAILURE_S)
-        is_slowed = self.trainer is not None and self.trainer.recipe.savings != NO_SAVINGS
-        if is_slowed and not self._options.saves_memory and await self._memory.has_grown():
-            self.lifecycle.advance(Trigger.MEMORY_FREED)
 
     async def _obey_control(self) -> None:
         """Act on the organiser's changes to the control record."""
@@ -274,42 +253,6 @@ class Peer:
     def _check_membership(self) -> None:
         if problem := self._membership_problem():
             raise not_invited(problem)
-
-    def _note_privacy(self) -> None:
-        if self.trainer is not None:
-            self._noise_and_tokens = self.trainer.least_noise, self.trainer.tokens
-
-    def _protection(self) -> str:
-        self._note_privacy()
-        if not self._options.noise or self._noise_and_tokens is None or self._source is None:
-            return ""
-        if not (num_sequences := self._source.num_local_sequences):
-            return ""
-        inner = self.manifest.inner
-        noise, tokens = self._noise_and_tokens
-        found, delta = epsilon(
-            noise=noise,
-            num_steps=tokens // (inner.step_sequences * inner.sequence_tokens),
-            step_sequences=inner.step_sequences,
-            num_sequences=num_sequences,
-        )
-        if math.isinf(found):
-            return "Your text is not protected, because part of the training was without --noise."
-        return f"Your text is protected with ε = {found:.2f} and δ = {delta:.1g} per sequence (docs/PRIVACY.md)."
-
-    async def _open_data(self) -> tuple[BatchSource, Tokens]:
-        deadline_s = asyncio.get_running_loop().time() + DATA_TIMEOUT_S
-        while True:
-            try:
-                return await open_source(
-                    self.session, local_data=self._options.local_data, text_field=self._options.text_field
-                )
-            except TransportError as error:
-                if asyncio.get_running_loop().time() > deadline_s:
-                    raise
-                self.session.events.emit(WaitingForData(reason=str(error)))
-                await asyncio.sleep(1.0)
-                await self.service.beat()
 
 
 async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest | None:

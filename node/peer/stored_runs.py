@@ -93,8 +93,9 @@ def _read_run(folder: Path, store: BlobStore) -> StoredRun:
     listed = frozenset(found.decode() for path in folder.glob("*.json") for found in _HASH.findall(path.read_bytes()))
     with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
         manifest = json.loads((folder / "manifest.bin").read_bytes()[SIGNATURE_BYTES:])
-        data = manifest["data"]
-        inputs = {manifest["tokenizer"]["blob"], data["heldout"], *manifest["initial_state"].get("files", [])}
+        inputs = {*manifest["initial_state"].get("files", [])}
+        if data := manifest["data"] or {}:  # a custom model has none
+            inputs |= {manifest["tokenizer"]["blob"], data["heldout"]}
         if published := manifest["initial_state"].get("published"):
             inputs.add(published["blob"])
         index = parse_blob_id(data["index"]) if data.get("index") else None

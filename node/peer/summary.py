@@ -27,6 +27,8 @@ class Summary(NodeEvent):
     """The last pipeline stage that this peer trained; None if it trained the whole model."""
     agreed: bool | None = None
     """Whether this peer has the same final model as the others; None if it left before the run ended."""
+    unit: str = "tokens"
+    """What `tokens` counts."""
     privacy: str = ""
     """A sentence about the protection of the local data; empty without `noise`."""
     is_replaced: bool = False

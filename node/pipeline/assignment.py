@@ -25,14 +25,13 @@ from protocol.identity import PeerId
 class Assignment:
     """The part of the model that this peer trains."""
 
-    def __init__(self, session: Session, estimate: MemoryEstimate) -> None:
+    def __init__(self, session: Session) -> None:
         self._session = session
         self._checkpoints = None if session.folder is None else session.folder / "checkpoints"
         self.stage: int | None = None
         """The peer's stage; None if it trains the whole model."""
         self.fitting: list[int] = []
         """Stages that fit into this machine's memory."""
-        self.fit(estimate)
 
     def fit(self, estimate: MemoryEstimate) -> None:
         """Update `fitting` with a new measurement of the free memory."""

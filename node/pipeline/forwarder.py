@@ -18,6 +18,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Literal
 
+from node.events.event import peer_name
 from node.events.log import EventLog
 from node.events.pipeline import HopFailed
 from node.pipeline.messages import INPUT_PROTOCOL, NOTICE_PROTOCOL, TASK_PROTOCOL, InputRequest, Notice, Reply, Task
@@ -224,6 +225,7 @@ class Forwarder:
                     microbatch=task.microbatch,
                     kind=task.kind,
                     peer=peer,
+                    peer_name=peer_name(peer, self._stages.records),
                     reason=str(error) or "no answer in time",
                 )
             )

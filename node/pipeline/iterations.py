@@ -18,7 +18,6 @@ from torch import Tensor
 
 from node.pipeline.microbatches import MicrobatchLostError
 from node.pipeline.server import StageServer
-from node.pipeline.trainer import StageTrainer
 from protocol.identity import PeerId
 
 PATIENCE = 2
@@ -51,14 +50,21 @@ class Iterations:
     """Runs iterations.
 
     Args:
+        step_optimizer: takes the inner step of an iteration, and returns its number of tokens.
         choose_paths: returns the paths for an iteration, given its number and the number of micro-batches.
     """
 
     def __init__(
-        self, server: StageServer, trainer: StageTrainer, *, choose_paths: Callable[[int, int], Sequence[list[PeerId]]]
+        self,
+        server: StageServer,
+        *,
+        stage: int,
+        step_optimizer: Callable[[], int],
+        choose_paths: Callable[[int, int], Sequence[list[PeerId]]],
     ) -> None:
         self._server = server
-        self._trainer = trainer
+        self._stage = stage
+        self._step_optimizer = step_optimizer
         self._choose_paths = choose_paths
         self._silent: dict[PeerId, int] = {}
         """For each origin: the number of iterations since its last message."""
@@ -79,7 +85,7 @@ class Iterations:
         server.stages.begin_iteration()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                if self._trainer.stage == 0:
+                if self._stage == 0:
                     if not batches:  # do not end the iteration before another peer has trained
                         await microbatches.wait_for_end(lambda: server.stages.holders(0), enough=any)
                     await self._send(number, batches, losses)
@@ -88,7 +94,7 @@ class Iterations:
         for origin in server.stages.holders(0):
             self._silent[origin] = 0 if microbatches.has_announced_end(origin) else self._silent.get(origin, 0) + 1
         microbatches.close()
-        tokens = await server.compute.run(self._trainer.step)
+        tokens = await server.compute.run(self._step_optimizer)
         microbatches.begin()
         return IterationStats(
             number=number,

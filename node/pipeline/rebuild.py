@@ -18,11 +18,10 @@ from model.transformer import stage_layers
 from node.events.pipeline import RebuiltFrom, StageLost, StageRebuilt
 from node.events.weights import SnapshotRefused
 from node.pipeline.stage_records import stage_peers
-from node.pipeline.trainer import StageTrainer
+from node.rounds.training_state import TrainingState
 from node.state.archive import ask_for_copy, decode_stage, read_copy, swarm_round
 from node.state.offers import vouched_snapshots
 from node.swarm.session import Session
-from node.training.initial_model import max_weights_bytes
 from protocol.blob_transfer import fetch_blob
 from protocol.errors import CheckpointError, LlmNodeError
 from protocol.identity import BlobId, PeerId
@@ -35,28 +34,29 @@ MAX_ASKED = 32
 
 
 class StageRebuilder:
-    """Finds a state for the trainer's stage when no live peer holds this stage."""
+    """Finds a state for the learner's stage when no live peer holds this stage."""
 
-    def __init__(self, session: Session, trainer: StageTrainer) -> None:
-        self._session, self._trainer, self._manifest = session, trainer, session.manifest
+    def __init__(self, session: Session, state: TrainingState, *, stage: int) -> None:
+        self._session, self._state, self._manifest = session, state, session.manifest
         self._directory, self._resources = session.service.directory, session.service.resources
-        self._own = read_copy(session.folder, trainer.stage, session.control)
+        self._stage = stage
+        self._own = read_copy(session.folder, stage, session.control)
 
     def swarm_round(self) -> int:
         """The median round of all stages' peers; 0 if there are none."""
         return swarm_round(self._directory.peers)
 
     async def rebuild(self, *, newer_than: int | None, has_checkpoint: bool) -> bool:
-        """Load a state into the trainer, and set its round to that of the other stages.
+        """Load a state into the learner, and set its round to that of the other stages.
 
         Args:
             newer_than: the round of this peer's own checkpoint, if it is recent. Only a later copy replaces it.
             has_checkpoint: whether this peer has any checkpoint of this stage, which may be old.
 
         Returns:
-            False if the trainer keeps its state, because the swarm is new or nothing suitable was found.
+            False if the learner keeps its state, because the swarm is new or nothing suitable was found.
         """
-        round, stage = self.swarm_round(), self._trainer.stage
+        round, stage = self.swarm_round(), self._stage
         if round == 0:
             return False
         for _ in range(NUM_TRIES):
@@ -70,7 +70,7 @@ class StageRebuilder:
             await asyncio.sleep(TRY_AGAIN_S)  # the peers that have the copies may be unreachable only for a moment
         if newer_than is not None:
             return False
-        own = {name: tensor.clone() for name, tensor in self._trainer.flat.views(self._trainer.replica.base).items()}
+        own = {name: tensor.clone() for name, tensor in self._state.flat.views(self._state.replica.base).items()}
         if self._manifest.initial_state.files:  # published weights are better than those of other layers
             if has_checkpoint:
                 return False
@@ -86,14 +86,14 @@ class StageRebuilder:
         return True
 
     async def _adopt(self, weights: dict[str, Tensor], round: int, *, source: RebuiltFrom, of_round: int) -> None:
-        await self._session.compute.run(self._trainer.adopt, weights, round)
-        self._session.events.emit(StageRebuilt(stage=self._trainer.stage, round=of_round, source=source))
+        await self._session.compute.run(self._state.adopt, weights, round)
+        self._session.events.emit(StageRebuilt(stage=self._stage, round=of_round, source=source))
 
     async def _find_copies(self, *, newest: int, newer_than: int | None) -> list[tuple[SnapshotRef, list[PeerId]]]:
         """Copies of this stage up to round `newest`, and the peers that have them; the newest copy first."""
         records, transport = self._directory.peers, self._resources.transport
         asked = sorted(records, key=lambda peer: records[peer].role != "bootstrap")[:MAX_ASKED]
-        stage, run = self._trainer.stage, self._manifest.run_id
+        stage, run = self._stage, self._manifest.run_id
         holders: dict[SnapshotRef, list[PeerId]] = {} if self._own is None else {self._own: []}
         answers = await asyncio.gather(*(ask_for_copy(peer, stage, run, transport) for peer in asked))
         for peer, answer in zip(asked, answers, strict=True):
@@ -117,7 +117,7 @@ class StageRebuilder:
 
     async def _fetch(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> dict[str, Tensor] | None:
         """A stage's weights from a snapshot that these peers offer; None if they are invalid or no peer delivers them."""
-        blob, limit, resources = BlobId(ref.root), max_weights_bytes(self._manifest), self._resources
+        blob, limit, resources = BlobId(ref.root), self._manifest.max_snapshot_bytes, self._resources
         was_here = resources.store.has(blob)
         with contextlib.suppress(LlmNodeError):
             await fetch_blob(blob, transport=resources.transport, store=resources.store, donors=donors, max_bytes=limit)

@@ -15,6 +15,7 @@ from statistics import median_high
 
 from node.pipeline.planning.problem import is_order
 from protocol.identity import PeerId
+from protocol.records import PeerRecord
 
 MAX_SPEEDUP = 16.0
 """A peer counts as at most this many times as fast as the median. Otherwise a peer that publishes a false speed would
@@ -48,6 +49,8 @@ class StageMap:
         """The stages of peers that have left in this iteration. Micro-batches still have them on their paths."""
         self._num_given: Counter[PeerId] = Counter()
         self._usual_s = 1.0
+        self.records: Mapping[PeerId, PeerRecord] = {}
+        """For the names of the peers in events."""
 
     def update(self, holders: Mapping[PeerId, Holder]) -> None:
         """Replace the map's content by the stage peers that are live now, including this peer."""

@@ -29,11 +29,10 @@ from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
 from node.pipeline.stage_records import speeds, stage_peers
 from node.pipeline.terms import StageTerms
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.worker import StageWorker
+from node.rounds.learner import StepStats
 from node.swarm.session import Session
 from node.training.batches import BatchSource
-from node.training.inner_steps import InnerSteps
-from node.training.training_state import StepStats
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.records import PeerRecord
@@ -48,23 +47,24 @@ NUM_HELDOUT = 4
 """Micro-batches that measure the held-out loss."""
 
 
-class PipelineSteps(InnerSteps):
+class PipelineSteps:
     """The inner steps of a peer that holds one stage.
 
     Args:
         source: provides the sequences at stage 0.
         heldout: token ids of the held-out set.
-        codec: by default that of the run; simulations have their own.
+        step_optimizer: see `Iterations`.
     """
 
     def __init__(
         self,
         session: Session,
         *,
-        trainer: StageTrainer,
+        worker: StageWorker,
+        step_optimizer: Callable[[], int],
         source: BatchSource,
         heldout: Tokens,
-        codec: ActivationCodec | None = None,
+        codec: ActivationCodec,
     ) -> None:
         manifest = session.manifest
         service = session.service
@@ -72,13 +72,13 @@ class PipelineSteps(InnerSteps):
         inner = manifest.inner
         round_s = manifest.sync.round_s
         self._session = session
-        self._trainer = trainer
+        self._worker = worker
         self._source = source
         self._spec = spec
         self._directory = service.directory
         self._progress = session.progress
         self._peer = service.transport.peer_id
-        self._codec = codec or ActivationCodec.of_run(manifest)
+        self._codec = codec
         self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
         self._terms = StageTerms(
             run=manifest.run_id,
@@ -91,12 +91,14 @@ class PipelineSteps(InnerSteps):
             self._terms,
             transport=service.transport,
             compute=session.compute,
-            worker=trainer.worker,
+            worker=worker,
             stages=self._stages,
             events=session.events,
         )
-        self._iterations = Iterations(self._server, trainer, choose_paths=self._choose_paths)
-        self._reads_data = trainer.stage == 0
+        self._iterations = Iterations(
+            self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._choose_paths
+        )
+        self._reads_data = worker.stage.number == 0
         self._plans = LivePlanner(session, payload_bytes=self._codec.mean_bytes, judges=self._reads_data)
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
         self.heldout_tokens = sum(batch.numel() for batch in self._heldout)
@@ -126,8 +128,9 @@ class PipelineSteps(InnerSteps):
             holders[peer] = Holder(stage=record.stage, forward_s=record.forward_s, is_new=is_new)
             if record.stage == 0 and record.iteration > 0:
                 self._server.microbatches.note_end(peer, record.iteration - 1, by_record=True)
-        holders[self._peer] = Holder(stage=self._trainer.stage, forward_s=self._progress.forward_s)
+        holders[self._peer] = Holder(stage=self._worker.stage.number, forward_s=self._progress.forward_s)
         self._stages.update(holders)
+        self._stages.records = self._directory.all_records
         stage_speeds = speeds(stage_peers(self._directory.neighbourhood), range(self._spec.stages))
         slowest = min((sum(held.values()) for held in stage_speeds.values() if held), default=1.0)
         expected_s = PASSES * self._spec.microbatches * len(self._stages.holders(0)) / slowest  # time of an iteration
@@ -261,7 +264,7 @@ class PipelineSteps(InnerSteps):
 
     # ---- the held-out loss of a model that no peer holds
 
-    async def evaluate(self) -> float | None:
+    async def evaluate(self, round: int) -> float | None:
         """The held-out loss in nats per token; None if this peer does not measure it in this round, or fails to.
 
         After each round, one random peer of stage 0 sends a few held-out micro-batches through all stages in order.
@@ -269,12 +272,11 @@ class PipelineSteps(InnerSteps):
         It passes each payload on unchanged, so the activations are rounded once per stage, as in training.
         """
         run = self._session.manifest.run_id
-        round = self._trainer.round
         drawn = {p: hashlib.sha256(f"llm-node:measure\0{run}\0{round}\0{p}".encode()) for p in self._stages.holders(0)}
         if not self._heldout or self._peer != min(drawn, key=lambda peer: drawn[peer].digest(), default=None):
             return None
         compute = self._session.compute
-        worker = self._trainer.worker
+        worker = self._worker
         losses = list[LossSum]()
         failed: set[PeerId] = set()
         try:

@@ -185,8 +185,7 @@ class StageWorker:
     def _run_backward(self, part: tuple[Tensor, Tensor]) -> None:
         """Compute the gradients of hidden states and of the weights. `part` is (hidden states, gradient of the outputs)."""
         hidden, gradient = part
-        # `backward(gradient)` would load torch's compiler, which takes seconds and 70 MB.
-        (self._run(hidden) * gradient).sum().backward()  # type: ignore[no-untyped-call]
+        self._run(hidden).backward(gradient)  # type: ignore[no-untyped-call]
 
     def _add_gradients(self, visit: Visit, run: Callable[[], Tensor], *, scale: float) -> Tensor:
         """Add the weights' gradients of a backward pass to those of the visit, and return the gradient of its input.

@@ -20,7 +20,7 @@ import psutil
 
 from model.formats.published_files import FILE_NAMES, LICENCE_FILES
 from protocol.errors import UserError
-from protocol.files import rename_durably
+from protocol.helpers.atomic_files import rename_durably
 
 CARD_FILE = "README.md"
 GGUF_FILE = "model.gguf"

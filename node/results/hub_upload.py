@@ -10,7 +10,8 @@ from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi, ge
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError
 
 from node.results.export_folder import is_model_file
-from protocol.errors import UserError, escaped
+from protocol.errors import UserError
+from protocol.helpers.safe_text import escaped
 
 _PROBLEMS = {
     401: "the Hub does not accept your token; run `hf auth login`",

@@ -16,10 +16,10 @@ from node.results.export import export_model
 from node.results.export_options import ExportOptions
 from node.results.trained_model import TrainedModel
 from protocol.errors import UserError, is_out_of_memory
-from protocol.installation import require_package
+from protocol.helpers.install_hints import require_package
 
 
-class Tasks:
+class HarnessTasks:
     """Tasks of lm-evaluation-harness.
 
     Args:

@@ -15,7 +15,6 @@ from typing import NamedTuple
 import torch
 
 from averaging.flat_parameters import FlatParameters
-from model.formats.checkpoint import load_newest
 from model.formats.published_files import PublishedFiles
 from model.generate import generate
 from model.tokenizer import Tokenizer
@@ -24,9 +23,7 @@ from node.machine.device_choice import copy_to, stream_inference, usable_device
 from node.machine.devices import is_cpu
 from node.machine.home import Home, base_path_file, load_run
 from node.machine.memory import free_memory_bytes
-from node.results.assemble import assemble
-from node.state.approved import current, read_approved
-from node.swarm.control_file import ControlFile
+from node.results.assemble import assemble, newer_own_checkpoint, weights_in_checkpoint
 from node.training.initial_model import initial_model
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
@@ -150,11 +147,12 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
     usable_device(device)  # before any output
     manifest, folder = load_run(home, run)
     store = BlobStore(home.blobs)
+    tokenizer_blob = manifest.tokenizer_blob  # first, because it raises the error for a custom model
     if manifest.pipeline.stages > 1 or round is not None:
         loaded = _load_approved(manifest, folder, store, round)
     else:
         loaded = _load_checkpoint(manifest, folder, store)
-    tokenizer_json = store.read(manifest.tokenizer_blob)
+    tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text)
     state = manifest.initial_state
     return TrainedModel(
@@ -181,21 +179,10 @@ def _noted_path(file: Path) -> Path | None:
 
 def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loaded:
     """The model in the newest checkpoint, or the approved one if that is newer."""
-    loaded = load_newest(folder / "checkpoints")
-    kept = current(read_approved(folder))
-    is_discarded = (
-        loaded is not None and loaded.meta.get("num_rollbacks", 0) < ControlFile(folder, manifest).read().num_rollbacks
-    )
-    if kept is not None and (loaded is None or is_discarded or loaded.meta["round"] <= kept.approved.round):
+    if (loaded := newer_own_checkpoint(manifest, folder)) is None:
         return _load_approved(manifest, folder, store, None)
-    if loaded is None:
-        raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
     model = _empty_model(manifest, store)
-    weights = loaded.tensors.get("mean", loaded.tensors.get("replica.base"))
-    flat = FlatParameters(model)
-    if weights is None or weights.shape != flat.theta.shape:
-        raise UserError(f"the checkpoint in {folder} does not fit run {manifest.name}; move it away and join again")
-    model.load_state_dict(flat.views(weights), strict=False, assign=True)
+    model.load_state_dict(weights_in_checkpoint(manifest, loaded, FlatParameters(model)), strict=False, assign=True)
     return _Loaded(model, int(loaded.meta["round"]), own_tokens=int(loaded.meta.get("tokens", 0)))
 
 

@@ -29,24 +29,21 @@ from model.presets import PRESETS
 from node.events.log import EventLog
 from node.pipeline.assignment import choose_stage
 from node.pipeline.stage_records import StageView
-from node.pipeline.steps import PipelineSteps
+from node.rounds.learner import Learner
+from node.rounds.loop import RoundLoop
+from node.rounds.training_state import TrainingState
 from node.simulation.scenario import LineClass, Scenario, read_matrix
 from node.simulation.tally import Tally
 from node.simulation.toy import (
     LEARNING_RATE,
     Problem,
     ToyCompute,
+    ToyLearner,
     ToyStage,
-    ToyStageTrainer,
-    ToySteps,
-    ToyTrainer,
-    toy_codec,
-    toy_source,
+    ToyStageLearner,
 )
 from node.swarm.service import Resources
 from node.swarm.session import Session
-from node.training.inner_steps import InnerSteps
-from node.training.rounds import RoundLoop
 from protocol import directory
 from protocol.blobs import BlobStore
 from protocol.identity import Identity, PeerId
@@ -79,12 +76,12 @@ def simulate(scenario: Scenario, folder: Path = Path()) -> dict[str, Any]:
     gc.set_threshold(100_000, 50, 100)  # collecting garbage takes long with the objects of thousands of peers
     try:
         with tempfile.TemporaryDirectory() as store:
-            return run_virtual(Swarm(scenario, folder, BlobStore(Path(store))).run())
+            return run_virtual(SimulatedSwarm(scenario, folder, BlobStore(Path(store))).run())
     finally:
         gc.set_threshold(*thresholds)
 
 
-class Swarm:
+class SimulatedSwarm:
     """All peers of a scenario. They run on the current event loop, which must use virtual time.
 
     Args:
@@ -228,7 +225,7 @@ class Swarm:
 class SimulatedPeer:
     """One simulated peer. Its number determines its identity, speed and data, and the stage of an initial peer."""
 
-    def __init__(self, swarm: Swarm, number: int) -> None:
+    def __init__(self, swarm: SimulatedSwarm, number: int) -> None:
         self.swarm = swarm
         self.number = number
         identity = swarm.identity(number)
@@ -248,7 +245,7 @@ class SimulatedPeer:
         self._compute = ToyCompute(lambda: swarm.duration_s(forward_s, number, self.session.progress.round))
         self.session = Session.create(swarm.signed, resources, compute=self._compute)
         self.session.service.heartbeat_s = swarm.scenario.swarm.heartbeat_s
-        self.trainer: ToyTrainer | ToyStageTrainer | None = None
+        self.state: TrainingState | None = None
         self._problem = Problem(swarm.scenario, number)
 
     async def run(self, start_s: float) -> None:
@@ -268,16 +265,16 @@ class SimulatedPeer:
                     )
             announcement.state = "training" if is_initial else "joining"
             await asyncio.sleep(start_s - asyncio.get_running_loop().time())
-            trainer = self._make_trainer()
+            learner = self._new_learner()
             if not is_initial:
-                self._adopt_state(trainer)
-            self.trainer = trainer
+                self._adopt_state(learner.state)
+            self.state = learner.state
             announcement.state = "training"
             tally = self.swarm.tally
             began_s = asyncio.get_running_loop().time()
             tally.count_start(self._transport, announcement.stage)
             try:
-                await self._train(trainer)
+                await self._train(learner)
             finally:
                 lived_s = asyncio.get_running_loop().time() - began_s
                 tally.count_end(self._transport, announcement.stage, busy_s=self._compute.busy_s, lived_s=lived_s)
@@ -297,52 +294,41 @@ class SimulatedPeer:
         self.session.announcement.stage = stage
         await self.session.service.beat()
 
-    def _make_trainer(self) -> ToyTrainer | ToyStageTrainer:
-        scenario, manifest, stage = self.swarm.scenario, self.session.manifest, self.session.announcement.stage
-        model = ToyStage(stage or 0, self._compute.spend, scenario.swarm.parameters)
-        kind = ToyTrainer if stage is None else ToyStageTrainer
-        return kind(manifest, self._problem, model)
+    def _new_learner(self) -> Learner:
+        swarm, session = self.swarm, self.session
+        learner: Learner
+        if (stage := session.announcement.stage) is None:
+            mean_s = swarm.scenario.training.step_s
+            learner = ToyLearner(
+                session.manifest,
+                self._problem,
+                step_s=lambda: swarm.duration_s(mean_s, self.number, learner.state.round),
+            )
+        else:
+            model = ToyStage(stage, self._compute.spend, swarm.scenario.swarm.parameters)
+            learner = ToyStageLearner(session, self._problem, model)
+        learner.session = session  # `connect` would measure the real time of a stage's pass
+        return learner
 
-    def _adopt_state(self, trainer: ToyTrainer | ToyStageTrainer) -> None:
+    def _adopt_state(self, state: TrainingState) -> None:
         """Copy the weights of a random live peer of the same stage, if there is one."""
         stage, peers = self.session.announcement.stage, [peer for _, peer in sorted(self.swarm.live.items())]
-        donors = [each.trainer for each in peers if each.trainer and each.session.announcement.stage == stage]
+        donors = [each.state for each in peers if each.state and each.session.announcement.stage == stage]
         if donors:
             donor = donors[int(self.swarm.chance.uniform("donor", self.number) * len(donors))]
-            trainer.adopt(donor.flat.views(donor.replica.base), donor.round)
+            state.adopt(donor.flat.views(donor.replica.base), donor.round)
 
-    async def _train(self, trainer: ToyTrainer | ToyStageTrainer) -> None:
-        swarm = self.swarm
-        session = self.session
-        steps: InnerSteps
-        if isinstance(trainer, ToyStageTrainer):
-            no_text = np.zeros(0, dtype=np.uint16)
-            codec = toy_codec(session.manifest)
-            steps = PipelineSteps(session, trainer=trainer, source=toy_source(session), heldout=no_text, codec=codec)
-            steps.enter()
-            watchers = steps.watchers
-        else:
-            mean_s = swarm.scenario.training.step_s
-            steps = ToySteps(trainer, lambda: swarm.duration_s(mean_s, self.number, trainer.round))
-            watchers = []
+    async def _train(self, learner: Learner) -> None:
+        session, stage = self.session, self.session.announcement.stage
 
         async def after_round(round: int) -> None:
-            swarm.tally.count_replica(session.announcement.stage, round, trainer.replica.base)
+            self.swarm.tally.count_replica(stage, round, learner.state.replica.base)
 
-        with session.service.watching(watchers):
-            loop = RoundLoop(
-                session,
-                trainer=trainer,
-                steps=steps,
-                view=StageView(session.service.directory, session.announcement.stage),
-                after_round=after_round,
-            )
-            try:
-                async with loop.partners.averager:
-                    await loop.run()
-            finally:
-                if isinstance(steps, PipelineSteps):
-                    await steps.close()
+        loop = RoundLoop(
+            session, learner=learner, view=StageView(session.service.directory, stage), after_round=after_round
+        )
+        async with learner.running(None), loop.partners.averager:
+            await loop.run()
 
 
 def _manifest_of(scenario: Scenario, organiser: PeerId) -> Manifest:

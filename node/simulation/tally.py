@@ -22,7 +22,7 @@ from torch import Tensor
 
 from node.events.event import NodeEvent
 from node.events.pipeline import HopFailed, IterationDone
-from node.events.training import ExchangeEnded
+from node.events.rounds import ExchangeEnded
 from node.simulation.scenario import Scenario
 from node.simulation.toy import Problem
 from protocol.simulated.links import Counts

@@ -20,18 +20,20 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from averaging.flat_parameters import FlatWeights
 from model.compiling import LayerCompiler
 from model.layers.attention import KeyValueCache
 from model.optim import InnerOptimizer
 from model.transformer import Stage
 from node.machine.compute import Compute
 from node.pipeline.codec import ActivationCodec, PayloadFormat
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
+from node.rounds.learner import Learner, StepStats
 from node.simulation.scenario import Scenario
 from node.swarm.session import Session
 from node.training.batches import LocalSource
-from node.training.inner_steps import InnerSteps
-from node.training.training_state import StepStats, TrainingState
+from node.training.recipe import Recipe
+from protocol.blobs import BlobStore
 from protocol.manifest import Manifest
 from protocol.simulated.streams import StubPayload
 
@@ -78,7 +80,7 @@ class _Descent(InnerOptimizer):
         self._theta = theta
         self._problem = problem
 
-    def step(self) -> None:
+    def step(self) -> None:  # type: ignore[override]
         self._problem.step(self._theta, self.param_groups[0]["lr"])
 
 
@@ -114,46 +116,45 @@ class ToyStage(Stage):
         return hidden.sum() + self.theta[:0].sum()
 
 
-class ToyTrainer(TrainingState):
-    """The training state of a peer that trains the whole toy model."""
+class ToyLearner(Learner):
+    """Trains the whole toy model. Each step takes `step_s()` virtual seconds."""
 
-    def __init__(self, manifest: Manifest, problem: Problem, model: ToyStage) -> None:
+    def __init__(self, manifest: Manifest, problem: Problem, *, step_s: Callable[[], float]) -> None:
         self._problem = problem
-        super().__init__(manifest, model)
+        self._step_s = step_s
+        theta = torch.zeros_like(problem.common_optimum)
+        super().__init__(manifest, FlatWeights({"theta": theta.shape}, theta))
 
-    def _new_optimizer(self) -> InnerOptimizer:
-        return _Descent(self.flat.theta, self._problem)
+    async def step(self, lr_share: float) -> tuple[StepStats, float]:
+        seconds = self._step_s()
+        await asyncio.sleep(seconds)
+        self._problem.step(self.flat.theta, LEARNING_RATE * lr_share)
+        self.state.count_step(STEP_TOKENS)
+        return StepStats(loss=0.0, tokens=STEP_TOKENS), seconds
 
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float:
         return self._problem.loss(self.flat.theta if weights is None else weights["theta"])
 
 
-class ToyStageTrainer(StageTrainer):
-    """The training state of a peer that trains a stage of the toy model."""
+class ToyStageLearner(StageLearner):
+    """Trains a stage of the toy model, on sequences that contain only token 0."""
 
-    def __init__(self, manifest: Manifest, problem: Problem, model: ToyStage) -> None:
+    def __init__(self, session: Session, problem: Problem, model: ToyStage) -> None:
         self._problem = problem
-        super().__init__(manifest, stage=model.number, model=model)
+        self._toy = model
+        zeros = np.zeros(8 * session.manifest.inner.sequence_tokens + 1, dtype=np.uint16)
+        super().__init__(session.manifest, stage=model.number, source=LocalSource(session, zeros))
+
+    def _new_model(self, manifest: Manifest, store: BlobStore | None, recipe: Recipe) -> Stage:
+        return self._toy
 
     def _new_optimizer(self) -> InnerOptimizer:
         return _Descent(self.flat.theta, self._problem)
 
-
-class ToySteps(InnerSteps):
-    """Inner steps of a peer that trains the whole toy model. Each takes `step_s()` virtual seconds."""
-
-    def __init__(self, trainer: ToyTrainer, step_s: Callable[[], float]) -> None:
-        self._trainer = trainer
-        self._step_s = step_s
-
-    async def step(self) -> tuple[StepStats, float]:
-        seconds = self._step_s()
-        await asyncio.sleep(seconds)
-        self._trainer.take_step(STEP_TOKENS)
-        return StepStats(loss=0.0, tokens=STEP_TOKENS), seconds
-
-    async def evaluate(self) -> float:
-        return self._trainer.evaluate()
+    def _codec(self) -> ActivationCodec:
+        """The run's codec, but its payloads have no content."""
+        real = super()._codec()
+        return ActivationCodec(_ToyFormat(real.activations), _ToyFormat(real.gradients))
 
 
 class ToyCompute(Compute):
@@ -178,12 +179,6 @@ class ToyCompute(Compute):
         return result
 
 
-def toy_codec(manifest: Manifest) -> ActivationCodec:
-    """The run's codec, but its payloads have no content."""
-    real = ActivationCodec.of_run(manifest)
-    return ActivationCodec(_ToyFormat(real.activations), _ToyFormat(real.gradients))
-
-
 class _ToyFormat(PayloadFormat):
     """Creates payloads that have the real size but no content."""
 
@@ -200,8 +195,3 @@ class _ToyFormat(PayloadFormat):
 
 
 _stub = functools.cache(StubPayload)  # all peers share the memory of a payload
-
-
-def toy_source(session: Session) -> LocalSource:
-    """Sequences that contain only token 0."""
-    return LocalSource(session, np.zeros(8 * session.manifest.inner.sequence_tokens + 1, dtype=np.uint16))

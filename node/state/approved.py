@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter
 
 from protocol.control import Approved
 from protocol.errors import UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 
 MAX_KEPT = 32
 _FILE = "approved.json"

@@ -18,12 +18,12 @@ from node.events.weights import SnapshotArchived, SnapshotRefused
 from node.state.offers import vouched_snapshots
 from node.state.snapshot_store import SnapshotStore
 from node.swarm.service import Resources
-from node.training.initial_model import max_weights_bytes, model_shapes
+from node.training.initial_model import model_shapes
 from protocol.blob_transfer import fetch_blob
 from protocol.control import Control
 from protocol.directory import Directory
 from protocol.errors import LlmNodeError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import BlobId, PeerId, RunId
 from protocol.manifest import Manifest
 from protocol.records import PeerRecord, SnapshotRef, Stage
@@ -152,7 +152,7 @@ class Archive:
 
     async def _fetch(self, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
         """Download a snapshot; returns whether it is here and belongs to this stage. Only its header is read."""
-        blob, limit, resources = BlobId(ref.root), max_weights_bytes(self._manifest), self._resources
+        blob, limit, resources = BlobId(ref.root), self._manifest.max_snapshot_bytes, self._resources
         if not resources.store.has(blob):
             self._blobs.add(blob)
         try:

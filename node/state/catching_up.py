@@ -27,7 +27,7 @@ class CatchUp:
     def __init__(self, snapshots: Snapshots, *, resumed_round: int | None = None) -> None:
         self._snapshots = snapshots
         self._session = snapshots.session
-        self._trainer = snapshots.trainer
+        self._state = snapshots.state
         self._last_round = resumed_round
         self._sleep: _Sleep | None = None
 
@@ -38,25 +38,25 @@ class CatchUp:
             self._sleep = _Sleep(after_round=self._last_round, poll_until_round=round + manifest.sync.snapshot_rounds)
         self._last_round = round
         with contextlib.suppress(UserError):
-            if self._trainer.replica.has_diverged:
+            if self._state.replica.has_diverged:
                 await self._after_divergence(round)
             elif self._sleep is not None and round <= self._sleep.poll_until_round:
                 await self._after_sleep(self._sleep)
 
     async def _after_divergence(self, round: int) -> None:
-        snapshots, trainer = self._snapshots, self._trainer
+        snapshots, state = self._snapshots, self._state
         self._session.events.emit(DivergedFromSwarm(round=round))
         # A peer that is much faster than the others is far away, too, but its weights are better than theirs.
-        own_loss = await self._session.compute.run(trainer.evaluate, trainer.flat.views(trainer.result))
+        own_loss = await self._session.compute.run(state.result_loss)
         snapshots.last_loss = None
         if found := await snapshots.download_best(better_than=own_loss):
-            await snapshots.adopt(found, round=trainer.round)
+            await snapshots.adopt(found, round=state.round)
         elif None not in (own_loss, snapshots.last_loss):  # their weights were measured, and are worse
-            trainer.replica.trust_ourselves()
+            state.replica.trust_ourselves()
 
     async def _after_sleep(self, sleep: _Sleep) -> None:
         # Hostile peers can pretend that many rounds have passed. So only weights with a lower loss are adopted.
         own_loss = self._session.progress.val_loss
         if found := await self._snapshots.download_best(newer_than=sleep.after_round, better_than=own_loss):
-            await self._snapshots.adopt(found, round=self._trainer.round)
+            await self._snapshots.adopt(found, round=self._state.round)
             self._sleep = None

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
-from typing import Any
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from node.events.disk import CheckpointFailed, CheckpointSaved
 from node.events.log import EventLog
 from node.machine.compute import Compute
-from node.training.training_state import TrainingState
+from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError, UserError
 
 SAVING_SHARE = 0.03
@@ -50,14 +49,14 @@ class Checkpoints:
             self._generation = loaded.generation
         return loaded
 
-    async def restore(self, trainer: TrainingState, saved: LoadedCheckpoint) -> None:
-        """Load a checkpoint into the trainer.
+    async def restore(self, state: TrainingState, saved: LoadedCheckpoint) -> None:
+        """Load a checkpoint into the learner.
 
         Raises:
             UserError: the checkpoint belongs to another model.
         """
         try:
-            await self._compute.run(trainer.restore, saved.tensors, saved.meta)
+            await self._compute.run(state.restore, saved.tensors, saved.meta)
         except UserError:  # memory ran out
             raise
         except (KeyError, ValueError, RuntimeError) as error:
@@ -65,11 +64,8 @@ class Checkpoints:
                 f"the checkpoint in {self._folder} does not fit this run ({error}); move it away to start afresh"
             ) from None
 
-    async def save(self, trainer: TrainingState, data: dict[str, Any], *, final: bool = False) -> bool:
-        """Save the trainer's state, unless the last save was too short a time ago. A `final` save is never skipped.
-
-        Args:
-            data: the place in the data, from `BatchSource.state_dict`.
+    async def save(self, state: TrainingState, *, final: bool = False) -> bool:
+        """Save the learner's state, unless the last save was too short a time ago. A `final` save is never skipped.
 
         Returns:
             False if saving failed.
@@ -81,8 +77,8 @@ class Checkpoints:
 
         def write() -> tuple[float, float]:
             started_s = time.perf_counter()
-            tensors, meta = trainer.checkpoint()
-            save_checkpoint(folder, tensors, meta | {"data": data}, generation=generation)
+            tensors, meta = state.checkpoint()
+            save_checkpoint(folder, tensors, meta, generation=generation)
             num_bytes = sum(tensor.nbytes for tensor in tensors.values())
             return time.perf_counter() - started_s, num_bytes / BYTES_PER_S
 

@@ -15,10 +15,11 @@ A pipeline stage that has lost all its peers is rebuilt first (node/pipeline/reb
 import asyncio
 import contextlib
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any
 
 from model.formats.checkpoint import LoadedCheckpoint
 from node.events.weights import CheckpointResumed, WaitingForSnapshot
+from node.rounds.learner import Rebuilder
 from node.state.checkpoints import Checkpoints
 from node.state.offers import max_lag
 from node.state.snapshots import Downloaded, Snapshots
@@ -31,14 +32,6 @@ WAIT_FOR_STATE_S = 1200.0
 POLL_INTERVAL_S = 0.5
 NUM_POLLS = 3
 """A new peer reads the directory this many times before it concludes that no other peer trains."""
-
-
-class Rebuilder(Protocol):
-    """Restores a pipeline stage that has lost all its peers (see node/pipeline/rebuild.py)."""
-
-    def swarm_round(self) -> int: ...
-
-    async def rebuild(self, *, newer_than: int | None, has_checkpoint: bool) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,18 +48,18 @@ class Start:
 
 
 class Joining:
-    """Loads the weights from which a peer starts into its trainer."""
+    """Loads the weights from which a peer starts into its learner."""
 
     def __init__(self, snapshots: Snapshots, checkpoints: Checkpoints) -> None:
         self._snapshots = snapshots
         self._checkpoints = checkpoints
         self._session = snapshots.session
-        self._trainer = snapshots.trainer
+        self._state = snapshots.state
         self._offers = snapshots.offers
         self._waiting_since_s = 0.0
 
     async def start(self, *, rebuilder: Rebuilder | None = None) -> Start:
-        """Load the weights and set the trainer's round.
+        """Load the weights and set the learner's round.
 
         Args:
             rebuilder: only for a pipeline stage, which may have lost all its peers.
@@ -77,8 +70,8 @@ class Joining:
         """
         saved = await self._checkpoints.load()
         if saved is not None:
-            self._trainer.count_earlier(saved.meta)  # even if it then starts from other peers' weights
-            if saved.meta.get("num_rollbacks", 0) < self._trainer.num_rollbacks:
+            self._state.count_earlier(saved.meta)  # even if it then starts from other peers' weights
+            if saved.meta.get("num_rollbacks", 0) < self._state.num_rollbacks:
                 saved = None
         start = await self._load_weights(saved, rebuilder)
         return start if saved is None else replace(start, data=saved.meta.get("data"))
@@ -94,19 +87,19 @@ class Joining:
         if swarm_round is None and rebuilder is not None:
             newer_than = saved.meta["round"] if saved is not None and is_recent else None
             if await rebuilder.rebuild(newer_than=newer_than, has_checkpoint=saved is not None):
-                await self._snapshots.publish(self._trainer.round)  # new peers of this stage need the weights at once
+                await self._snapshots.publish(self._state.round)  # new peers of this stage need the weights at once
                 return Start()
         start = Start()
         if saved is None:
             if not await self._wait_for_snapshot() and swarm_round:
-                self._trainer.round = swarm_round
+                self._state.round = swarm_round
         elif is_recent and others_round <= max(2 * saved.meta["round"], self._session.manifest.num_slices):
             start = await self._resume_recent(saved)
         else:
             start = await self._replace_old(saved, others_round=others_round)
         if start.resumed_round is not None and start.resumed_round < others_round:
-            self._trainer.replica.forget_meetings()  # otherwise the first partners would be refused
-            self._trainer.replica.fall_behind(others_round - start.resumed_round)
+            self._state.replica.forget_meetings()  # otherwise the first partners would be refused
+            self._state.replica.fall_behind(others_round - start.resumed_round)
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
         return start
 
@@ -117,14 +110,14 @@ class Joining:
 
     async def _resume_recent(self, saved: LoadedCheckpoint) -> Start:
         """Resume from the checkpoint. Then adopt a newer snapshot, if it has a lower loss and arrives within a period."""
-        start, trainer = await self._resume(saved), self._trainer
-        if not any(ref.round > trainer.round for ref in self._offers.snapshots):
+        start, state = await self._resume(saved), self._state
+        if not any(ref.round > state.round for ref in self._offers.snapshots):
             return start
         newer = None
         with contextlib.suppress(UserError, TimeoutError):  # UserError: too little memory
-            own_loss = await self._session.compute.run(trainer.evaluate, trainer.flat.views(trainer.result))
+            own_loss = await self._session.compute.run(state.result_loss)
             async with asyncio.timeout(self._session.manifest.period_s):
-                newer = await self._snapshots.download_best(newer_than=trainer.round, better_than=own_loss)
+                newer = await self._snapshots.download_best(newer_than=state.round, better_than=own_loss)
         if newer is None:
             return start
         await self._adopt(newer)
@@ -142,16 +135,18 @@ class Joining:
             if is_expected and await self._wait_for_snapshot(newer_than=own_round):
                 return Start()
         start = await self._resume(saved)
-        self._trainer.round = max(self._trainer.round, others_round)
+        self._state.round = max(self._state.round, others_round)
         return start
 
     async def _resume(self, saved: LoadedCheckpoint) -> Start:
-        trainer = self._trainer
-        await self._checkpoints.restore(trainer, saved)
+        state = self._state
+        await self._checkpoints.restore(state, saved)
         self._session.events.emit(
-            CheckpointResumed(round=trainer.round, step=trainer.steps_in_round, tokens=trainer.tokens)
+            CheckpointResumed(
+                round=state.round, step=state.steps_in_round, tokens=state.tokens, unit=self._session.manifest.unit
+            )
         )
-        return Start(resumed_round=trainer.round)
+        return Start(resumed_round=state.round)
 
     def _check_not_over(self, own_round: int | None) -> None:
         """Refuse to start if the run has ended, because this peer would train it again, alone. A peer that has nearly

@@ -1,6 +1,5 @@
 """What the directory says about snapshots: which ones are offered, by which nodes, and how far the swarm is."""
 
-import math
 import statistics
 from collections.abc import Mapping
 
@@ -78,10 +77,14 @@ class Offers:
 
     @property
     def reported_loss(self) -> float:
-        """The median of the held-out losses that trusted trainers report, or the loss of random guessing if there is none."""
+        """The median of the held-out losses that trusted trainers report, or the loss of random guessing if there is none.
+
+        The scripts of a custom model may measure it on different data, so their reports set no limit.
+        """
+        manifest = self._session.manifest
         records = self.view.trusted_trainers.values()
         losses = [(record.invitation, record.val_loss) for record in records if record.val_loss is not None]
-        return median_per_invitation(losses) if losses else math.log(self._session.manifest.model.vocab_size)
+        return median_per_invitation(losses) if losses and not manifest.custom else manifest.guessing_loss
 
 
 def vouched_snapshots(trusted: Mapping[PeerId, PeerRecord]) -> dict[SnapshotRef, list[PeerId]]:

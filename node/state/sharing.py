@@ -63,7 +63,7 @@ class Sharing:
 
     def _max_loss(self, round: int) -> float:
         own = self._session.progress.val_loss_after(round)
-        return math.inf if own is None else own + KEEPER_MARGIN
+        return math.inf if own is None else own + self._session.manifest.loss_margin(KEEPER_MARGIN, at=own)
 
     def _is_due(self, round: int) -> bool:
         """Whether a snapshot may be published after `round`. New peers can request additional snapshots. Requests can

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from protocol.blobs import BlobStore, parse_blob_id
 from protocol.errors import UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import BlobId
 
 

@@ -16,11 +16,10 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from node.events.weights import SnapshotAdopted, SnapshotFailed, SnapshotPublished, SnapshotRefused, SnapshotUnavailable
+from node.rounds.learner import Learner
 from node.state.offers import Offers
 from node.state.snapshot_store import SnapshotStore
 from node.swarm.session import Session
-from node.training.initial_model import max_weights_bytes
-from node.training.training_state import TrainingState
 from protocol.blob_transfer import Donors, fetch_blob
 from protocol.directory import SwarmView
 from protocol.errors import CheckpointError, LlmNodeError, UserError
@@ -48,15 +47,16 @@ class Downloaded:
 
 
 class Snapshots:
-    """The snapshots of the part of the model that `trainer` trains.
+    """The snapshots of the part of the model that `learner` trains.
 
     Args:
         view: the peers that train the same part.
     """
 
-    def __init__(self, session: Session, *, trainer: TrainingState, view: SwarmView) -> None:
+    def __init__(self, session: Session, *, learner: Learner, view: SwarmView) -> None:
         self.session = session
-        self.trainer = trainer
+        self.learner = learner
+        self.state = learner.state
         self.offers = Offers(session, view)
         self.held: list[SnapshotRef] = []
         """Snapshots that this peer stores and lists in its record, newest last."""
@@ -69,7 +69,7 @@ class Snapshots:
     async def publish(self, round: int) -> None:
         """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning."""
         try:
-            data = await self.session.compute.run(self.trainer.snapshot)
+            data = await self.session.compute.run(self.state.snapshot)
             root = await asyncio.to_thread(self._store.blobs.put, data)
         except UserError as error:
             self.session.events.emit(SnapshotFailed(round=round, reason=str(error)))
@@ -90,13 +90,13 @@ class Snapshots:
         if weights is None:
             return None
         limit = max_loss()
-        loss = self.last_loss = await self.session.compute.run(self.trainer.evaluate, weights)
+        loss = self.last_loss = await self.session.compute.run(self.learner.evaluate, weights)
         if loss is not None:
             problem = "" if loss < limit else f"their held-out loss of {loss:.2f} is too high"
         else:
-            distance = await self.session.compute.run(self.trainer.distance, weights)
+            distance = await self.session.compute.run(self.state.distance, weights)
             is_final = self.session.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
-            can_compare = self.trainer.is_shared and not self.trainer.replica.has_diverged and not is_final
+            can_compare = self.state.is_shared and not self.state.replica.has_diverged and not is_final
             is_near = distance <= MAX_DISTANCE or not can_compare
             problem = "" if is_near else "they are too far from the weights of this peer"
         if problem:
@@ -138,9 +138,9 @@ class Snapshots:
 
     async def adopt(self, found: Downloaded, *, round: int) -> None:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
-        await self.session.compute.run(self.trainer.adopt, found.weights, round)
-        self.trainer.is_shared = True
-        self.trainer.replica.fall_behind(round - found.ref.round)
+        await self.session.compute.run(self.state.adopt, found.weights, round)
+        self.state.is_shared = True
+        self.state.replica.fall_behind(round - found.ref.round)
         num_donors = len(self.offers.holders(found.ref))
         self.session.events.emit(SnapshotAdopted(round=found.ref.round, loss=found.loss, donors=num_donors))
         self.withdraw(lambda held: held.round == found.ref.round)
@@ -184,7 +184,7 @@ class Snapshots:
         if not service.store.has(blob):
             self._store.add(blob)
         try:
-            limit = max_weights_bytes(self.session.manifest)
+            limit = self.session.manifest.max_snapshot_bytes
             await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=limit)
             data = await asyncio.to_thread(service.store.read, blob)
         except LlmNodeError as error:
@@ -193,7 +193,7 @@ class Snapshots:
             self.session.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
             return None
         try:
-            return await self.session.compute.run(self.trainer.read_snapshot, data)
+            return await self.session.compute.run(self.state.read_snapshot, data)
         except CheckpointError as error:
             self.refuse(ref, str(error))
             return None

@@ -7,8 +7,8 @@ from functools import lru_cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Literal
 
-from bootstrap.document import printable
 from node.swarm.progress import Progress
+from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
 from protocol.invitations import Certificate
 from protocol.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
@@ -119,4 +119,4 @@ class Announcement:
 
 def _reportable(loss: float | None) -> float | None:
     """The loss if a record may contain it, else None, as when training has diverged."""
-    return loss if loss is not None and 0.0 <= loss <= MAX_LOSS else None
+    return loss if loss is not None and abs(loss) <= MAX_LOSS else None

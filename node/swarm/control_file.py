@@ -11,7 +11,7 @@ from pathlib import Path
 
 from protocol.control import Control, pack_control, unpack_control
 from protocol.errors import ProtocolError, UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import Identity
 from protocol.manifest import Manifest
 

@@ -4,7 +4,7 @@ of the others, and answers on these protocols:
     /llm-node/manifest/1   the signed manifest
     /llm-node/control/1    the newest control record
     /llm-node/blob/1       tokenizer, shards, snapshots
-    /llm-node/status/4     the status document, which `--http` shows as a web page
+    /llm-node/status/5     the status document, which `--http` shows as a web page
 
 So other peers can join a run, download its data and read its status through any node, not only a bootstrap node.
 """
@@ -29,8 +29,8 @@ from protocol.blob_transfer import serve_blobs
 from protocol.blobs import BlobStore
 from protocol.directory import Directory
 from protocol.errors import LlmNodeError
-from protocol.files import write_atomically
 from protocol.gate import Gate
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import Identity, PeerId
 from protocol.invitations import Certificate
 from protocol.manifest_transfer import publish_manifest

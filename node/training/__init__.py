@@ -1,6 +1,4 @@
-"""Training on one peer.
+"""The learners of our decoder, and what they need: batches, gradients, precision and memory.
 
-Start with rounds.py, the loop that trains and averages. It takes steps through inner_steps.py, which
-calls trainer.py (or node/cluster/). node/peer/choose_recipe.py chooses the settings for this machine, with the help of
-memory_estimate.py.
+Start with `WholeLearner.step` in whole_learner.py. node/peer/choose_recipe.py chooses the settings for this machine.
 """

@@ -1,6 +1,6 @@
 """Provides the sequences that a peer trains on.
 
-A peer reads one lot after the other (node/training/lot_choice.py). In runs with data of kind `files` or `stdlib`, a lot is
+A peer reads one lot after the other (node/rounds/lot_choice.py). In runs with data of kind `files` or `stdlib`, a lot is
 a part of a shard (node/training/shard_supply.py). In runs of kind `local`, each volunteer trains on local data, which
 never leaves the machine. Lots then only count the tokens.
 """
@@ -20,9 +20,9 @@ from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.tokenizer import MAX_TOKENIZER_BYTES
 from node.events.data import BlobDamaged, LocalDataRead
+from node.rounds.lot_choice import Lot, LotChoice
 from node.swarm.session import Session
 from node.training.local_data import read_local_data
-from node.training.lot_choice import Lot, LotChoice
 from node.training.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
 from protocol.blob_transfer import fetch_blob
 from protocol.blobs import BlobDamagedError

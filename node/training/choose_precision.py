@@ -14,7 +14,7 @@ import torch
 
 from model.layers.precision import DTYPES, FP32, Precision
 from node.machine.devices import has_bf16, is_cpu
-from node.training.layer_trial import ComputeMode, LayerTrial, Verdict
+from node.training.layer_trial import ComputeMode, LayerTrial, TrialResult
 from protocol.errors import UserError
 from protocol.manifest import ModelSpec
 
@@ -82,7 +82,7 @@ def fastest_correct(trial: LayerTrial, precisions: list[Precision], *, compiles:
     """
 
     @functools.cache
-    def verdict(mode: ComputeMode) -> Verdict:
+    def verdict(mode: ComputeMode) -> TrialResult:
         found = trial.check(mode)
         is_reported_elsewhere = mode == ComputeMode(FP32) or (mode.compiles and trial.has_compiling_failed)
         if found.problem and not is_reported_elsewhere:

@@ -12,7 +12,7 @@ from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.tokenizer import MAX_TOKENIZER_BYTES
 from node.events.log import MAX_LOG_BYTES
 from node.training.batches import MAX_SHARD_BYTES
-from node.training.initial_model import FILE_HEADER_BYTES, max_weights_bytes
+from node.training.initial_model import FILE_HEADER_BYTES
 from node.training.shard_supply import MAX_DOWNLOADS, MAX_INDEX_BYTES, listed_shards, stored_shards_bytes
 from node.units import size
 from protocol.blobs import LEAF_BYTES, BlobStore
@@ -36,6 +36,8 @@ _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
 def first_download_bytes(manifest: Manifest) -> float:
     """About how much a new peer downloads before its first step: tokenizer, held-out tokens, one shard, the weights of a
     published model (usually in 16 bits) and a snapshot. For a split model, this is the mean over the stages."""
+    if manifest.custom:
+        return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
     model = manifest.model
     heldout = manifest.data.heldout_tokens * token_dtype(model.vocab_size).itemsize
     data = _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size + heldout + _first_shard_bytes(manifest)
@@ -48,21 +50,24 @@ def first_download_bytes(manifest: Manifest) -> float:
 def max_disk_bytes(manifest: Manifest) -> float:
     """The most disk space that a peer uses for a run. A peer of a split model may have trained every stage in turn."""
     data = MAX_TOKENIZER_BYTES + MAX_SHARD_BYTES  # the held-out tokens have the limit of a shard
-    if manifest.data.index is not None:
+    if not manifest.custom and manifest.data.index is not None:
         data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
     if manifest.initial_state.published:
         data += MAX_PUBLISHED_FILES_BYTES
     files = manifest.initial_state.files
-    published = 4 * manifest.model.num_parameters + len(files) * FILE_HEADER_BYTES if files else 0
+    published = 4 * manifest.num_parameters + len(files) * FILE_HEADER_BYTES if files else 0
     # A new checkpoint is written before the oldest one is deleted.
     checkpoints = (_NUM_CHECKPOINTS + 1) * _MAX_CHECKPOINT_BYTES * manifest.num_trained
-    return data + published + _MAX_SNAPSHOTS * max_weights_bytes(manifest) + checkpoints + _OTHER_FILES_BYTES
+    return data + published + _MAX_SNAPSHOTS * manifest.max_snapshot_bytes + checkpoints + _OTHER_FILES_BYTES
 
 
 def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
     """The space for two checkpoints and for the downloads, of which `stored_bytes` are here already."""
-    downloads = first_download_bytes(manifest) - _first_shard_bytes(manifest) + stored_shards_bytes(manifest)
-    optimizer_bytes = 8 if manifest.inner.optimizer == "adamw" else 4
+    downloads = first_download_bytes(manifest)
+    optimizer_bytes = 0
+    if not manifest.custom:
+        downloads += stored_shards_bytes(manifest) - _first_shard_bytes(manifest)
+        optimizer_bytes = 8 if manifest.inner.optimizer == "adamw" else 4
     checkpoint = (_AVERAGING_BYTES + optimizer_bytes) * manifest.num_trained / manifest.pipeline.stages
     return max(0.0, downloads - stored_bytes) + _NUM_CHECKPOINTS * checkpoint
 
@@ -98,7 +103,7 @@ def _first_shard_bytes(manifest: Manifest) -> int:
 
 def _stored_bytes(manifest: Manifest, store: BlobStore) -> int:
     """Size of the run's data and published weights that are here already."""
-    blobs = {manifest.tokenizer.blob, manifest.data.heldout, *manifest.initial_state.blobs}
-    if manifest.data.index is not None:
+    blobs = set(manifest.blobs)
+    if not manifest.custom and manifest.data.index is not None:
         blobs |= listed_shards(store, BlobId(manifest.data.index))
     return sum(status.st_size for status in store.files(blobs).values())

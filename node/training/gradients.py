@@ -36,7 +36,7 @@ GROW_S = 3600.0
 game."""
 
 
-class _Part(NamedTuple):
+class _BatchPart(NamedTuple):
     sequences: Tensor
     num_targets: int
 
@@ -111,7 +111,7 @@ class Gradients:
         num_threads = self.micro_batch_size // self.part_sequences
         size = min(self.part_sequences, math.ceil(len(sequences) / num_threads))  # so that no thread is idle
         counts = [num_targets(part) for part in torch.split(sequences, size)]
-        parts = [*map(_Part, torch.split(sequences.to(self._device), size), counts)]
+        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts)]
         most = num_threads if self._part_s < LONGEST_PART_S else 1
         losses = []
         while parts:
@@ -138,7 +138,7 @@ class Gradients:
                 f"not enough memory to train on one sequence ({problem}); use a machine with more memory"
             )
 
-    def _add(self, part: _Part, *, must_pause: Callable[[], bool], started: set[int]) -> Tensor | None:
+    def _add(self, part: _BatchPart, *, must_pause: Callable[[], bool], started: set[int]) -> Tensor | None:
         """Add the scaled gradient of the loss summed over the trained tokens of `part`, and return this loss.
 
         If training must pause, this does nothing and returns None, unless this thread has computed nothing yet. So

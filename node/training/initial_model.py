@@ -39,11 +39,6 @@ def _new_model(manifest: Manifest, stage: int | None) -> Stage:
     return Transformer(manifest.model) if stage is None else Stage(manifest.model, stage, manifest.pipeline.stages)
 
 
-def max_weights_bytes(manifest: Manifest) -> int:
-    """Size limit of a snapshot: 4 bytes per trained parameter, and 1 MiB for the header."""
-    return 4 * manifest.num_trained + (1 << 20)
-
-
 async def fetch_initial_files(manifest: Manifest, service: Service, stage: int | None) -> None:
     """Download the files that `initial_model` needs and that are not here yet. Each may have at most 4 bytes for each
     parameter that belongs in it.

@@ -25,7 +25,8 @@ from model.presets import PRESETS
 from model.transformer import Transformer
 from node.machine.devices import is_cpu, synchronize
 from node.training.mixed_precision import MixedPrecision
-from protocol.errors import escaped, is_out_of_memory
+from protocol.errors import is_out_of_memory
+from protocol.helpers.safe_text import escaped
 from protocol.manifest import ModelSpec
 
 _LARGEST = PRESETS["1b"]
@@ -53,7 +54,7 @@ class ComputeMode(NamedTuple):
         return f"{self.precision}{', compiled' * self.compiles}"
 
 
-class Verdict(NamedTuple):
+class TrialResult(NamedTuple):
     """Whether a device computes correctly in one mode.
 
     Attributes:
@@ -89,14 +90,14 @@ class LayerTrial:
         """Whether compiling has failed. The compiler has then logged its own warning."""
         return bool(self._model.compiler.failure)
 
-    def check(self, mode: ComputeMode) -> Verdict:
+    def check(self, mode: ComputeMode) -> TrialResult:
         """Compare the gradient with the CPU's."""
         while True:
             try:
                 return self._check(mode)
             except (RuntimeError, AssertionError, TypeError) as error:  # what torch raises for a missing kernel
                 if not is_out_of_memory(error):
-                    return Verdict(problem=first_line(error))
+                    return TrialResult(problem=first_line(error))
                 if self._num_sequences == 1:
                     raise
                 self._num_sequences //= 2
@@ -124,20 +125,20 @@ class LayerTrial:
                 raise
             return math.inf
 
-    def _check(self, mode: ComputeMode) -> Verdict:
+    def _check(self, mode: ComputeMode) -> TrialResult:
         if mode.precision.int8 and not int8.has_exact_sums(self.device):
-            return Verdict(problem="its int8 sums are missing or not exact")
+            return TrialResult(problem="its int8 sums are missing or not exact")
         exact = self._exact
         if is_cpu(self.device) and mode == ComputeMode(FP32):
-            return Verdict(0.0, "" if self._lowers_loss(exact) else "it computes wrong results")
+            return TrialResult(0.0, "" if self._lowers_loss(exact) else "it computes wrong results")
         found = self._gradients(mode)
         if mode.compiles and self.has_compiling_failed:
-            return Verdict(problem=f"compiling failed: {escaped(self._model.compiler.failure)}")
+            return TrialResult(problem=f"compiling failed: {escaped(self._model.compiler.failure)}")
         errors = [(mine.cpu() - right).norm() / right.norm() for mine, right in zip(found, exact, strict=True)]
         error = float(torch.stack(errors).max())
         if error <= (_INT8_TOLERANCE if mode.precision.int8 else _TOLERANCES[mode.precision.dtype]):
-            return Verdict(error)
-        return Verdict(error, f"its gradient differs from the CPU's by {100 * error:.0f} %")
+            return TrialResult(error)
+        return TrialResult(error, f"its gradient differs from the CPU's by {100 * error:.0f} %")
 
     @torch.no_grad()
     def _lowers_loss(self, gradients: Sequence[Tensor]) -> bool:

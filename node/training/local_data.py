@@ -15,7 +15,7 @@ from protocol.manifest import Manifest
 
 MAX_TOKENS_PER_BYTE = 2
 """Real tokenizers make at most about one token of a byte. A hostile one could repeat the volunteer's text, which would
-defeat `--noise` (docs/PRIVACY.md)."""
+defeat `--noise` (docs/privacy.md)."""
 _MAX_ADDED_TOKENS = 16
 
 

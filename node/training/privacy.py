@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from model.secret_random import add_normal_noise
 from protocol.errors import UserError
-from protocol.installation import require_package
+from protocol.helpers.install_hints import require_package
 from protocol.manifest import Manifest
 
 logger = logging.getLogger(__name__)

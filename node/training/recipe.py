@@ -23,13 +23,12 @@ class Recipe:
         micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
             memory runs out.
         savings: what is given up to need less memory.
-        keeps_ema: whether to keep an EMA of the weights, for users and new peers. In a run without end the learning
-            rate never falls, so the weights of a single round are noisy, and their EMA has a much lower loss.
+        keeps_ema: see `TrainingState`.
         noise: strength of the noise that protects the text (node/training/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, so a cluster cannot add it.
         is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
         compiles_layers: whether to compile whole layers, as GPUs do (model/compiling.py).
-        compiler: compiles small functions for a CPU; None if nothing does. The caller of `Trainer` runs it.
+        compiler: compiles small functions for a CPU; None if nothing does. The caller of `DeviceLearner` runs it.
     """
 
     device: torch.device = _CPU

@@ -31,7 +31,7 @@ def daily_traffic(manifest: Manifest, *, tokens_per_s: float | None = None) -> D
     # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers take turns to send it.
     snapshots = 4 * manifest.num_trained / manifest.pipeline.stages * rounds_per_day / manifest.sync.snapshot_rounds
     if tokens_per_s is None:
-        tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.model.num_parameters)
+        tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.num_parameters)
     text = _text_bytes(manifest, 86_400 * tokens_per_s)
     total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY + text
     return DailyTraffic(per_partner, text, total)
@@ -39,7 +39,6 @@ def daily_traffic(manifest: Manifest, *, tokens_per_s: float | None = None) -> D
 
 def _text_bytes(manifest: Manifest, num_tokens: float) -> float:
     """The download for training on this many tokens. It is at most the whole dataset, if its size is known."""
-    data = manifest.data
-    if data.kind == "local":
+    if manifest.custom or (data := manifest.data).kind == "local":
         return 0.0
     return min(num_tokens, data.train_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize

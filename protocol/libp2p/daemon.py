@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from protocol.errors import PeerUnreachableError, UserError
+from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import dialable, with_known_port
 from protocol.libp2p.dht_checks import CallGuard, check_response
@@ -29,7 +30,6 @@ from protocol.libp2p.hivemind import (
 )
 from protocol.libp2p.process import MAX_MESSAGE_BYTES, DaemonProcess
 from protocol.libp2p.streams import DirectReader, Libp2pStream
-from protocol.tasks import Tasks
 from protocol.transport import Stream, Traffic
 
 logger = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class Daemon(RestartableP2P):
         self._stream_address = Multiaddr(f"/unix{process.stream_socket}")
         self._protocols: list[str] = []
         self._addresses: list[str] = []
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         self._server: asyncio.Server | None = None
         self._accepted: list[asyncio.StreamWriter] = []
         """Open incoming streams. `shutdown` closes them, because a task that is cancelled before its first step runs no

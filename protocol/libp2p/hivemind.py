@@ -3,7 +3,7 @@
 Other modules import hivemind's names from here. Before an upgrade of hivemind, check each of these changes:
 
 - Start time: hivemind's own __init__.py would import scipy.optimize and all of its training code, which takes 1.4 s. So
-  it is not run. The parts that are used are imported one by one.
+  it is not run. The parts that are used are imported one by one. without_torch.py leaves out two more modules.
 - Logging: importing hivemind writes to the log, warns about deprecated parts of torch and renames a log level for the
   whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
 - `bounded_loads` replaces the msgpack loader, which a message from another peer can crash.

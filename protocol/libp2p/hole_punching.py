@@ -26,6 +26,7 @@ from typing import Annotated
 from pydantic import Field
 
 from protocol.errors import LlmNodeError
+from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.libp2p import tunnel
 from protocol.libp2p.addresses import ip_and_port, is_relayed
@@ -35,7 +36,6 @@ from protocol.libp2p.dial_policy import DialPolicy
 from protocol.libp2p.retries import Retries
 from protocol.libp2p.streams import Libp2pStream
 from protocol.slots import Member, Slots
-from protocol.tasks import Tasks
 from protocol.transport import Stream
 from protocol.wire import Message, read_message, write_message
 
@@ -83,7 +83,7 @@ class HolePunching:
         relays: Callable[[], list[PeerId]],
         member: Callable[[PeerId], Member | None],
     ) -> None:
-        self.tunnels = Tasks()
+        self.tunnels = BackgroundTasks()
         self._daemon = daemon
         self._policy = policy
         self._relays = relays

@@ -17,6 +17,7 @@ from itertools import islice
 from typing import Self
 
 from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
+from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.addresses import is_loopback, is_relayed, split_address
 from protocol.libp2p.daemon import Daemon
@@ -29,7 +30,6 @@ from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from protocol.libp2p.relay import HOP, Relay, can_relay_to
 from protocol.libp2p.reservations import Reservations
 from protocol.libp2p.streams import Libp2pStream
-from protocol.tasks import Tasks
 from protocol.transport import Gatekeeper, Handler, Incoming, Reach, Stream, Traffic, Transport, Validator
 
 logger = logging.getLogger(__name__)
@@ -96,8 +96,8 @@ class Libp2pTransport(Transport):
         )
         self.incoming.handlers |= {PUNCH_PROTOCOL: self._hole_punching.serve, ORIGIN_PROTOCOL: serve_origin}
         self.dht = Libp2pDht(self.daemon, validator)
-        self._tasks = Tasks()
-        self._registrations = Tasks()
+        self._tasks = BackgroundTasks()
+        self._registrations = BackgroundTasks()
         self._is_running = False
 
     async def addresses(self) -> list[str]:

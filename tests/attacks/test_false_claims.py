@@ -34,9 +34,9 @@ TOTAL = 7
 
 def planted(swarm: VirtualSwarm) -> dict[str, torch.Tensor]:
     """The weights of peer a with a small change, so that they pass every loss check."""
-    trainer = swarm.peers["a"].trainer
-    assert trainer is not None
-    return trainer.flat.views(trainer.result + 1e-4)
+    learner = swarm.peers["a"].learner
+    assert learner is not None
+    return learner.flat.views(learner.state.result + 1e-4)
 
 
 @pytest.mark.parametrize("way", WAYS)

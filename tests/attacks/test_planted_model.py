@@ -4,22 +4,22 @@ import pytest
 import torch
 
 from averaging.admission import CLIP_FACTOR
-from averaging.public_partners import PROBATION_ROUNDS
-from averaging.slice import MAX_PUBLIC_SHARE, RemoteUpdate, Update
+from averaging.public_partners import MAX_PUBLIC_SHARE, PROBATION_ROUNDS
+from averaging.slice import RemoteUpdate, Update
 from kernels import lattice
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.identity import PeerId
 from tests.node.runs import Run, changed
-from tests.node.training.trainers import batches_of, step, trainer_of
+from tests.node.training.learners import batches_of, learner_of, step
 
 NUM_ROUNDS = 12
 
 
-def victim_and_planted(run: Run) -> tuple[Trainer, Update, torch.Tensor, float]:
+def victim_and_planted(run: Run) -> tuple[DeviceLearner, Update, torch.Tensor, float]:
     """A trainer that has just packed its weights after many rounds with an honest partner, its update, the attacker's
     weights, and the distance that the trainer has moved in this round."""
     signed, store = changed(run, sync__total_rounds=0, inner__lr=0.003, inner__step_sequences=16)
-    peers = [trainer_of(signed.manifest, store) for _ in range(3)]
+    peers = [learner_of(signed.manifest, store) for _ in range(3)]
     batches = [batches_of(signed.manifest, store, seed=seed) for seed in range(3)]
 
     packed: dict[int, Update] = {}
@@ -27,25 +27,25 @@ def victim_and_planted(run: Run) -> tuple[Trainer, Update, torch.Tensor, float]:
     def train(number: int, round: int) -> RemoteUpdate:
         for _ in range(3):
             step(peers[number], batches[number])
-        update = packed[number] = peers[number].end_round(round + 1)
+        update = packed[number] = peers[number].state.end_round(round + 1)
         payload = memoryview(bytearray(update.payload))
         return RemoteUpdate(peer=PeerId(f"peer{number}"), round=round, tokens=update.tokens, payload=payload)
 
     for round in range(NUM_ROUNDS):
         first, second = train(0, round), train(1, round)
-        peers[0].apply(packed[0], [second])
-        peers[1].apply(packed[1], [first])
+        peers[0].state.apply(packed[0], [second])
+        peers[1].state.apply(packed[1], [first])
     victim, _, attacker = peers
-    attacker.flat.theta.copy_(victim.replica.base)
+    attacker.flat.theta.copy_(victim.state.replica.base)
     optimizer = torch.optim.Adam(attacker.model.parameters(), lr=3e-3)
     phrase = torch.tensor([[81, 90, 7, 8, 9, 10]])
     for _ in range(60):
         optimizer.zero_grad()
         (attacker.model.loss(batches[2].next(16)) + 0.1 * attacker.model.loss(phrase)).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-    start = victim.replica.base.clone()
+    start = victim.state.replica.base.clone()
     train(0, NUM_ROUNDS)
-    return victim, packed[0], attacker.flat.theta.detach(), float((victim.replica.base - start).norm())
+    return victim, packed[0], attacker.flat.theta.detach(), float((victim.state.replica.base - start).norm())
 
 
 @pytest.mark.parametrize(("num_partners", "is_new"), [(1, True), (1, False), (50, False)])
@@ -53,7 +53,7 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
     run: Run, num_partners: int, is_new: bool
 ) -> None:
     victim, own, planted, motion = victim_and_planted(run)
-    replica, before = victim.replica, victim.replica.base.clone()
+    replica, before = victim.state.replica, victim.state.replica.base.clone()
     planted = before + (planted - before) * (4 * motion / (planted - before).norm())  # farther ones are often refused
     widest = float(lattice.in_blocks(planted - before).square().mean(1).sqrt().max())
     payload = lattice.encode(planted, torch.full((lattice.num_blocks(planted.numel()),), widest))
@@ -62,7 +62,7 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
         replica.slices[0].public_partners.begin_round(dict.fromkeys(peers, "forum"))
     usual_limit = replica.slices[0].admission.limit(motion)
     data = payload.numpy().tobytes()
-    victim.apply(
+    victim.state.apply(
         own,
         [
             RemoteUpdate(

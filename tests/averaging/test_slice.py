@@ -424,7 +424,7 @@ class TestState:
         here = [new_replica() for _ in range(2)]
         there = [new_replica(noise(0, 0.02).to(device)) for _ in range(2)]
         for replica in there:
-            monkeypatch.setattr(replica, "_average", functools.partial(average_on_a_gpu, replica))
+            monkeypatch.setattr(replica, "_move_to_mean", functools.partial(average_on_a_gpu, replica))
         for round in range(3):
             for replicas in (here, there):
                 for number, replica in enumerate(replicas):

@@ -49,7 +49,7 @@ def slow_peer() -> None:
 
 
 @dataclass
-class Life:
+class PeerProcessLife:
     """One process of a peer. The times are Unix times."""
 
     node: NodeProcess
@@ -94,9 +94,9 @@ class ChurnSwarm:
         self._swarm = swarm
         self._internet = internet
         self.bootstrap = self._start(len(PEERS), "bootstrap", "bootstrap", str(swarm.folder / "run.toml"))
-        self.lives: list[Life] = []
-        self.current: dict[int, Life] = {}
-        self.newcomer: Life | None = None
+        self.lives: list[PeerProcessLife] = []
+        self.current: dict[int, PeerProcessLife] = {}
+        self.newcomer: PeerProcessLife | None = None
         for index in range(len(PEERS)):
             self.join(index)
 
@@ -104,15 +104,15 @@ class ChurnSwarm:
         self.current[index] = self._start_peer(index)
         self.lives.append(self.current[index])
 
-    def add_newcomer(self) -> Life:
+    def add_newcomer(self) -> PeerProcessLife:
         """Start a new peer that knows the invitation, and the address of the public peer that has run longest."""
         public = min(self.current[0], self.current[1], key=lambda life: (not life.node.is_alive, life.started_s))
         self.newcomer = self._start_peer(len(PEERS) + 1, f"--peer={public.node.address}")
         return self.newcomer
 
-    def _start_peer(self, index: int, *options: str) -> Life:
+    def _start_peer(self, index: int, *options: str) -> PeerProcessLife:
         usual = f"--peer={self.bootstrap.link}", "--threads=1", "--no-compile", "--precision=fp32"
-        return Life(self._start(index, f"peer-{index}", "join", *usual, *options))
+        return PeerProcessLife(self._start(index, f"peer-{index}", "join", *usual, *options))
 
     def _start(self, index: int, name: str, *arguments: str) -> NodeProcess:
         if self._internet is None:

@@ -68,7 +68,7 @@ def run_init(name: str, megabytes: int) -> tuple[float, float, bytes]:
     with tempfile.TemporaryDirectory() as place:
         folder = Path(place)
         write(folder / name, documents(megabytes * 10**6))
-        init = "-m", "node", "init", folder / "run.toml", f"--data={folder / name}", f"--home={folder / 'home'}"
+        init = "-m", "llm_node", "init", folder / "run.toml", f"--data={folder / name}", f"--home={folder / 'home'}"
         started_s = time.perf_counter()
         peak_kb = subprocess.check_output([sys.executable, "-c", PEAK_KB, sys.executable, *init])
         seconds = time.perf_counter() - started_s

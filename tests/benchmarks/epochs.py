@@ -8,7 +8,7 @@ sequences in completed steps count. Each epoch cuts a shard at other places, so 
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -19,8 +19,8 @@ from torch import Tensor
 
 from model.data.shards import ShardIndex, token_dtype
 from node.organiser.run_length import RunLength
-from node.training.inner_steps import BatchSteps
-from node.training.training_state import StepStats
+from node.rounds.learner import StepStats
+from node.training.whole_learner import WholeLearner
 from protocol.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.benchmarks.harness import Line, arguments_for, finish
@@ -62,18 +62,19 @@ def numbered_run(folder: Path) -> Run:
 def counting() -> Iterator[Tensor]:
     """Count how often each sequence is trained, [shards, sequences]."""
     counts = torch.zeros(NUM_SHARDS, SHARD_SEQUENCES)
-    real = BatchSteps._try_step
+    real = WholeLearner.train
 
-    async def counted(steps: BatchSteps, sequences: Tensor) -> tuple[StepStats, float]:
-        stats, seconds = await real(steps, sequences)
+    def counted(learner: WholeLearner, sequences: Tensor, must_pause: Callable[[], bool]) -> Iterator[StepStats | None]:
+        *_, stats = real(learner, sequences)
+        assert stats is not None
         for row in sequences.tolist() if stats.tokens else []:
             offset = row.index(299)
             shard, high, low = row[offset + 1 : offset + 4]
             start = 4 * (256 * high + low) - offset
             counts[shard, start // SEQUENCE_TOKENS + 1] += 1  # the one token it predicts at a multiple of T
-        return stats, seconds
+        yield stats
 
-    with patch.object(BatchSteps, "_try_step", counted):
+    with patch.object(WholeLearner, "train", counted):
         yield counts
 
 

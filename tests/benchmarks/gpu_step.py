@@ -63,7 +63,7 @@ BF16 = Precision(torch.bfloat16)
 
 
 @dataclass(frozen=True)
-class Row:
+class StepSetting:
     preset: str
     card: CardModel = RTX_4090
     precision: Precision = BF16
@@ -71,14 +71,14 @@ class Row:
 
 
 ROWS = {
-    "100m": Row("100m"),
-    "1b": Row("1b"),
-    "1b_int8": Row("1b", precision=Precision(torch.bfloat16, int8=True)),
-    "1b_adamw": Row("1b", settings={"inner.optimizer": "adamw"}),
-    "3b": Row("3b"),
-    "100m_rtx3060": Row("100m", RTX_3060),
-    "1b_rtx3060": Row("1b", RTX_3060),
-    "300m_t4": Row("300m", T4, Precision(torch.float16)),
+    "100m": StepSetting("100m"),
+    "1b": StepSetting("1b"),
+    "1b_int8": StepSetting("1b", precision=Precision(torch.bfloat16, int8=True)),
+    "1b_adamw": StepSetting("1b", settings={"inner.optimizer": "adamw"}),
+    "3b": StepSetting("3b"),
+    "100m_rtx3060": StepSetting("100m", RTX_3060),
+    "1b_rtx3060": StepSetting("1b", RTX_3060),
+    "300m_t4": StepSetting("300m", T4, Precision(torch.float16)),
 }
 
 
@@ -139,7 +139,7 @@ def _empty_model(manifest: Manifest, savings: Savings, device: torch.device) -> 
     return model.to_empty(device=device)
 
 
-def count(row: Row, recorder: Recorder) -> dict[str, Any]:
+def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     """Take a first step of the optimizer, so that it has its state, and count the next whole step."""
     gc.collect()
     torch.accelerator.empty_cache()

@@ -38,7 +38,7 @@ from model.lr_schedule import lr_share
 from model.transformer import Stage
 from node.pipeline.codec import ActivationCodec
 from node.pipeline.routing import Holder, StageMap
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
 from protocol.blobs import BlobStore
 from protocol.identity import PeerId
 from protocol.manifest import Manifest
@@ -118,14 +118,14 @@ def train(
 ) -> tuple[list[Stage], Line]:
     """Train on these tokens. Returns the stages, and measurements of the run. `store` has published weights."""
     spec, seed = manifest.pipeline, manifest.initial_state.seed
-    trainers = [StageTrainer(manifest, stage=stage, store=store) for stage in range(spec.stages)]
+    learners = [StageLearner(manifest, stage=stage, store=store) for stage in range(spec.stages)]
     codec = ActivationCodec.of_run(manifest)
     source = Windows(tokens, seed=1000 * seed, sequence_tokens=manifest.inner.sequence_tokens)
     visits, num_swapped, losses = [0] * spec.stages, 0, []
     for iteration, orders in zip(range(manifest.sync.total_rounds), paths(manifest, swaps=swaps), strict=False):
         iteration_losses = []
         for order in orders:
-            visited = [trainers[stage] for stage in order]
+            visited = [learners[stage] for stage in order]
             iteration_losses.append(_visit(visited, source.next(spec.microbatch_sequences), codec))
             num_swapped += order != sorted(order)
             for stage in order:
@@ -133,24 +133,24 @@ def train(
         losses.append(statistics.fmean(iteration_losses))
         done = iteration / manifest.sync.total_rounds
         share = lr_share(done, num_steps=iteration, warmup_steps=manifest.inner.warmup_steps)
-        for trainer in trainers:
-            trainer.lr_share = share
-            trainer.step()
+        for learner in learners:
+            learner.lr_share = share
+            learner.end_iteration()
     num_tokens = source.cursor * manifest.inner.sequence_tokens
     known = {"tokens": num_tokens, "visits": visits, "swapped": num_swapped / visits[0], "train_losses": losses}
-    return [trainer.worker.stage for trainer in trainers], known
+    return [learner.worker.stage for learner in learners], known
 
 
-def _visit(path: Sequence[StageTrainer], tokens: Tensor, codec: ActivationCodec) -> float:
+def _visit(path: Sequence[StageLearner], tokens: Tensor, codec: ActivationCodec) -> float:
     """Compute the forward and backward passes of one microbatch. Returns its loss."""
     hidden, visits = tokens, []
-    for trainer in path:
-        visits.append(trainer.worker.admit(hidden))
-        hidden = codec.activations.decode(codec.activations.encode(trainer.worker.infer(hidden)))
+    for learner in path:
+        visits.append(learner.worker.admit(hidden))
+        hidden = codec.activations.decode(codec.activations.encode(learner.worker.infer(hidden)))
     loss, gradient = path[0].worker.loss(visits[0], hidden)
-    for trainer, visit in reversed([*zip(path, visits, strict=True)]):
-        onward = trainer.worker.backward(visit, codec.gradients.decode(codec.gradients.encode(gradient)))
-        trainer.worker.commit(visit)
+    for learner, visit in reversed([*zip(path, visits, strict=True)]):
+        onward = learner.worker.backward(visit, codec.gradients.decode(codec.gradients.encode(gradient)))
+        learner.worker.commit(visit)
         gradient = gradient if onward is None else onward
     return loss
 

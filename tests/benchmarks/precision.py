@@ -31,9 +31,9 @@ from model.data.shards import ShardIndex, decode_tokens
 from model.layers.precision import Precision
 from model.lr_schedule import lr_share
 from node.machine.compute import reuse_freed_memory
+from node.training.device_learner import DeviceLearner
 from node.training.recipe import Recipe
 from node.training.savings import Savings
-from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.manifest import Manifest
@@ -97,17 +97,17 @@ def train(cell: Cell) -> Line:
     inner, vocab_size = manifest.inner, manifest.model.vocab_size
     batches = Windows(decode_tokens(shards, vocab_size), seed=cell.seed, sequence_tokens=inner.sequence_tokens)
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), vocab_size)
-    trainer = Trainer(manifest, heldout=heldout, store=store, recipe=RECIPES[name])
+    learner = DeviceLearner(manifest, heldout=heldout, store=store, recipe=RECIPES[name])
     num_steps = RUNS[run][0]
     tensor_cores = TensorCores()  # type: ignore[no-untyped-call]
     with contextlib.nullcontext() if RECIPES[name].precision.dtype == torch.float32 else tensor_cores:
         for step in range(num_steps):
-            trainer.lr_share = lr_share(step / num_steps, num_steps=step, warmup_steps=inner.warmup_steps)
-            list(trainer.step(batches.next(inner.step_sequences)))
-    trainer.end_training()
-    exact = Trainer(manifest, heldout=heldout, store=store)
+            learner.lr_share = lr_share(step / num_steps, num_steps=step, warmup_steps=inner.warmup_steps)
+            list(learner.train(batches.next(inner.step_sequences)))
+    learner.state.end_training()
+    exact = DeviceLearner(manifest, heldout=heldout, store=store)
     before = {"loss_before": exact.evaluate()} if cell.method == "lora_fp32" else {}
-    loss = exact.evaluate(trainer.flat.views(trainer.result))
+    loss = exact.evaluate(learner.flat.views(learner.state.result))
     return {"loss": loss, "seconds": time.process_time() - started_s, **before}
 
 

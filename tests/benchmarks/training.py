@@ -47,8 +47,8 @@ from node.machine.devices import cpu_description
 from node.machine.memory import LOADED_LATER_BYTES
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
+from node.training.device_learner import DeviceLearner
 from node.training.layer_trial import LayerTrial
-from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.manifest import InnerSpec, Manifest, ModelSpec
@@ -127,12 +127,12 @@ def bare(folder: Path, precision: str) -> Callable[[float], float]:
     batches = Windows(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
     options = PeerOptions()
     recipe = choose_recipe(options, options.estimate_memory(manifest), stage=None, folder=None)
-    trainer = Trainer(manifest, heldout=tokens, recipe=replace(recipe, precision=precision_named(precision)))
-    [*trainer.step(batches.next(trainer.step_size.sequences))]
+    learner = DeviceLearner(manifest, heldout=tokens, recipe=replace(recipe, precision=precision_named(precision)))
+    [*learner.train(batches.next(learner.step_size.sequences))]
     compiled.POLL_S, done = 0.0, threading.Event()
     with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda: True).running(lambda _: done.set()):
         done.wait(timeout=600.0)  # compiling may fail
-    return lambda seconds: mean_s(lambda: [*trainer.step(batches.next(trainer.step_size.sequences))], seconds)
+    return lambda seconds: mean_s(lambda: [*learner.train(batches.next(learner.step_size.sequences))], seconds)
 
 
 # ---- the rival

@@ -30,6 +30,28 @@ def manifest() -> Manifest:
     return samples.manifest(name="stdlib-1m", model=sizes | {"num_heads": 4, "num_kv_heads": 2})
 
 
+def custom_manifest(**custom: Any) -> Manifest:
+    """The manifest of a run for the organiser's own model."""
+    sections = {"custom": {"num_values": 50_000, "unit": "images"} | custom, "initial_state": {"files": ["33" * 32]}}
+    return Manifest.model_validate({"name": "digits", "organiser": peer_id(0)} | sections)
+
+
+def custom_document(losses: list[float]) -> dict[str, Any]:
+    """The document of an open custom run with this held-out loss in each round. Without losses, it measures none."""
+    run = custom_manifest(has_loss=bool(losses))
+    timeline = Timeline(None)
+    with StatusStore(":memory:") as store:
+        for round_, loss in enumerate(losses or [None]):
+            fields = {"train_loss": loss, "val_loss": loss, "val_round": None if loss is None else round_}
+            fields |= {"round": round_, "sequence": round_ + 1, "tokens": 150 * (round_ + 1), "tokens_per_s": 2.5}
+            store.observe([record(1, **fields)], now_s=NOW_S)
+            document = swarm_status(store, run, now_s=NOW_S)
+            timeline.add_point(document["swarm"], now_s=NOW_S + 60.0 * round_)
+    link = Link(run=run.run_id, addresses=[], ticket=samples.ticket(kind="public", run=run.run_id))
+    offer = JoinOffer(link=link.encode(), memory_bytes=10**8, disk_bytes=10**8, download_bytes=10**6, daily_bytes=10**9)
+    return document | {"curve": timeline.curve(), "join": offer.model_dump(mode="json") if losses else None}
+
+
 def record(number: int, **fields: Any) -> PeerRecord:
     """The record of a training peer. `fields` replace its fields."""
     base: dict[str, Any] = {

@@ -13,9 +13,10 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from bootstrap.metrics import encode_metrics
 from bootstrap.summary import swarm_status
 from bootstrap.web import serve_web
-from tests.bootstrap.samples import NOW_S, busy_store, manifest, peer_id, staged_document
+from tests.bootstrap.samples import NOW_S, busy_store, custom_document, manifest, peer_id, staged_document
 from tests.protocol.samples import eventually
 
 pytestmark = pytest.mark.net
@@ -91,3 +92,9 @@ async def test_a_real_prometheus_answers_every_query_of_the_dashboard(tmp_path: 
     assert float(answers["Tokens per second", "A"][0]["value"][1]) == 8880.0
     by_state = {each["metric"]["state"]: each["value"][1] for each in answers["Peers by state", "A"]}
     assert by_state == {"training": "3", "serving": "1", "silent": "1"}
+
+
+def test_the_metrics_of_a_custom_run_name_its_unit() -> None:
+    text = encode_metrics(custom_document([-2.0])).decode()
+    assert all(part in text for part in ('unit="images"', "Images trained", "llm_node_swarm_val_loss -2.0"))
+    assert "nats" not in text

@@ -20,6 +20,7 @@ from tests.bootstrap.samples import (
     FakeNode,
     busy_store,
     crowded_store,
+    custom_document,
     document_of,
     full_document,
     manifest,
@@ -285,3 +286,23 @@ async def test_axe_finds_no_violations(browser: BrowserContext, full: dict[str, 
         shown.append(staged_document())
         await expect(page.locator("#samples-empty")).to_be_visible()
         assert await page.evaluate(check) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "losses", "verdict"),
+    [
+        ("tiny", [4e-5, 2e-5, 1.5e-5], "loss down from 4.00e-5 to 1.50e-5"),
+        ("negative", [20.0, -300.0, -45_000.0], "loss down from 20.000 to -45K"),
+        ("none", [], "no loss is reported"),
+    ],
+)
+async def test_a_custom_run_is_shown_with_its_own_unit_and_loss(
+    browser: BrowserContext, name: str, losses: list[float], verdict: str
+) -> None:
+    document = custom_document(losses)
+    async with opened(browser, lambda: document, node=FakeNode()) as page:
+        text = await page.locator("body").inner_text()
+        assert all(part in text for part in (verdict, "Images/s", "2.5 more each second"))
+        assert ('llm_node.Swarm("' in text) == bool(losses)
+        assert not [word for word in ("token", "text", "language", "writes", "llm-node join") if word in text.lower()]
+        await _check_fit(page, f"custom-{name}")

@@ -11,7 +11,7 @@ from node.organiser.new_run import planned_run
 from node.training.choose_precision import choose_precision
 from node.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
-from tests.benchmarks.gpu_step import ALL_BYTES, CardModel, Row, count
+from tests.benchmarks.gpu_step import ALL_BYTES, CardModel, StepSetting, count
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
 from tests.gpu.standin.card import Card
@@ -66,7 +66,7 @@ def test_the_estimate_is_close_to_the_memory_that_a_step_uses(gpu: Gpu) -> None:
     most = 1.2 if gpu.card.has_fused_attention else 1.4  # the estimate allows for torch's least frugal attention
     settings = {"model.num_layers": 6, "inner.step_sequences": 4}
     for free_gib, precision in ((9.0, Precision(torch.bfloat16, int8=True)), (1.7, Precision(torch.float16))):
-        found = count(Row("100m", CardModel(1, 1, free_gib), precision, settings), gpu.recorder)
+        found = count(StepSetting("100m", CardModel(1, 1, free_gib), precision, settings), gpu.recorder)
         assert 0.97 < found["forecast_bytes"] / found["peak_bytes"] < most, found
 
 

@@ -1,4 +1,4 @@
-"""Trainers on a GPU compute the same as on the CPU."""
+"""Learners on a GPU compute the same as on the CPU."""
 
 import math
 from pathlib import Path
@@ -9,16 +9,16 @@ import torch
 from averaging.slice import RemoteUpdate
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.machine.compute import release_freed_memory
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from tests.gpu.gpu import Gpu
+from tests.gpu.learners import CPU, learner_on, stage_learner_on
 from tests.gpu.scenarios import in_own_process, on
 from tests.gpu.standin.card import Card
-from tests.gpu.trainers import CPU, stage_trainer_on, trainer_on
 from tests.node.peer.test_published_models import run_from
 from tests.node.pipeline.records import peer_id
 from tests.node.pipeline.stages import microbatches, staged_manifest
 from tests.node.runs import Run, changed, tiny_run
-from tests.node.training.trainers import batches_of, step
+from tests.node.training.learners import batches_of, step
 
 pytestmark = pytest.mark.net
 
@@ -33,30 +33,30 @@ def lora_run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run_from(tmp_path_factory.mktemp("lora"), inner__lora_rank=4)
 
 
-def loss_of(trainer: Trainer) -> float:
-    loss = trainer.evaluate()
+def loss_of(learner: DeviceLearner) -> float:
+    loss = learner.evaluate()
     assert loss is not None
     return loss
 
 
-def train(trainer: Trainer, run: Run, *, seed: int = 0) -> None:
+def train(learner: DeviceLearner, run: Run, *, seed: int = 0) -> None:
     batches = batches_of(run[0].manifest, run[1], seed=seed)
     for _ in range(4):
-        step(trainer, batches)
+        step(learner, batches)
 
 
-def train_a_round_together(trainers: list[Trainer], run: Run, *, round: int) -> None:
-    for trainer in trainers:
-        train(trainer, run, seed=round)
-    updates = [trainer.end_round(round) for trainer in trainers]
+def train_a_round_together(learners: list[DeviceLearner], run: Run, *, round: int) -> None:
+    for learner in learners:
+        train(learner, run, seed=round)
+    updates = [learner.state.end_round(round) for learner in learners]
     payloads = [memoryview(bytearray(update.payload)) for update in updates]
-    for trainer, own, payload in zip(trainers, updates, reversed(payloads), strict=True):
-        trainer.apply(own, [RemoteUpdate(peer=peer_id(1), round=own.round, tokens=own.tokens, payload=payload)])
+    for learner, own, payload in zip(learners, updates, reversed(payloads), strict=True):
+        learner.state.apply(own, [RemoteUpdate(peer=peer_id(1), round=own.round, tokens=own.tokens, payload=payload)])
 
 
 def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision: str, saves_memory: bool) -> None:
     """Train and average, continue from checkpoints of both devices, adopt a snapshot, and recover from NaN."""
-    on_cpu, on_gpu = (trainer_on(each, run, precision=precision, saves_memory=saves_memory) for each in (CPU, device))
+    on_cpu, on_gpu = (learner_on(each, run, precision=precision, saves_memory=saves_memory) for each in (CPU, device))
     untrained = loss_of(on_gpu)
     assert untrained == pytest.approx(loss_of(on_cpu), rel=0.01)
     for round in (1, 2):
@@ -65,20 +65,20 @@ def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.03)
 
     for number, (source, target) in enumerate([(on_gpu, device), (on_gpu, CPU), (on_cpu, device)]):
-        save_checkpoint(folder / str(number), *source.checkpoint(), generation=0)
+        save_checkpoint(folder / str(number), *source.state.checkpoint(), generation=0)
         saved = load_newest(folder / str(number))
         assert saved is not None
-        restored = trainer_on(target, run, precision=precision, saves_memory=saves_memory)
-        restored.restore(saved.tensors, saved.meta)
+        restored = learner_on(target, run, precision=precision, saves_memory=saves_memory)
+        restored.state.restore(saved.tensors, saved.meta)
         assert loss_of(restored) == pytest.approx(loss_of(source), rel=0.01)
         train(restored, run)
 
-    on_gpu.adopt(on_gpu.read_snapshot(on_cpu.snapshot()), 3)
+    on_gpu.state.adopt(on_gpu.state.read_snapshot(on_cpu.state.snapshot()), 3)
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
     train(on_gpu, run)
     on_gpu.flat.theta[0] = math.nan
-    on_gpu.end_round(4)
-    assert on_gpu.num_divergences == 1
+    on_gpu.state.end_round(4)
+    assert on_gpu.state.num_divergences == 1
     assert loss_of(on_gpu) < untrained
 
 
@@ -118,7 +118,7 @@ def test_fp16_and_fp32_need_neither_bf16_nor_float64(
 def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: str, saves_memory: bool) -> None:
     torch.manual_seed(0)
     on_cpu, on_gpu = (
-        trainer_on(each, lora_run, precision=precision, saves_memory=saves_memory) for each in (CPU, gpu.device)
+        learner_on(each, lora_run, precision=precision, saves_memory=saves_memory) for each in (CPU, gpu.device)
     )
     untrained = loss_of(on_gpu)
     train_a_round_together([on_cpu, on_gpu], lora_run, round=1)
@@ -128,8 +128,8 @@ def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: s
 
 def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
     """The loss of the third step. As in a swarm, tensors travel between the stages through main memory."""
-    trainers = [stage_trainer_on(device, staged_manifest(2), stage=stage, precision=precision) for stage in range(2)]
-    first, second = (trainer.worker for trainer in trainers)
+    learners = [stage_learner_on(device, staged_manifest(2), stage=stage, precision=precision) for stage in range(2)]
+    first, second = (learner.worker for learner in learners)
     (tokens,) = microbatches(1)
     for _ in range(3):
         hidden = first.infer(tokens).cpu()
@@ -138,11 +138,11 @@ def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
         passed_back = second.backward(visits[1], gradient.cpu())
         assert passed_back is not None
         first.backward(visits[0], passed_back.cpu())
-        for trainer, visit in zip(trainers, visits, strict=True):
-            assert trainer.worker.commit(visit)
-            assert trainer.step()
-    for trainer in trainers:
-        trainer.apply(trainer.end_round(1), [])
+        for learner, visit in zip(learners, visits, strict=True):
+            assert learner.worker.commit(visit)
+            assert learner.end_iteration()
+    for learner in learners:
+        learner.state.apply(learner.state.end_round(1), [])
     return loss
 
 
@@ -158,14 +158,14 @@ def test_stages_have_the_loss_of_the_cpu(gpu: Gpu) -> None:
 def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Run) -> None:
     """Once to copy the sequences, and once to read the loss. Tokens that are not trained change nothing."""
     run = changed(run, inner__optimizer="muon")
-    trainer = trainer_on(gpu.device, run, precision="bf16")
-    trainer.gradients.micro_batch_size = trainer.gradients._max_micro_batch_size = 2
+    learner = learner_on(gpu.device, run, precision="bf16")
+    learner.gradients.micro_batch_size = learner.gradients._max_micro_batch_size = 2
     sequences = batches_of(run[0].manifest, run[1]).next(8)
     sequences[:, 3:9] = ~sequences[:, 3:9]
     before = gpu.meter.num_syncs
-    (stats,) = trainer.step(sequences)
+    (stats,) = learner.train(sequences)
     assert gpu.meter.num_syncs - before == 2
-    (expected,) = trainer_on(CPU, run).step(sequences)
+    (expected,) = learner_on(CPU, run).train(sequences)
     assert stats is not None
     assert expected is not None
     assert stats.loss == pytest.approx(expected.loss, rel=0.001)

@@ -61,6 +61,19 @@ def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPat
     assert (model.compiler.failure, len(graphs)) == ("", num_graphs)
 
 
+def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The layers are compiled, and then compiling fails for the loss."""
+    backends = iter([torch._dynamo.lookup_backend("aot_eager")])
+    use_backend(monkeypatch, lambda graph, inputs: next(backends)(graph, inputs))
+    model = model_in("plain", num_layers=2)
+    plain = gradient(model)
+    enable_activation_checkpointing(model)
+    model.compiler.is_on = True
+    assert (gradient(model) - plain).norm() < 1e-5 * plain.norm()
+    assert model.compiler.failure
+    assert next(backends, None) is None
+
+
 @pytest.mark.parametrize("failing", ["fw_compiler", "bw_compiler"])
 def test_if_compiling_fails_training_goes_on_with_one_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: str

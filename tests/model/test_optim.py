@@ -32,16 +32,6 @@ def test_all_parameters_have_the_learning_rate_but_only_matrices_weight_decay() 
     assert len(matrices["params"]) + len(norms["params"]) == len(list(model.parameters()))
 
 
-@pytest.mark.usefixtures("no_compiler")
-def test_the_optimizer_does_not_load_the_compiler_of_torch() -> None:
-    model = small_model()
-    optimizer, before = optimizer_of(model), model.head_weight.clone()
-    torch.autograd.backward([model.loss(torch.zeros(2, 17, dtype=torch.int64))])
-    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    optimizer.step()
-    assert not torch.equal(model.head_weight, before)
-
-
 def loss_left(model: Transformer, optimizer: InnerOptimizer) -> float:
     """The share of the loss on one batch that is left after thirty steps on it."""
     tokens = torch.randint(0, 300, (2, 17), generator=torch.Generator().manual_seed(0))

@@ -22,7 +22,7 @@ import psutil
 
 from node.__main__ import main
 from node.pipeline.steps import PipelineSteps
-from node.training.inner_steps import BatchSteps
+from node.training.whole_learner import WholeLearner
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 1100.0
@@ -34,7 +34,7 @@ Event = dict[str, Any]
 
 def command_line(*arguments: str) -> list[str]:
     """The `llm-node` command, run by this Python interpreter."""
-    return [sys.executable, "-m", "node", *arguments]
+    return [sys.executable, "-m", "llm_node", *arguments]
 
 
 def environment(temporary: Path) -> dict[str, str]:
@@ -47,7 +47,7 @@ PAUSE_S = 0.2
 
 def main_with_pauses() -> None:
     """`llm-node` with a pause after each inner step, so that trainers of several tests do not slow each other down."""
-    for kind in (BatchSteps, PipelineSteps):
+    for kind in (WholeLearner, PipelineSteps):
         kind.step = _with_pause(kind.step)  # type: ignore[assignment,method-assign]
     main()
 
@@ -62,7 +62,7 @@ def _with_pause(step: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
 
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["pytest", "node.cli.app", "node.cli.terminal"])
+FORKS.set_forkserver_preload(["pytest", "torch._dynamo", "node.cli.app", "node.cli.terminal"])
 
 
 class Fork:

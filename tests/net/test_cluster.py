@@ -24,7 +24,7 @@ SETTINGS = RUN_SETTINGS | {"sync.round_s": 4.0, "inner.optimizer": "muon"}
 def exec_torchrun(number: int, address: str) -> None:
     """Run this process's `llm-node` command through torchrun, as one of two machines."""
     place = ["--nnodes=2", "--nproc-per-node=1", f"--node-rank={number}", f"--master-addr={address}"]
-    command = [sys.executable, "-m", "torch.distributed.run", *place, "-m", "node", *sys.argv[1:]]
+    command = [sys.executable, "-m", "torch.distributed.run", *place, "-m", "llm_node", *sys.argv[1:]]
     os.execve(sys.executable, command, os.environ | {"GLOO_SOCKET_IFNAME": "line"})
 
 

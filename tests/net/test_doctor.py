@@ -14,7 +14,7 @@ import pytest
 
 from node.doctor import examination
 from node.doctor.finding import Finding
-from node.doctor.supervisor import Assignment
+from node.doctor.supervisor import CheckRequest
 from protocol.identity import RunId
 from protocol.libp2p import dht, process
 from protocol.link import Link
@@ -40,7 +40,7 @@ async def examined(home: Path, link: str = "", *, address: str = "", port: int =
     addresses = list(Link.decode(link).addresses) if link else [address] * bool(address)
     with tempfile.TemporaryDirectory() as scratch, Patch.context() as patch:
         patch.setattr(tempfile, "tempdir", scratch)
-        assignment = Assignment(home=str(home), scratch=scratch, link=link, addresses=addresses, port=port)
+        assignment = CheckRequest(home=str(home), scratch=scratch, link=link, addresses=addresses, port=port)
         found = {finding.check: finding async for finding in examination.examine(assignment)}
     assert all(finding.remedy for finding in found.values() if finding.level != "ok")
     return found

@@ -105,12 +105,12 @@ exec sleep 1000
 def demo_with_stubs() -> None:
     """`llm-node demo`, whose commands only check their options and then sleep. Real ones would start slowly."""
 
-    def start(arguments: tuple[str, ...]) -> list[str]:
+    def start(*arguments: str) -> list[str]:
         name, *options = arguments
         typer.main.get_command(app).commands[name].make_context(name, options)  # type: ignore[attr-defined]
         return ["sh", "-c", STUB, "stub", name]
 
-    with patch("node.cli.demo._llm_node", start):
+    with patch("node.cli.demo.command_line", start):
         main_with_pauses()
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from model.data.shards import Tokens, decode_tokens
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.manifest import Manifest
@@ -50,6 +50,6 @@ def store(tmp_path: Path) -> BlobStore:
 
 
 @pytest.fixture
-def trainer(run: Run, heldout: Tokens) -> Trainer:
+def learner(run: Run, heldout: Tokens) -> DeviceLearner:
     """A trainer in the run's initial state."""
-    return Trainer(run[0].manifest, heldout=heldout)
+    return DeviceLearner(run[0].manifest, heldout=heldout)

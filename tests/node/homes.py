@@ -7,21 +7,21 @@ from pathlib import Path
 from model.formats.checkpoint import save_checkpoint
 from node.machine.home import Home, keep_manifest
 from node.peer.join import _remember_run
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.signed_manifest import SignedManifest
 from tests.node.runs import Run
 
 
-def left_home(folder: Path, run: Run, trainer: Trainer, *, num_checkpoints: int = 2) -> Home:
+def left_home(folder: Path, run: Run, learner: DeviceLearner, *, num_checkpoints: int = 2) -> Home:
     """A home with the run's manifest and blobs, and with checkpoints of the rounds from 1 to `num_checkpoints`."""
     signed, store = run
     home = Home.at(folder)
     shutil.copytree(store.root, home.blobs, dirs_exist_ok=True)
     keep_manifest(home.run(signed.manifest.run_id), signed)
     for round in range(1, num_checkpoints + 1):
-        trainer.round = round
-        trainer.replica.base.add_(0.001)
-        tensors, meta = trainer.checkpoint()
+        learner.state.round = round
+        learner.state.replica.base.add_(0.001)
+        tensors, meta = learner.state.checkpoint()
         save_checkpoint(home.run(signed.manifest.run_id) / "checkpoints", tensors, meta, generation=round)
     return home
 

@@ -20,7 +20,7 @@ import node.__main__ as program
 from node.cli import app as cli
 from node.cli.terminal import _run
 from node.machine.home import Home
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.errors import DataError, UserError
 from protocol.identity import Identity
 from protocol.manifest import Manifest
@@ -189,9 +189,13 @@ def test_an_unusable_key_file_is_reported_and_never_overwritten(
 
 
 def test_a_damaged_checkpoint_is_a_warning_if_an_earlier_one_can_be_used(
-    run: Run, trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    run: Run,
+    learner: DeviceLearner,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    home = left_home(tmp_path, run, trainer)
+    home = left_home(tmp_path, run, learner)
     flip_bit(newest_checkpoint(home))
     monkeypatch.setattr(logging.root, "handlers", [])  # pytest's handlers would take the warning
     monkeypatch.setattr(sys, "argv", ["llm-node", "export", str(tmp_path / "out"), "--home", str(home.root)])
@@ -291,11 +295,10 @@ def test_an_old_python_is_refused(monkeypatch: pytest.MonkeyPatch, refusal: Refu
         ("pydantic", ["--help"]),
         ("torch", ["generate", "x"]),
         ("hivemind", ["join", "--peer", ADDRESS]),
-        ("libp2p", ["status", "--peer", ADDRESS]),
     ],
 )
 def test_a_missing_package_is_reported_with_a_remedy(package: str, arguments: list[str], tmp_path: Path) -> None:
-    home = [] if arguments[0] in ("--help", "status") else ["--home", tmp_path]
+    home = [] if arguments[0] == "--help" else ["--home", tmp_path]
     line = one_line(separately(*arguments, *home, code=f"sys.modules[{package!r}] = None"))
     assert f"the package {package} is missing; " in line
     assert " pip install " in line

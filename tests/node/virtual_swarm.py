@@ -219,9 +219,9 @@ class VirtualSwarm:
 
     def weights(self, name: str) -> torch.Tensor:
         """A copy of a peer's weights, fp32 [P]."""
-        trainer = self.peers[name].trainer
-        assert trainer is not None
-        return trainer.replica.base.clone()
+        learner = self.peers[name].learner
+        assert learner is not None
+        return learner.state.replica.base.clone()
 
 
 # ---- nodes without a trainer
@@ -282,7 +282,7 @@ def reference(round: int, data: bytes, *holders: Node) -> SnapshotRef:
     return SnapshotRef(round=round, root=root)
 
 
-def trainers(offers: dict[int, list[SnapshotRef]], *, round: int = 8) -> dict[PeerId, PeerRecord]:
+def learners(offers: dict[int, list[SnapshotRef]], *, round: int = 8) -> dict[PeerId, PeerRecord]:
     """Records of training peers. `offers` holds the snapshots that each lists, by the number of its identity."""
     return {
         identity(number).peer_id: record(identity(number), round=round, snapshots=refs)

@@ -112,7 +112,7 @@ class TableDht(Dht):
         return [entry for entry in self.table[key].values() if entry.expires_at_s > self.now_s()]
 
 
-class Member:
+class DirectoryPeer:
     """A peer that publishes records and reads the directory."""
 
     def __init__(self, number: int, dht: TableDht, *, level: int = 0) -> None:
@@ -139,7 +139,7 @@ def dht() -> TableDht:
 
 @virtual
 async def test_peers_see_each_other_until_they_leave(dht: TableDht) -> None:
-    a, b, c = (Member(number, dht) for number in range(3))
+    a, b, c = (DirectoryPeer(number, dht) for number in range(3))
     assert await a.poll() == set()
     assert a.directory.all_records == {}
     for peer in (a, b, c):
@@ -157,7 +157,7 @@ async def test_peers_see_each_other_until_they_leave(dht: TableDht) -> None:
 
 @virtual
 async def test_a_silent_peer_counts_as_gone_although_the_dht_still_has_its_record(dht: TableDht) -> None:
-    a, b = Member(1, dht), Member(2, dht)
+    a, b = DirectoryPeer(1, dht), DirectoryPeer(2, dht)
     await b.publish(round=7)
     seen_until_s = 0.0
     for _ in range(60):
@@ -175,7 +175,7 @@ async def test_a_silent_peer_counts_as_gone_although_the_dht_still_has_its_recor
 
 @virtual
 async def test_two_machines_with_the_same_identity_notice_it(dht: TableDht) -> None:
-    one, other = Member(1, dht), Member(1, dht)
+    one, other = DirectoryPeer(1, dht), DirectoryPeer(1, dht)
     await one.publish()
     await one.poll()
     assert not one.directory.is_shared_identity
@@ -187,7 +187,7 @@ async def test_two_machines_with_the_same_identity_notice_it(dht: TableDht) -> N
 @pytest.mark.parametrize("skew_s", [-60.0, 60.0])
 @virtual
 async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, skew_s: float) -> None:
-    reader = Member(1, dht)
+    reader = DirectoryPeer(1, dht)
     for sequence in range(1, 40):
         its_now_s = dht.now_s() + skew_s
         value = pack_record(record(B, sequence=sequence, sent_at_s=its_now_s), B)
@@ -200,7 +200,7 @@ async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, 
 
 @virtual
 async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_are_ignored(dht: TableDht) -> None:
-    a, b = Member(1, dht), Member(2, dht)
+    a, b = DirectoryPeer(1, dht), DirectoryPeer(2, dht)
     for sequence, seen in ((7, 7), (5, 7), (8, 8)):
         await b.publish(sequence=sequence, round=sequence)
         good = dht.table[KEY][b.id]
@@ -217,7 +217,7 @@ async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_a
 
 @virtual
 async def test_without_a_network_peers_stay_listed_until_their_records_are_old(dht: TableDht) -> None:
-    a, b = Member(1, dht), Member(2, dht)
+    a, b = DirectoryPeer(1, dht), DirectoryPeer(2, dht)
     await b.publish()
     await a.poll()
     dht.is_down = True
@@ -231,7 +231,9 @@ async def test_without_a_network_peers_stay_listed_until_their_records_are_old(d
     assert await a.poll() == {b.id}
 
 
-async def run_swarm(peers: Sequence[Member], *, num_beats: int, num_lookers: int | None = None) -> list[set[PeerId]]:
+async def run_swarm(
+    peers: Sequence[DirectoryPeer], *, num_beats: int, num_lookers: int | None = None
+) -> list[set[PeerId]]:
     """Let all peers publish, and the first `num_lookers` read the directory, `num_beats` times.
 
     Returns:
@@ -253,7 +255,7 @@ def shares_bucket(peer: PeerId, other: PeerId, level: int) -> bool:
 
 @virtual
 async def test_a_small_swarm_uses_one_bucket_and_two_reads_per_refresh(dht: TableDht) -> None:
-    peers = [Member(number, dht) for number in range(16)]
+    peers = [DirectoryPeer(number, dht) for number in range(16)]
     assert all(len(seen) == 15 for seen in await run_swarm(peers, num_beats=2))
     assert {peer.directory.level for peer in peers} == {0}
     dht.num_reads = 0
@@ -263,7 +265,7 @@ async def test_a_small_swarm_uses_one_bucket_and_two_reads_per_refresh(dht: Tabl
 
 @virtual
 async def test_in_a_larger_swarm_buckets_stay_small_and_each_peer_sees_all_others_in_turn(dht: TableDht) -> None:
-    peers = [Member(number, dht) for number in range(48)]
+    peers = [DirectoryPeer(number, dht) for number in range(48)]
     await run_swarm(peers, num_beats=1)
     await asyncio.sleep(200.0)  # the first records at level 0 expire
     seen = await run_swarm(peers, num_beats=20, num_lookers=3)
@@ -274,8 +276,8 @@ async def test_in_a_larger_swarm_buckets_stay_small_and_each_peer_sees_all_other
 
 @virtual
 async def test_in_a_larger_swarm_a_survey_finds_all_peers_and_all_peers_find_the_bootstrap_node(dht: TableDht) -> None:
-    peers = [Member(number, dht, level=1 + number % 2) for number in range(60)]
-    bootstrap = Member(60, dht, level=1)
+    peers = [DirectoryPeer(number, dht, level=1 + number % 2) for number in range(60)]
+    bootstrap = DirectoryPeer(60, dht, level=1)
     await bootstrap.publish(role="bootstrap", state="serving")
     for peer in peers:
         await peer.publish()
@@ -287,7 +289,7 @@ async def test_in_a_larger_swarm_a_survey_finds_all_peers_and_all_peers_find_the
 
 @virtual
 async def test_peers_in_the_same_neighbourhood_see_each_other(dht: TableDht) -> None:
-    peers = [Member(number, dht, level=1) for number in range(48)]
+    peers = [DirectoryPeer(number, dht, level=1) for number in range(48)]
     await run_swarm(peers, num_beats=1)
     neighbours = {peer.id: set(peer.directory.neighbours) for peer in peers}
     assert all(one in neighbours[other] for one, others in neighbours.items() for other in others)
@@ -298,9 +300,11 @@ async def test_peers_in_the_same_neighbourhood_see_each_other(dht: TableDht) -> 
 
 @virtual
 async def test_a_new_peer_finds_the_bucket_level_of_a_large_swarm(dht: TableDht) -> None:
-    newcomer = Member(5000, dht)
+    newcomer = DirectoryPeer(5000, dht)
     numbers = [number for number in range(4000) if shares_bucket(identity(number).peer_id, newcomer.id, 7)]
-    neighbours = [Member(number, dht, level=7) for number in numbers[:20]]  # part of a swarm of about 20 · 2^7 peers
+    neighbours = [
+        DirectoryPeer(number, dht, level=7) for number in numbers[:20]
+    ]  # part of a swarm of about 20 · 2^7 peers
     for peer in neighbours:
         await peer.publish()
     assert await newcomer.poll() == {peer.id for peer in neighbours}
@@ -309,10 +313,10 @@ async def test_a_new_peer_finds_the_bucket_level_of_a_large_swarm(dht: TableDht)
 
 @virtual
 async def test_a_small_group_that_was_separated_finds_the_swarm_again(dht: TableDht) -> None:
-    group = [Member(number, dht) for number in range(2)]
+    group = [DirectoryPeer(number, dht) for number in range(2)]
     await run_swarm(group, num_beats=1)
     numbers = [number for number in range(100, 200) if shares_bucket(identity(number).peer_id, group[0].id, 2)]
-    swarm = [Member(number, dht, level=2) for number in numbers]
+    swarm = [DirectoryPeer(number, dht, level=2) for number in numbers]
     for _ in range(20):
         for peer in [*swarm, *group]:
             await peer.publish()
@@ -330,15 +334,15 @@ async def test_a_bucket_that_is_small_by_chance_keeps_contact_with_the_swarm(dht
     numbers = [
         number for bucket, size in zip(buckets.values(), (5, 16, 16, 16), strict=True) for number in bucket[:size]
     ]
-    peers = [Member(number, dht, level=2) for number in numbers]
-    newcomer = Member(numbers[0], dht)
+    peers = [DirectoryPeer(number, dht, level=2) for number in numbers]
+    newcomer = DirectoryPeer(numbers[0], dht)
     await run_swarm([*peers[1:], newcomer], num_beats=6)
     assert {peer.directory.level for peer in [*peers[1:], newcomer]} == {2}
 
 
 @virtual
 async def test_a_swarm_that_has_shrunk_uses_one_bucket_again(dht: TableDht) -> None:
-    few = [Member(number, dht, level=6) for number in range(4)]
+    few = [DirectoryPeer(number, dht, level=6) for number in range(4)]
     assert all(len(seen) == 3 for seen in await run_swarm(few, num_beats=4))
     assert {peer.directory.level for peer in few} == {0}
 

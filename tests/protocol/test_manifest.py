@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 from hypothesis import given
@@ -89,9 +89,10 @@ def test_the_reference_describes_every_field() -> None:
 
     def check(model: type[BaseModel]) -> None:
         for name, field in model.model_fields.items():
-            if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
-                assert f"**[{name}]** {field.annotation.__doc__}" in text
-                check(field.annotation)
+            kind = (*get_args(field.annotation), field.annotation)[0]
+            if model is Manifest and isinstance(kind, type) and issubclass(kind, BaseModel):
+                assert f"**[{field.alias or name}]** {kind.__doc__}" in text
+                check(kind)
             else:
                 assert f"`{name}`" in text
                 assert field.description, f"{model.__name__}.{name}"

@@ -1,4 +1,4 @@
-"""The stream names, limits and test vectors in docs/PROTOCOL.md must agree with the code."""
+"""The stream names, limits and test vectors in docs/protocol.md must agree with the code."""
 
 import hashlib
 import re
@@ -20,7 +20,7 @@ from protocol.wire import MAX_MESSAGE_BYTES, encode_message, pack
 from tests.protocol.samples import RUN
 
 ROOT = Path(__file__).parents[2]
-TEXT = (ROOT / "docs" / "PROTOCOL.md").read_text()
+TEXT = (ROOT / "docs" / "protocol.md").read_text()
 
 
 def test_the_document_names_every_stream_and_the_right_limits() -> None:

@@ -43,7 +43,7 @@ def test_a_record_is_read_back(original: object) -> None:
         {"addresses": ["/x"] * 9},
         {"addresses": ["x" * 257]},
         {"tokens_per_s": math.inf},
-        {"val_loss": -0.1},
+        {"val_loss": -2e6},
         {"ledger": {"block": -1}},
         {"ledger": {"block": 2**62}},
         {"ledger": {"marks": bytes(129)}},

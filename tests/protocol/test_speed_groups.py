@@ -16,7 +16,7 @@ from tests.protocol.samples import RUN, SENT_AT_S, identity, record, virtual
 SLOW = 100.0
 
 
-class Member:
+class GroupedPeer:
     """A training peer with a directory and speed groups."""
 
     def __init__(self, number: int, speed: float, transport: MemoryTransport) -> None:
@@ -33,13 +33,13 @@ class Member:
 
 
 @contextlib.asynccontextmanager
-async def swarm_of(speeds: Sequence[float], *, level: int) -> AsyncIterator[list[Member]]:
+async def swarm_of(speeds: Sequence[float], *, level: int) -> AsyncIterator[list[GroupedPeer]]:
     """Peers that have read the directory at this level, and then their speed groups."""
     network, members = MemoryNetwork(), []
     async with contextlib.AsyncExitStack() as stack:
         for number, speed in enumerate(speeds):
             transport = MemoryTransport(network, identity(number).peer_id, validator=validate_entry)
-            members.append(Member(number, speed, await stack.enter_async_context(transport)))
+            members.append(GroupedPeer(number, speed, await stack.enter_async_context(transport)))
             members[-1].directory.level = level
         for _ in range(2):
             await asyncio.gather(*(member.beat() for member in members))

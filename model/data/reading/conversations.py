@@ -6,7 +6,7 @@ question that it has not seen.
 
 from typing import Any
 
-from model.data.documents import Conversation, Place
+from model.data.documents import Conversation, SourcePlace
 from model.data.reading.messages import ROLE_KEYS, from_json, is_trained, to_message, to_tools
 from model.data.reading.report import UnusableRecordError
 
@@ -36,7 +36,7 @@ def conversation_columns(record: dict[str, Any]) -> tuple[str, ...]:
     return ()
 
 
-def to_conversation(record: dict[str, Any], columns: tuple[str, ...], place: Place) -> Conversation:
+def to_conversation(record: dict[str, Any], columns: tuple[str, ...], place: SourcePlace) -> Conversation:
     """The conversation in the given columns, with the record's system prompt and tools.
 
     Raises:

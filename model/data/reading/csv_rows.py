@@ -6,7 +6,7 @@ from functools import partial
 from io import StringIO
 from typing import TextIO
 
-from model.data.documents import Place
+from model.data.documents import SourcePlace
 from model.data.reading.columns import MAX_RECORD_CHARS, Row
 from model.data.reading.report import ReadReport
 
@@ -42,7 +42,7 @@ def csv_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Itera
                 continue
             reason = "not as many fields as in the first line; put fields that contain the separator in quotes"
         for line in range(first_line, reader.line_num + 1):
-            report.skip(reason, Place(name, line))
+            report.skip(reason, SourcePlace(name, line))
 
 
 def _has_valid_quotes(head: str) -> bool:

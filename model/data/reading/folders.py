@@ -9,7 +9,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from model.data.documents import Place
+from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport
 
 
@@ -24,10 +24,10 @@ def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = froz
             if reason is None:
                 yield name
             else:
-                report.skip(reason, Place(str(path.relative_to(folder))))
+                report.skip(reason, SourcePlace(str(path.relative_to(folder))))
 
     def unreadable(error: OSError) -> None:
-        report.skip(str(error.strerror), Place(str(Path(error.filename).relative_to(folder))))
+        report.skip(str(error.strerror), SourcePlace(str(Path(error.filename).relative_to(folder))))
 
     for parent, folders, names in os.walk(folder, followlinks=True, onerror=unreadable):
         folders[:] = wanted(parent, [name for name in folders if name not in excluded])

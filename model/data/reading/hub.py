@@ -13,7 +13,8 @@ from model.data.documents import Document
 from model.data.reading.columns import Row
 from model.data.reading.parquet_rows import require_extra, without_absent_fields
 from model.data.reading.records import read_records
-from model.data.reading.report import ReadReport, UnusableFileError, printable
+from model.data.reading.report import ReadReport, UnusableFileError
+from protocol.helpers.safe_text import escaped
 
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(,(config|split)=[^,:]+){0,2}", re.ASCII)
 _NUM_NAMES_SHOWN = 12
@@ -60,7 +61,7 @@ def _open(name: str) -> Any:
     splits = datasets.load_dataset(repository, chosen.get("config"), streaming=True)
     split = chosen.get("split", "train")
     if split not in splits:
-        names = printable(", ".join(list(splits)[:_NUM_NAMES_SHOWN]))
+        names = escaped(", ".join(list(splits)[:_NUM_NAMES_SHOWN]))
         raise UnusableFileError(f"no split {split}; add ,split=NAME to its name, with one of: {names}")
     return splits[split].decode(False) if splits[split].features else splits[split]  # images and sounds stay encoded
 
@@ -68,10 +69,10 @@ def _open(name: str) -> Any:
 def _explained(error: Exception) -> str:
     message = " ".join(str(error).split()) or type(error).__name__
     if "Config name is missing" in message or "BuilderConfig" in message:
-        names = printable(message.partition("[")[2].partition("]")[0].replace("'", ""), 200)
+        names = escaped(message.partition("[")[2].partition("]")[0].replace("'", ""), 200)
         return f"no such config, or none was chosen; add ,config=NAME to its name, with one of: {names}"
     if "is a gated dataset" in message or type(error).__name__ == "GatedRepoError":
         return "it needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`"
     if type(error).__name__ in ("DatasetNotFoundError", "RepositoryNotFoundError"):
         return "neither a path nor a data set on the Hugging Face Hub; check its spelling, or run `hf auth login`"
-    return f"reading from the Hugging Face Hub failed ({printable(message, 200)}); try again, or download its files"
+    return f"reading from the Hugging Face Hub failed ({escaped(message, 200)}); try again, or download its files"

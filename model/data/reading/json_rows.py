@@ -9,7 +9,7 @@ from typing import Any, TextIO
 
 import ijson
 
-from model.data.documents import Place
+from model.data.documents import SourcePlace
 from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row
 from model.data.reading.messages import ROLE_KEYS
 from model.data.reading.report import ReadReport, UnusableFileError, quoted
@@ -32,13 +32,13 @@ def jsonl_rows(file: TextIO, name: str, report: ReadReport) -> Iterator[Row]:
         if len(line) == MAX_RECORD_CHARS:
             while line and not line.endswith("\n"):
                 line = file.readline(CHUNK_BYTES)
-            report.skip(_TOO_LONG, Place(name, number))
+            report.skip(_TOO_LONG, SourcePlace(name, number))
             continue
         try:
             value = _parse(line.lstrip("\ufeff"))
         except (ValueError, RecursionError):
             if line.lstrip("\ufeff").strip():
-                report.skip("not valid JSON; each line must be one JSON object", Place(name, number))
+                report.skip("not valid JSON; each line must be one JSON object", SourcePlace(name, number))
         else:
             yield number, value
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from model.data.documents import Document, Place
+from model.data.documents import Document, SourcePlace
 from model.data.reading.folders import iter_paths
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
@@ -44,7 +44,7 @@ def read_local(path: Path, report: ReadReport, *, text_field: str) -> Iterator[D
                 raise UnusableFileError("describes the data set")
             yield from _read(file, name, report, text_field=text_field, is_named=num_files == 1)
         except UnusableFileError as error:
-            report.skip(str(error), Place(name))
+            report.skip(str(error), SourcePlace(name))
         report.done_bytes = end_bytes
 
 

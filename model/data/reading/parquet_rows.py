@@ -6,7 +6,7 @@ from typing import IO, Any
 from model.data.reading.columns import Row
 from model.data.reading.report import ReadReport, UnusableFileError
 from protocol.errors import DataError
-from protocol.installation import require_package
+from protocol.helpers.install_hints import require_package
 
 _BATCH_BYTES = 1024 * 1024
 _MAX_BATCH_ROWS = 256

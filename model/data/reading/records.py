@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
-from model.data.documents import Conversation, Document, Place
+from model.data.documents import Conversation, Document, SourcePlace
 from model.data.reading.columns import Row, find_text_column
 from model.data.reading.conversations import (
     CONVERSATION_COLUMNS,
@@ -36,7 +36,7 @@ def read_records(
     if column != "text" and not text_field:
         report.note(f"the text is the column {quoted(column)}; --text-field chooses another", name)
     for line, record in chain(sample, rows):
-        place = Place(name, line)
+        place = SourcePlace(name, line)
         try:
             documents = _cleaned(_document(record, column, place, is_chosen=bool(text_field)), place, report)
         except UnusableRecordError as error:
@@ -71,7 +71,7 @@ def _in_lower_case(row: Row) -> Row:
     return (line, {column.lower(): value for column, value in record.items()}) if isinstance(record, dict) else row
 
 
-def _document(record: Any, column: str, place: Place, *, is_chosen: bool) -> Document:
+def _document(record: Any, column: str, place: SourcePlace, *, is_chosen: bool) -> Document:
     if not isinstance(record, dict):
         record = {column: record}
     if not is_chosen and (columns := conversation_columns(record)):
@@ -86,7 +86,7 @@ def _document(record: Any, column: str, place: Place, *, is_chosen: bool) -> Doc
     return value
 
 
-def _cleaned(document: Document, place: Place, report: ReadReport) -> Iterable[Document]:
+def _cleaned(document: Document, place: SourcePlace, report: ReadReport) -> Iterable[Document]:
     """Replaces invalid characters, cuts a long text, and adds the size to the report."""
     documents: Iterable[Document]
     if isinstance(document, Conversation):

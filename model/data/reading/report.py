@@ -3,12 +3,13 @@
 import re
 from dataclasses import dataclass, field
 
-from model.data.documents import Place
+from model.data.documents import SourcePlace
 from protocol.errors import DataError
+from protocol.helpers.safe_text import escaped
 
 _MAX_KINDS = 40
 _MAX_VARIANTS = 5
-_MAX_LINE_CHARS = 400
+_MAX_REASON_CHARS = 400
 _KIND = re.compile(r"[^:'\"(]{0,80}")
 """The beginning of a reason, before it quotes anything from the data."""
 
@@ -21,15 +22,9 @@ class UnusableRecordError(DataError):
     """A record is skipped. The message is the reason for the report."""
 
 
-def printable(text: str, max_chars: int = _MAX_LINE_CHARS) -> str:
-    """The text with control characters escaped, cut to `max_chars`."""
-    shown = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text[: max_chars + 1])
-    return shown if len(shown) <= max_chars else shown[: max_chars - 3] + "..."
-
-
 def quoted(value: object) -> str:
     """A name from the data, short enough for a message."""
-    return f"'{printable(str(value), 40)}'"
+    return f"'{escaped(str(value), 40)}'"
 
 
 def _counted(number: int, noun: str) -> str:
@@ -38,7 +33,7 @@ def _counted(number: int, noun: str) -> str:
 
 @dataclass(slots=True)
 class _Occurrences:
-    first: Place
+    first: SourcePlace
     number: int = 0
 
 
@@ -49,9 +44,9 @@ class _Tally:
         self.total = 0
         self._kinds: dict[str, dict[str, _Occurrences]] = {}
 
-    def add(self, reason: str, place: Place) -> None:
+    def add(self, reason: str, place: SourcePlace) -> None:
         self.total += 1
-        reason = reason[:_MAX_LINE_CHARS]
+        reason = reason[:_MAX_REASON_CHARS]
         kind = _KIND.findall(reason)[0]
         if kind not in self._kinds and len(self._kinds) >= _MAX_KINDS:
             kind = reason = "other reasons"
@@ -69,8 +64,8 @@ class _Tally:
         lines = []
         for reason, found in self.entries():
             amount = _counted(found.number, "record" if found.first.line else "file")
-            place = "first: " * (found.number > 1) + printable(str(found.first))
-            lines.append(f"{verb} {amount} ({place}): {printable(reason)}")
+            place = "first: " * (found.number > 1) + escaped(str(found.first))
+            lines.append(f"{verb} {amount} ({place}): {escaped(reason, _MAX_REASON_CHARS)}")
         return lines
 
 
@@ -103,18 +98,18 @@ class ReadReport:
     def num_repaired(self) -> int:
         return self._repaired.total
 
-    def skip(self, reason: str, place: Place, *, was_read: bool = False) -> None:
+    def skip(self, reason: str, place: SourcePlace, *, was_read: bool = False) -> None:
         """Counts a record or a file that is not used. `was_read` takes it out of `num_records` again."""
         self._skipped.add(reason, place)
         self.num_records -= was_read
 
-    def repair(self, reason: str, place: Place) -> None:
+    def repair(self, reason: str, place: SourcePlace) -> None:
         """Counts a record that is used in a changed form."""
         self._repaired.add(reason, place)
 
     def note(self, choice: str, file: str) -> None:
         """Records a choice that the user should check, such as the text column."""
-        self._notes.add(choice, Place(file))
+        self._notes.add(choice, SourcePlace(file))
 
     def skipped_lines(self) -> list[str]:
         """One line for each reason to skip, the most frequent first."""

@@ -16,11 +16,12 @@ from model.data.documents import Document
 from model.data.reading.hub import HUB_NAME, read_hub
 from model.data.reading.local import read_local
 from model.data.reading.readers import RECORD_SUFFIXES, format_suffix
-from model.data.reading.report import ReadReport, UnusableFileError, printable
+from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.stdlib import iter_stdlib
 from model.data.reading.streams import COMPRESSED_SUFFIXES
 from model.data.reading.web import file_name, read_address
 from protocol.errors import DataError
+from protocol.helpers.safe_text import escaped
 
 _STDLIB = "stdlib"
 _HUB_PREFIX = "hf:"
@@ -50,7 +51,7 @@ class Source:
             name = self.location.removeprefix(_HUB_PREFIX)
         else:
             name = os.path.basename(os.path.abspath(self.location)) or "/"
-        return printable(name, _MAX_NAME_CHARS)
+        return escaped(name, _MAX_NAME_CHARS)
 
     @property
     def is_remote(self) -> bool:
@@ -102,16 +103,14 @@ def _checked_location(location: str) -> str:
     path = os.path.expanduser(location)  # the shell does not expand --data=~/books
     if os.path.isfile(path) or os.path.isdir(path):
         return os.path.join(".", path) if path.startswith(_HUB_PREFIX) else path
-    shown = printable(location)
+    shown = escaped(location)
     if os.path.exists(path):
         raise DataError(f"{shown} is not a regular file or a folder; save the data in a file first")
     name = re.sub("^hf:(//datasets/)?", "", location)
     if HUB_NAME.fullmatch(name) and (name != location or not _looks_like_path(name)):
         return _HUB_PREFIX + name
     if "://" in location:
-        raise DataError(
-            f"--data cannot read {printable(location.partition('://')[0])}:// addresses; use https or a path"
-        )
+        raise DataError(f"--data cannot read {escaped(location.partition('://')[0])}:// addresses; use https or a path")
     hub_form = f"hf:{name}" if HUB_NAME.fullmatch(name) else "owner/name[,config=NAME][,split=NAME]"
     raise DataError(f"{shown} does not exist; give a file or a folder, or write {hub_form} for a data set on the Hub")
 

@@ -12,7 +12,7 @@ from io import BufferedReader, StringIO, TextIOWrapper
 from itertools import islice
 from typing import TextIO
 
-from model.data.documents import Place
+from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport, UnusableFileError
 
 DOCUMENT_CHARS = 256 * 1024
@@ -58,7 +58,7 @@ def read_text(file: TextIO, name: str, report: ReadReport) -> Iterator[str]:
         if not is_counted and num_invalid > len(piece) / 2:
             raise UnusableFileError("not UTF-8; convert it, for example with iconv")
         if num_invalid and not is_repaired:
-            report.repair(REPLACED, Place(name))
+            report.repair(REPLACED, SourcePlace(name))
             is_repaired = True
         if document:
             report.num_records += not is_counted

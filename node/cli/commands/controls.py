@@ -11,6 +11,7 @@ from rich.console import Console
 
 from node.cli.options import HomeOption, RunOption, link_and_addresses, seconds_in
 from node.cli.output import say
+from node.cli.pasting import join_command
 from node.units import duration
 from protocol.errors import UserError
 from protocol.invitations import MAX_NAME_CHARS
@@ -52,13 +53,14 @@ def invite(
         use = "Send this link only to people you trust. Its peers can change the model:"
     say(
         use,
-        f"  llm-node join --peer {controls.link(ticket)}",
+        f"  {join_command(controls.link(ticket), is_custom=controls.manifest.custom is not None)}",
         f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
         + (f" It expires in {duration(days * 86_400)}." if days else ""),
     )
     if public and controls.manifest.sync.total_tokens:
         say(
-            "Only the tokens of trusted peers count towards the run's length. Keep one training, or the run does not end."
+            f"Only the {controls.manifest.unit} of trusted peers count towards the run's length. Keep one training, or the "
+            "run does not end."
         )
 
 

@@ -51,13 +51,13 @@ def evaluate(
     from node.cli.evaluation_tables import evaluation_document, print_evaluation
     from node.machine.home import Home
     from node.results.evaluation import compare, heldout_tokens, in_total, source_tokens, starting_model
-    from node.results.tasks import Tasks
+    from node.results.tasks import HarnessTasks
     from node.results.trained_model import load_trained
     from protocol.blobs import BlobStore
 
     sources = parse_sources(data or [])
     names = [name.strip() for name in tasks.split(",") if name.strip()]
-    harness = Tasks(names, limit=limit) if names else None
+    harness = HarnessTasks(names, limit=limit) if names else None
     store = BlobStore(Home.at(home).blobs)
     trained = load_trained(Home.at(home), run, device=device)
     start = starting_model(trained, store)

@@ -53,17 +53,28 @@ def export(
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Write the trained model to a folder, for Hugging Face transformers or for llama.cpp and Ollama.
+    """Write the trained model to a folder, for Hugging Face transformers or for llama.cpp and Ollama. A custom model
+    becomes a state dict in a safetensors file.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    from node.machine.home import Home
+    from node.machine.home import Home, load_run
+    from node.results.custom_export import WEIGHTS_FILE, export_custom
     from node.results.export import export_model, public_base
     from node.results.export_options import ExportOptions
     from node.results.trained_model import load_trained
+    from protocol.blobs import BlobStore
 
     options = ExportOptions(format=format, dtype=dtype, quantize=quantize, adapter=adapter, base=base, force=force)
-    trained = load_trained(Home.at(home), run, round=round)
+    place = Home.at(home)
+    manifest, run_folder = load_run(place, run)
+    if manifest.custom:
+        if push_to_hub is not None:
+            raise UserError(f"{manifest.name} is exported as a state dict; leave out --push-to-hub")
+        round = export_custom(manifest, run_folder, BlobStore(place.blobs), folder=folder, options=options, round=round)
+        say(f"Wrote {folder / WEIGHTS_FILE}: the state dict of run {manifest.name} after round {round}.")
+        return
+    trained = load_trained(place, run, round=round)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
         raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")
     names = export_model(trained, folder, options)

@@ -75,7 +75,7 @@ def join(
         typer.Option(
             "--noise",
             min=0.0,
-            help="Protect the text of --data with noise of this strength, such as 1 (docs/PRIVACY.md); 0 means no noise. "
+            help="Protect the text of --data with noise of this strength, such as 1 (docs/privacy.md); 0 means no noise. "
             "The model learns less from noisy training.",
         ),
     ] = 0.0,
@@ -145,6 +145,7 @@ def join(
     monthly_gb: limits.QuotaOption = None,
     disk_gb: limits.DiskOption = None,
     events: EventsOption = False,
+    script: Annotated[str, typer.Option("--script", hidden=True, help="The descriptors of `llm_node.Swarm`.")] = "",
     home: HomeOption = None,
 ) -> None:
     """Take part in a run. Ctrl-C leaves the run; `llm-node join` continues it later.
@@ -168,6 +169,7 @@ def join(
     limits.save_limit_options(context, place)
     from node.cli import terminal  # takes seconds, so it comes after the checks
     from node.peer.options import PeerOptions
+    from node.script.channel import ScriptChannel
     from protocol.libp2p.process import DaemonConfig
 
     options = PeerOptions(
@@ -185,6 +187,7 @@ def join(
         compiles=compile,
         noise=noise,
         follows=follow,
+        script=ScriptChannel(*map(int, script.split(","))) if script else None,
     )
     config = DaemonConfig(runtime_dir=place.runtime, port_mapping=port_mapping, **addresses)
     terminal.run_join(place, config, options, link=link, as_json=events)

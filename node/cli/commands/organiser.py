@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -26,10 +27,27 @@ from node.cli.options import (
 )
 from node.cli.output import say
 from protocol.errors import UserError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.install_hints import require_package
+from protocol.manifest import Manifest
+
+_LANGUAGE_OPTIONS = (
+    "model",
+    "from_scratch",
+    "lora",
+    "data",
+    "text_field",
+    "train_on",
+    "heldout",
+    "seed",
+    "stages",
+    "max_chars",
+    "heldout_tokens",
+)
 
 
 def init(
+    context: typer.Context,
     manifest: Annotated[Path, typer.Argument(help="Manifest file to write.")] = Path("run.toml"),
     name: Annotated[str, typer.Option("--name", help="Name of the run.")] = "my-run",
     model: Annotated[
@@ -40,6 +58,25 @@ def init(
             "family Llama, Mistral, Qwen 2 or Qwen 3: its folder, or its name on the Hugging Face Hub.",
         ),
     ] = "10m",
+    weights: Annotated[
+        Path | None,
+        typer.Option(
+            "--weights",
+            metavar="FILE",
+            help="Instead of --model: a safetensors file with the initial weights of your own model, which the peers train "
+            "in their own scripts (docs/library.md). They average all its float tensors.",
+        ),
+    ] = None,
+    unit: Annotated[
+        str, typer.Option("--unit", help="With --weights: what the scripts count, in the plural.")
+    ] = "samples",
+    loss: Annotated[
+        bool,
+        typer.Option(
+            "--loss/--no-loss",
+            help="With --weights: whether every script measures a held-out loss. Without it, only trusted links are possible.",
+        ),
+    ] = True,
     from_scratch: Annotated[
         bool,
         typer.Option(
@@ -121,6 +158,7 @@ def init(
     from node.cli.descriptions import run_lines
     from node.cli.estimate_report import short_estimate_lines
     from node.machine.home import Home
+    from node.organiser.custom_run import make_custom_run
     from node.organiser.new_run import RunRequest, make_run, run_data
     from node.organiser.run_length import RunLength, parse_tokens
     from protocol.blobs import BlobStore
@@ -145,25 +183,40 @@ def init(
         max_chars=max_chars,
         is_open=is_open,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
-        overrides={"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or []),
+        overrides=({} if weights else {"pipeline.stages": stages, "inner.lora_rank": lora})
+        | dict(map(setting, settings or [])),
     )
     store = BlobStore(place.blobs)
+    _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
+    if weights is not None:
+        made = make_custom_run(request, weights, store, unit=unit, has_loss=loss)
+        _write_manifest(manifest, made, run_lines(made))
+        return
     with progress_bar() as progress:
         sources = run_data(request, progress)
         made = make_run(request, store, data=sources, private=place.organiser_folder())
-    try:
-        write_atomically(manifest, [made.to_toml().encode()])
-    except OSError as error:
-        raise UserError(f"cannot write {manifest}: {error.strerror}; choose another file") from None
-    say(
+    lines = [
         *run_lines(made),
         f"Optimizer {made.inner.optimizer}, learning rate {made.inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
         "",
         *data_lines(made, sources.results, store),
         *short_estimate_lines(made, source_epochs=max(1.0, *(result.epochs for result in sources.results))),
-        "",
-        f"Wrote {manifest}. Next: `llm-node bootstrap {shlex.quote(str(manifest))} --http 0.0.0.0:8080`",
-    )
+    ]
+    _write_manifest(manifest, made, lines)
+
+
+def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -> None:
+    for name in names:
+        if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT":
+            raise UserError(f"--{name.replace('_', '-')} cannot be used {relation} --weights; leave it out")
+
+
+def _write_manifest(path: Path, manifest: Manifest, description: list[str]) -> None:
+    try:
+        write_atomically(path, [manifest.to_toml().encode()])
+    except OSError as error:
+        raise UserError(f"cannot write {path}: {error.strerror}; choose another file") from None
+    say(*description, "", f"Wrote {path}. Next: `llm-node bootstrap {shlex.quote(str(path))} --http 0.0.0.0:8080`")
 
 
 def bootstrap(
@@ -175,6 +228,14 @@ def bootstrap(
         list[str] | None, typer.Option("--peer", help="Address of a peer of this run, to find the others again.")
     ] = None,
     http: HttpOption = None,
+    tensorboard: Annotated[
+        Path | None,
+        typer.Option(
+            "--tensorboard",
+            metavar="FOLDER",
+            help="Write the run's curves to a subfolder of this one, for TensorBoard and `wandb sync`.",
+        ),
+    ] = None,
     name: NameOption = "bootstrap",
     keep_gb: Annotated[
         float,
@@ -200,6 +261,8 @@ def bootstrap(
         raise UserError("name either the manifest that `llm-node init` wrote, or --take-over")
     addresses = network_options(peer, listen, announce, port=4001)
     page = host_port(http)
+    if tensorboard is not None:
+        require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
     from node.cli import terminal
     from node.machine.home import Home, kept_manifest, load_run
     from node.organiser.serve import ServeOptions
@@ -208,5 +271,5 @@ def bootstrap(
     place = Home.at(home)
     config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, port_mapping=port_mapping, **addresses)
     source = manifest or kept_manifest(load_run(place, None)[1])
-    options = ServeOptions(http=page, name=name, budget_bytes=int(keep_gb * 1e9))
+    options = ServeOptions(http=page, name=name, budget_bytes=int(keep_gb * 1e9), tensorboard=tensorboard)
     terminal.run_bootstrap(place, source, config, options, as_json=events)

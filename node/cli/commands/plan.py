@@ -13,12 +13,12 @@ from rich.console import Console
 from node.cli.plan_gantt import draw_gantt
 from node.cli.plan_tables import render_document, render_solution
 from protocol.errors import UserError
-from protocol.installation import require_package
+from protocol.helpers.install_hints import require_package
 
 
 def plan(
     case: Annotated[
-        Path | None, typer.Argument(help="Case file; docs/PIPELINE.md has the format.", metavar="CASE.json")
+        Path | None, typer.Argument(help="Case file; docs/pipeline.md has the format.", metavar="CASE.json")
     ] = None,
     peer: Annotated[
         str | None, typer.Option("--peer", metavar="ADDRESS", help="Show the plan that this peer's swarm follows.")
@@ -74,7 +74,7 @@ def plan(
 
 def _show_live(address: str, *, as_json: bool) -> None:
     from node.pipeline.planning.plan_document import MAX_PLAN_BYTES, PLAN_PROTOCOL, PlanDocument
-    from node.swarm.light_client import fetch_frame
+    from node.swarm.fetch import fetch_frame
     from protocol.manifest_transfer import MANIFEST_PROTOCOL
     from protocol.signed_manifest import SignedManifest
     from protocol.wire import MAX_MESSAGE_BYTES

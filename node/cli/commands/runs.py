@@ -43,9 +43,9 @@ def runs(
 
 
 def _list_runs(home: Home) -> None:
-    from bootstrap.document import printable
     from node.peer.old_runs import own_id
     from node.peer.stored_runs import StoredRuns
+    from protocol.helpers.safe_text import printable
 
     stored = StoredRuns(home)
     if not stored.runs:

@@ -110,7 +110,7 @@ def _job(parsed: Any, home: Home) -> Job:
         raise UserError("name either the manifest that `llm-node init` wrote, or --take-over")
     peers = ["".join(each.split()) for each in values["peer"] or []] if parsed.info_name == "join" else []
     left_out = {"home", *Limits.model_fields, *(["peer"] if peers else [])}
-    arguments = [sys.executable, "-P", "-m", "node", parsed.info_name, f"--home={home.root}"]
+    arguments = [sys.executable, "-P", "-m", "llm_node", parsed.info_name, f"--home={home.root}"]
     for parameter in parsed.command.params:
         if parameter.name not in left_out and parsed.get_parameter_source(parameter.name).name != "DEFAULT":
             arguments += _words(parameter, values[parameter.name])

@@ -1,7 +1,6 @@
 """`llm-node status`: shows a run without joining it.
 
-This command must not load torch or hivemind. It uses py-libp2p, which cannot be loaded into the same
-process as hivemind.
+This command must not load torch. Only node/swarm/fetch.py may load hivemind, which cannot share a process with py-libp2p.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ def status(
 ) -> None:
     """Show how a run is doing."""
     from node.cli.status_table import render_status
-    from node.swarm.light_client import fetch_status
+    from node.swarm.fetch import fetch_status
 
     document = fetch_status([*link_and_addresses([peer])[1], peer][0], timeout_s=timeout_s)
     if as_json:

@@ -16,6 +16,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from statistics import median_low
 
+from node.events.event import peer_name
 from node.events.log import EventLog
 from node.events.pipeline import PlanAdopted, PlanRefused
 from node.pipeline.planning.initial_plan import construct
@@ -86,7 +87,9 @@ class PlanBook:
         """Send the newest plan; an empty frame if there is none."""
         await write_frame(stream, self._data)
 
-    def keep(self, document: PlanDocument, data: bytes, *, search_s: float | None = None) -> None:
+    def keep(
+        self, document: PlanDocument, data: bytes, *, planner_name: str = "this peer", search_s: float | None = None
+    ) -> None:
         """Replace the newest plan, and report it. `search_s` is how long this peer searched for it, if it did."""
         self.newest = document
         self._data = data
@@ -95,6 +98,7 @@ class PlanBook:
             PlanAdopted(
                 number=document.number,
                 planner=document.planner,
+                planner_name=planner_name,
                 iteration_s=round(document.iteration_s, 4),
                 microbatches=len(document.paths),
                 search_s=search_s,
@@ -128,7 +132,7 @@ class PlanBook:
             except (LlmNodeError, TimeoutError):
                 continue
             if reason is None:
-                self.keep(document, data)
+                self.keep(document, data, planner_name=peer_name(document.planner, records))
                 return
             self._refused.add((records[peer].plan, peer))
             self._events.emit(PlanRefused(number=records[peer].plan, reason=reason, peer=peer))

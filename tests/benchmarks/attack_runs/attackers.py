@@ -14,7 +14,7 @@ from torch import Tensor
 
 from averaging.slice import Update
 from kernels import lattice
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from tests.benchmarks.speedup_runs.peers import CheckedCompute
 
 P = ParamSpec("P")
@@ -90,15 +90,15 @@ class AttackerCompute(CheckedCompute):
         self._attack = attack
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        trainer = getattr(function, "__self__", None)
-        if not isinstance(trainer, Trainer) or function.__name__ != "end_round":
+        learner = getattr(function, "__self__", None)
+        if not isinstance(learner, DeviceLearner) or function.__name__ != "end_round":
             return await super().run(function, *args, **kwargs)
-        start = trainer.replica.slice_of(cast(int, args[0]) - 1).base.clone()
+        start = learner.state.replica.slice_of(cast(int, args[0]) - 1).base.clone()
         honest = cast(Update, await super().run(function, *args, **kwargs))
-        return cast(T, self._forge(trainer, honest, start))
+        return cast(T, self._forge(learner, honest, start))
 
-    def _forge(self, trainer: Trainer, honest: Update, start: Tensor) -> Update:
-        own = trainer.replica.slice_of(honest.round)
+    def _forge(self, learner: DeviceLearner, honest: Update, start: Tensor) -> Update:
+        own = learner.state.replica.slice_of(honest.round)
         progress, admission = own.base - start, own.admission
         if not progress.any():
             return honest

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from node.events.event import NodeEvent
-from node.events.training import ExchangeEnded
+from node.events.rounds import ExchangeEnded
 from protocol.invitations import Ticket
 from tests.benchmarks.attack_runs.attackers import Attack, AttackerCompute
 from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, identity_of

@@ -16,8 +16,8 @@ from unittest.mock import patch
 from torch import Tensor
 
 from node.__main__ import main as node_main
-from node.training.trainer import Trainer
-from node.training.training_state import StepStats
+from node.rounds.learner import StepStats
+from node.training.device_learner import DeviceLearner
 
 T = TypeVar("T")
 
@@ -66,10 +66,13 @@ def padded_main(step_s: float, log: Path) -> None:
     """`llm-node` with such steps, for `program` of `NodeProcess`."""
     steps = PaddedSteps(step_s, log)
 
-    class PaddedTrainer(Trainer):
-        def step(self, sequences: Tensor, **_: object) -> Iterator[StepStats | None]:
-            yield steps.run(lambda: [*super(PaddedTrainer, self).step(sequences)][-1])
+    class PaddedLearner(DeviceLearner):
+        def train(self, sequences: Tensor, must_pause: Callable[[], bool] = bool) -> Iterator[StepStats | None]:
+            yield steps.run(lambda: [*super(PaddedLearner, self).train(sequences)][-1])
 
     # With the same priority as hivemind's peers, so that other programs slow down both equally.
-    with patch("node.peer.whole_model.Trainer", PaddedTrainer), patch("node.machine.compute.NICENESS", os.nice(0)):
+    with (
+        patch("node.peer.decoder_workload.DeviceLearner", PaddedLearner),
+        patch("node.machine.compute.NICENESS", os.nice(0)),
+    ):
         node_main()

@@ -26,8 +26,8 @@ from node.pipeline.iterations import Iterations
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
+from node.pipeline.stage_learner import StageLearner
 from node.pipeline.terms import StageTerms
-from node.pipeline.trainer import StageTrainer
 from node.swarm.service import HEARTBEAT_S
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
@@ -112,7 +112,7 @@ class BenchmarkPeer:
         run = Manifest.from_toml(manifest)
         spec, inner = run.pipeline, run.inner
         codec = ActivationCodec.of_run(run)
-        trainer, events = StageTrainer(run, stage=stage), EventLog()
+        learner, events = StageLearner(run, stage=stage), EventLog()
         self._stage, self._run, self._compute = stage, run.run_id, PaddedCompute(durations_s)
         self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
         self._stages.update({PeerId(peer): Holder(stage=held) for peer, held in holders.items()})
@@ -125,12 +125,15 @@ class BenchmarkPeer:
             terms,
             transport=self._transport,
             compute=self._compute,
-            worker=trainer.worker,
+            worker=learner.worker,
             stages=self._stages,
             events=events,
         )
         self._iterations = Iterations(
-            self._server, trainer, choose_paths=lambda iteration, _: self._plans[iteration % len(self._plans)]
+            self._server,
+            stage=stage,
+            step_optimizer=learner.end_iteration,
+            choose_paths=lambda iteration, _: self._plans[iteration % len(self._plans)],
         )
         generator = torch.Generator().manual_seed(stage)
         shape = (spec.microbatches if stage == 0 else 0, spec.microbatch_sequences, inner.sequence_tokens + 1)

@@ -13,14 +13,14 @@ from torch import Tensor
 
 from node.events.event import NodeEvent
 from node.events.log import EventLog
-from node.events.training import (
+from node.events.rounds import (
     ExchangeEnded,
 )
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
+from node.rounds.learner import StepStats
 from node.swarm.service import HEARTBEAT_S, Resources, Service
-from node.training.trainer import Trainer
-from node.training.training_state import StepStats
+from node.training.device_learner import DeviceLearner
 from protocol.directory import validate_entry
 from protocol.identity import Identity, PeerId
 from protocol.invitations import Ticket
@@ -54,7 +54,7 @@ def train_swarm(swarm: "RowSwarm") -> Result:
     # The slowest transfer that peers tolerate is scaled like the links.
     slowest = MIN_BYTES_PER_S * swarm.uplink_bytes_per_s / UPLINK_BYTES_PER_S
     with (
-        mock.patch("node.training.rounds.EVALUATION_SHARE", 0.0),
+        mock.patch("node.rounds.loop.EVALUATION_SHARE", 0.0),
         mock.patch.object(Service, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in each round
         mock.patch("protocol.wire.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blob_transfer.MIN_BYTES_PER_S", slowest),
@@ -79,13 +79,13 @@ class CheckedCompute(StepCompute):
         """The tokens of all forward passes for loss checks."""
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        trainer = getattr(function, "__self__", None)
-        if not isinstance(trainer, Trainer) or function.__name__ != "apply":
+        learner = getattr(function, "__self__", None)
+        if not isinstance(learner, DeviceLearner) or function.__name__ != "apply":
             return await super().run(function, *args, **kwargs)
-        with mock.patch.object(trainer, "_using_slice", wraps=trainer._using_slice) as check:
+        with mock.patch.object(learner, "_using_slice", wraps=learner._using_slice) as check:
             result = function(*args, **kwargs)
-        self.checked_tokens += check.call_count * trainer.sample_tokens
-        self._owed_s += check.call_count * LOSS_CHECK_STEPS * trainer.manifest.inner.step_sequences * self._step_s
+        self.checked_tokens += check.call_count * learner.sample_tokens
+        self._owed_s += check.call_count * LOSS_CHECK_STEPS * learner.manifest.inner.step_sequences * self._step_s
         return result
 
     async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
@@ -141,8 +141,8 @@ class RowSwarm:
         """The first peer's weights; with stages, those of the first peer of each stage."""
         weights: dict[str, Tensor] = {}
         for _, peer in sorted(self._peers.items(), reverse=True):
-            if peer.trainer is not None:
-                weights |= peer.trainer.flat.views(peer.trainer.result)
+            if peer.learner is not None:
+                weights |= peer.learner.flat.views(peer.learner.state.result)
         return weights
 
     async def _live(self, number: int) -> None:

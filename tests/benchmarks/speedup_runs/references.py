@@ -5,7 +5,7 @@ import torch
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
 from model.lr_schedule import lr_share
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.identity import BlobId
 from tests.benchmarks.rivals import diloco
 from tests.benchmarks.speedup_runs.setup import Result, Setup
@@ -18,32 +18,32 @@ _BF16_BYTES = 2
 def train_diloco(setup: Setup) -> Result:
     """All replicas take the steps of a round, and then one common outer step with Nesterov momentum."""
     row, batches = setup.row, _all_batches(setup)
-    trainers = [setup.new_trainer() for _ in row.speeds]
-    thetas = [trainer.flat.theta for trainer in trainers]
+    learners = [setup.new_learner() for _ in row.speeds]
+    thetas = [learner.flat.theta for learner in learners]
     phi, momentum = thetas[0].clone(), torch.zeros_like(thetas[0])
     for round in range(row.periods):
-        for trainer in trainers:
-            _train_round(setup, trainer, batches, round=round, num_batches=1)
+        for learner in learners:
+            _train_round(setup, learner, batches, round=round, num_batches=1)
         diloco(thetas, phi, momentum, alpha=DILOCO_MOMENTUM, beta=DILOCO_OUTER_RATE)
-    return _result(setup, trainers[0], num_all_reduces=row.periods)
+    return _result(setup, learners[0], num_all_reduces=row.periods)
 
 
 def train_synchronously(setup: Setup) -> Result:
     """Every step uses the mean gradient of all replicas. They stay equal, so only one is computed."""
-    row, batches, trainer = setup.row, _all_batches(setup), setup.new_trainer()
+    row, batches, learner = setup.row, _all_batches(setup), setup.new_learner()
     for round in range(row.periods):
-        _train_round(setup, trainer, batches, round=round, num_batches=len(row.speeds))
-    return _result(setup, trainer, num_all_reduces=row.periods * _steps_per_period(setup))
+        _train_round(setup, learner, batches, round=round, num_batches=len(row.speeds))
+    return _result(setup, learner, num_all_reduces=row.periods * _steps_per_period(setup))
 
 
-def _train_round(setup: Setup, trainer: Trainer, batches: Windows, *, round: int, num_batches: int) -> None:
+def _train_round(setup: Setup, learner: DeviceLearner, batches: Windows, *, round: int, num_batches: int) -> None:
     num_steps, num_sequences = _steps_per_period(setup), num_batches * setup.manifest.inner.step_sequences
     for step in range(num_steps):
         done = (round + step / num_steps) / setup.row.periods
         warmup_steps = setup.manifest.inner.warmup_steps
-        trainer.lr_share = lr_share(done, num_steps=round * num_steps + step, warmup_steps=warmup_steps)
-        trainer.gradients.compute(batches.next(num_sequences))
-        trainer.take_step(num_sequences * setup.manifest.inner.sequence_tokens)
+        learner.lr_share = lr_share(done, num_steps=round * num_steps + step, warmup_steps=warmup_steps)
+        learner.gradients.compute(batches.next(num_sequences))
+        learner.step_optimizer(num_sequences * setup.manifest.inner.sequence_tokens)
 
 
 def _steps_per_period(setup: Setup) -> int:
@@ -58,8 +58,8 @@ def _all_batches(setup: Setup) -> Windows:
     return Windows(tokens, seed=setup.row.seed, sequence_tokens=manifest.inner.sequence_tokens)
 
 
-def _result(setup: Setup, trainer: Trainer, *, num_all_reduces: int) -> Result:
+def _result(setup: Setup, learner: DeviceLearner, *, num_all_reduces: int) -> Result:
     """The traffic is that of ring all-reduces in bf16."""
     num_replicas = len(setup.row.speeds)
     ring_bytes = 2 * _BF16_BYTES * setup.manifest.num_trained * (num_replicas - 1) / num_replicas
-    return Result(loss=trainer.evaluate(), bytes_per_peer=num_all_reduces * ring_bytes, curve=[], exchanges={})
+    return Result(loss=learner.evaluate(), bytes_per_peer=num_all_reduces * ring_bytes, curve=[], exchanges={})

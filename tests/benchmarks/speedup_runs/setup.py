@@ -15,8 +15,8 @@ from model.data.reading.stdlib import iter_stdlib
 from model.data.shards import decode_tokens
 from model.formats.huggingface_export import built_files, export_huggingface
 from node.organiser.new_run import RunRequest, make_run, planned_run
+from node.training.device_learner import DeviceLearner
 from node.training.recipe import Recipe
-from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.identity import BlobId
 from protocol.signed_manifest import SignedManifest
@@ -78,9 +78,9 @@ class Setup:
         heldout = decode_tokens(self.store.read(BlobId(made.data.heldout)), made.model.vocab_size)
         self._heldout, short = heldout, heldout[:PEERS_HELDOUT_TOKENS]
         data = made.data.model_copy(update={"heldout": self.store.put(short.tobytes()), "heldout_tokens": len(short)})
-        self.manifest = made.model_copy(update={"data": data})
+        self.manifest = made.model_copy(update={"optional_data": data})
         self.signed = SignedManifest.sign(self.manifest, ORGANISER)
-        self._judge = self.new_trainer()
+        self._judge = self.new_learner()
 
     def store_of(self, number: int) -> BlobStore:
         """The blob store of a peer. It already contains the run's data."""
@@ -89,9 +89,9 @@ class Setup:
             shutil.copytree(self.store.root, path, copy_function=os.link)
         return BlobStore(path)
 
-    def new_trainer(self) -> Trainer:
+    def new_learner(self) -> DeviceLearner:
         """A trainer of the whole model with its initial weights."""
-        return Trainer(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
+        return DeviceLearner(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
 
     def loss(self, weights: Mapping[str, Tensor]) -> float:
         """The held-out loss of the whole model with these weights, in nats per token."""

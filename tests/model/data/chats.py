@@ -4,7 +4,7 @@ import itertools
 from typing import Any
 
 from model.data.chat_template import simple_template
-from model.data.documents import Conversation, Place
+from model.data.documents import Conversation, SourcePlace
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from tests.model.shapes import TEXTS
 
@@ -21,4 +21,4 @@ def conversation(*turns: str | dict[str, Any], tools: list[dict[str, Any]] | Non
         for role, turn in zip(roles, turns, strict=False)
     ]
     answers = tuple(number for number, message in enumerate(messages) if message["role"] == "assistant")
-    return Conversation(messages=messages, tools=tools, answers=answers, place=Place("chats.jsonl", 1))
+    return Conversation(messages=messages, tools=tools, answers=answers, place=SourcePlace("chats.jsonl", 1))

@@ -9,7 +9,7 @@ import pytest
 import tokenizers
 from tokenizers.processors import TemplateProcessing
 
-from model.data.documents import Conversation, Place
+from model.data.documents import Conversation, SourcePlace
 from model.data.encoding import Encoder
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
@@ -144,7 +144,7 @@ def test_all_tokens_can_be_trained() -> None:
 def test_unusable_conversations_are_reported_and_refused_if_nothing_else_is_left(
     template: str, chat: Conversation, reason: str
 ) -> None:
-    chat = replace(chat, place=Place("chats.jsonl", 7))
+    chat = replace(chat, place=SourcePlace("chats.jsonl", 7))
     report = ReadReport()
     assert len(list(encoder_for(template).encode([chat, "text", chat], report, name="chats"))) == 1
     (line,) = report.skipped_lines()

@@ -16,7 +16,7 @@ import torch
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from model.formats.weights import encode_chunks
 from protocol.errors import CheckpointError
-from protocol.files import write_atomically
+from protocol.helpers.atomic_files import write_atomically
 from tests.net.process import FORKS
 from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import flip_bit

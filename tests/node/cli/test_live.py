@@ -8,7 +8,7 @@ import pytest
 from node.cli.live import LiveView
 from node.events.disk import CheckpointFailed, CheckpointSaved, DiskFailed, DiskRecovered
 from node.events.log import EventLog
-from node.events.training import LossMeasured
+from node.events.rounds import LossMeasured
 from node.events.weights import CheckpointResumed, SnapshotRefused, WaitingForSnapshot
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
@@ -85,7 +85,7 @@ def test_the_panel_shows_the_progress_of_the_peer_and_its_exchanges(peer: Peer) 
         "43 tokens/s · 192 tokens contributed",
         "with 2 other peers · ↑ 1.23 MB  ↓ 2.35 MB",
         "1 averaged, 0 failed",
-        f"round 6  averaged  with alice …{PARTNER.peer_id[-8:]}  0.5 s",
+        "round 6  averaged  with alice  0.5 s",
         "Ctrl-C leaves",
     ):
         assert expected in drawn
@@ -121,7 +121,7 @@ def test_markup_and_control_characters_in_the_name_of_a_peer_have_no_effect(peer
     note = {"round": 6, "partner": PARTNER.peer_id, "outcome": "averaged", "seconds": 0.5}
     peer.progress.count_exchange(ExchangeNote.model_validate(note))
     drawn = "\n".join(text(LiveView(terminal()), peer, 120))
-    assert "with [red]x[/red]·[2J …" in drawn
+    assert "with [red]x[/red]·[2J " in drawn
     assert "\x1b[2J" not in drawn
 
 

@@ -56,8 +56,8 @@ def test_the_program_is_named_so_that_the_shell_finds_it(tmp_path: Path, monkeyp
     assert pasteable("`llm-node demo`") == f"`'{program}' demo`"
     monkeypatch.setenv("PATH", str(program.parent))
     assert pasteable("`llm-node demo`") == "`llm-node demo`"
-    monkeypatch.setattr(sys, "argv", [str(ROOT / "node" / "__main__.py")])
-    assert pasteable("`llm-node demo`") == f"`{shlex.quote(sys.executable)} -m node demo`"
+    monkeypatch.setattr(sys, "argv", [str(ROOT / "llm_node" / "__main__.py")])
+    assert pasteable("`llm-node demo`") == f"`{shlex.quote(sys.executable)} -m llm_node demo`"
 
 
 def test_a_narrow_terminal_does_not_break_a_command() -> None:

@@ -5,7 +5,7 @@ import json
 from node.cli.printing import print_event, print_json
 from node.events.disk import CheckpointFailed
 from node.events.network import Connecting
-from node.events.training import ExchangeEnded, LossMeasured, StepDone
+from node.events.rounds import ExchangeEnded, LossMeasured, StepDone
 from tests.node.cli.consoles import plain, written
 
 

@@ -7,7 +7,7 @@ from rich.console import Console
 
 from bootstrap.summary import swarm_status
 from node.cli.status_table import render_status
-from tests.bootstrap.samples import NOW_S, busy_store, document_of, manifest, record, staged_document
+from tests.bootstrap.samples import NOW_S, busy_store, custom_document, document_of, manifest, record, staged_document
 
 
 def rendered(document: dict[str, Any], *, width: int = 110) -> str:
@@ -68,3 +68,10 @@ def test_the_view_shows_how_many_peers_hold_each_stage() -> None:
     text = rendered(staged_document(), width=120)
     assert "peers per stage  0: 2  1: 2  2: 2  3: 1  4: 0  5: 2" in text
     assert "peer-7 stage 3" in text
+
+
+def test_a_custom_run_is_shown_with_its_own_unit_and_loss() -> None:
+    text = rendered(custom_document([2.5e-5]), width=160)
+    assert all(part in text for part in ("held-out loss 2.5e-05", "2.5 images/s", "150 images"))
+    assert "token" not in text
+    assert "held-out" not in rendered(custom_document([]))

@@ -9,15 +9,15 @@ from unittest import mock
 import torch
 
 from model.data.shards import decode_tokens
+from node.cluster.cluster_learner import ClusterLearner
 from node.cluster.commands import Cluster
 from node.cluster.local import LocalCluster
-from node.cluster.trainer import ClusterTrainer
+from node.training.device_learner import DeviceLearner
 from node.training.recipe import Recipe
-from node.training.trainer import Trainer
-from node.training.whole_trainer import WholeTrainer
+from node.training.whole_learner import WholeLearner
 from protocol.identity import BlobId
 from tests.node.runs import Run
-from tests.node.training.trainers import batches_of, step
+from tests.node.training.learners import batches_of, step
 
 
 @contextlib.contextmanager
@@ -26,19 +26,19 @@ def cluster_of(num_ranks: int) -> Iterator[Cluster]:
         yield cluster
 
 
-def trainer_on(cluster: Cluster | None, run: Run, **recipe: Any) -> WholeTrainer:
+def learner_on(cluster: Cluster | None, run: Run, **recipe: Any) -> WholeLearner:
     """A trainer; in a single process if `cluster` is None."""
     manifest, store = run[0].manifest, run[1]
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
     given: dict[str, Any] = {"heldout": heldout, "store": store, "recipe": Recipe(**recipe)}
-    return Trainer(manifest, **given) if cluster is None else ClusterTrainer(manifest, cluster=cluster, **given)
+    return DeviceLearner(manifest, **given) if cluster is None else ClusterLearner(manifest, cluster=cluster, **given)
 
 
-def train(trainer: WholeTrainer, run: Run, seeds: range) -> list[float]:
+def train(learner: WholeLearner, run: Run, seeds: range) -> list[float]:
     """Take one step for each seed; returns the losses."""
-    return [step(trainer, batches_of(run[0].manifest, run[1], seed=seed)).loss for seed in seeds]
+    return [step(learner, batches_of(run[0].manifest, run[1], seed=seed)).loss for seed in seeds]
 
 
-def assert_same_state(found: WholeTrainer, expected: WholeTrainer) -> None:
+def assert_same_state(found: WholeLearner, expected: WholeLearner) -> None:
     """Weights, optimizer state and averaging state agree to 1e-5."""
-    torch.testing.assert_close(found.checkpoint()[0], expected.checkpoint()[0], atol=1e-5, rtol=0)
+    torch.testing.assert_close(found.state.checkpoint()[0], expected.state.checkpoint()[0], atol=1e-5, rtol=0)

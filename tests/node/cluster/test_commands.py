@@ -10,40 +10,40 @@ import torch
 from torch import distributed as dist
 
 from node.cluster.rank import Rank
-from node.cluster.torchrun import Place
-from node.training.whole_trainer import WholeTrainer
+from node.cluster.torchrun import RankPlace
+from node.training.whole_learner import WholeLearner
 from protocol.errors import OutOfMemoryError, UserError
-from tests.node.cluster.clusters import assert_same_state, cluster_of, train, trainer_on
+from tests.node.cluster.clusters import assert_same_state, cluster_of, learner_on, train
 from tests.node.runs import tiny_run
 from tests.protocol.nodes import free_port
 
 pytestmark = pytest.mark.net
 
 
-def continued(trainer: WholeTrainer, earlier: WholeTrainer) -> WholeTrainer:
-    trainer.restore(*earlier.checkpoint())
-    return trainer
+def continued(learner: WholeLearner, earlier: WholeLearner) -> WholeLearner:
+    learner.state.restore(*earlier.state.checkpoint())
+    return learner
 
 
 def test_a_checkpoint_fits_any_number_of_ranks_and_a_lost_rank_ends_the_peer(tmp_path: Path) -> None:
     """Three ranks cannot divide the 32 rows of most parameters evenly."""
     run = tiny_run(tmp_path, inner__optimizer="muon")
-    expected, first = trainer_on(None, run), trainer_on(None, run)
+    expected, first = learner_on(None, run), learner_on(None, run)
     train(expected, run, range(6))
     train(first, run, range(2))
     with cluster_of(3) as cluster:
-        trainer_on(cluster, run)
+        learner_on(cluster, run)
         cluster.unload()  # as in a pause
-        second = continued(trainer_on(cluster, run), first)
+        second = continued(learner_on(cluster, run), first)
         train(second, run, range(2, 4))
-        third = continued(trainer_on(None, run), second)
+        third = continued(learner_on(None, run), second)
         train(third, run, range(4, 6))
         assert_same_state(third, expected)
 
         process, _ = (each for each in multiprocessing.active_children() if each.daemon)
         process.kill()
         process.join()
-        for fails in (lambda: train(second, run, range(1)), lambda: second.checkpoint()):
+        for fails in (lambda: train(second, run, range(1)), lambda: second.state.checkpoint()):
             with pytest.raises(UserError, match=r"^another rank of this peer has ended[^\n]*last checkpoint$"):
                 fails()
     assert not [each for each in multiprocessing.active_children() if each.daemon]
@@ -57,20 +57,20 @@ def allocate_too_much(model: object, rank: int) -> None:
 
 def test_the_ranks_of_one_machine_start_again_after_memory_ran_out_on_any_of_them(tmp_path: Path) -> None:
     run = tiny_run(tmp_path)
-    expected = train(trainer_on(None, run), run, range(2))
+    expected = train(learner_on(None, run), run, range(2))
     with cluster_of(2) as cluster:
-        trainer_on(cluster, run)
+        learner_on(cluster, run)
         for rank in (0, 1):
             with pytest.raises(OutOfMemoryError, match=f"^memory ran out on rank {rank}"):
                 cluster.run(allocate_too_much, rank)
             cluster.unload()
             assert not [each for each in multiprocessing.active_children() if each.daemon]
-            assert train(trainer_on(cluster, run), run, range(2)) == pytest.approx(expected, abs=1e-4)
+            assert train(learner_on(cluster, run), run, range(2)) == pytest.approx(expected, abs=1e-4)
 
 
 def start_without_rank_0() -> None:
     with mock.patch("node.cluster.rank.PATIENCE", timedelta(seconds=0.5)):
-        Rank(Place(1, 2, 0, 1, f"tcp://127.0.0.1:{free_port()}"))
+        Rank(RankPlace(1, 2, 0, 1, f"tcp://127.0.0.1:{free_port()}"))
 
 
 def test_a_rank_does_not_wait_for_ever_if_rank_0_never_starts() -> None:

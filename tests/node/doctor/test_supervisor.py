@@ -26,7 +26,7 @@ def test_a_broken_torch_is_a_failure_without_a_traceback(tmp_path: Path, source:
     (tmp_path / "torch.py").write_text(source)
     root = Path(__file__).parents[3]
     done = subprocess.run(
-        [sys.executable, "-m", "node", "doctor", "--json", f"--home={tmp_path / 'home'}"],
+        [sys.executable, "-m", "llm_node", "doctor", "--json", f"--home={tmp_path / 'home'}"],
         env=os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(root)])},
         capture_output=True,
         text=True,

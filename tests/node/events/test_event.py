@@ -12,10 +12,10 @@ import node
 import node.events
 from node.events.disk import DiskFailed
 from node.events.event import NodeEvent
-from node.events.training import ExchangeEnded, RunFinished
+from node.events.rounds import ExchangeEnded, RunFinished
 from node.events.weights import SnapshotRefused
-from protocol.records import ExchangeOutcome
-from tests.protocol.samples import identity
+from protocol.records import ExchangeNote, ExchangeOutcome
+from tests.protocol.samples import identity, record
 
 SILENT = {"step", "checkpoint_saved", "log", "serving", "summary"}
 """Events without a sentence: only programs need them, or the console shows them in another way."""
@@ -77,6 +77,23 @@ def test_every_outcome_of_an_exchange_has_a_sentence(outcome: ExchangeOutcome, p
     message = ExchangeEnded(round=3, partner=partner, outcome=outcome, seconds=0.26).describe()
     assert message is not None
     assert message.text.startswith("Round 3: ")
+
+
+@pytest.mark.parametrize(
+    ("names", "shown"),
+    [
+        (["ann", "bo"], "ann"),
+        (["a\x1bb"], "a·b"),
+        (["ann", " ann"], "ann (…{})"),
+        ([" "], "peer …{}"),
+        ([], "peer …{}"),
+    ],
+)
+def test_a_partner_is_called_by_its_name_unless_that_is_missing_or_ambiguous(names: list[str], shown: str) -> None:
+    records = {identity(number).peer_id: record(identity(number), name=name) for number, name in enumerate(names)}
+    note = ExchangeNote(round=3, partner=identity(0).peer_id, outcome="averaged", seconds=0.5)
+    expected = f"Round 3: averaged with {shown.format(identity(0).peer_id[-8:])} in 0.5 s"
+    assert ExchangeEnded.of(note, records).sentence() == expected
 
 
 @pytest.mark.parametrize("event", ["checkpoint_failed", "disk_error", "swarm_unreachable", "alone"])

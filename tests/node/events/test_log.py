@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from node.events.log import EventLog
-from node.events.training import StepDone
+from node.events.rounds import StepDone
 from tests.node.virtual_swarm import recording
 
 

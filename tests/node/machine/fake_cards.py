@@ -12,7 +12,7 @@ GIB = 1 << 30
 
 
 @dataclass
-class Card:
+class FakeCard:
     """One GPU. `taken_bytes` are used by other programs."""
 
     name: str = "large"
@@ -25,12 +25,12 @@ class Card:
 class Cards:
     """Stands for a module such as `torch.cuda`."""
 
-    def __init__(self, cards: tuple[Card, ...]) -> None:
+    def __init__(self, cards: tuple[FakeCard, ...]) -> None:
         self._cards = cards
         self._current = 0
         self.num_releases = 0
 
-    def get_device_properties(self, device: torch.device | str) -> Card:
+    def get_device_properties(self, device: torch.device | str) -> FakeCard:
         index = torch.device(device).index
         return self._cards[self._current if index is None else index]
 
@@ -65,7 +65,7 @@ class Cards:
         self.num_releases += 1
 
 
-def plug_in(monkeypatch: pytest.MonkeyPatch, *cards: Card, kind: str = "cuda") -> Cards:
+def plug_in(monkeypatch: pytest.MonkeyPatch, *cards: FakeCard, kind: str = "cuda") -> Cards:
     """Let this machine have these GPUs."""
     module = Cards(cards)
     monkeypatch.setattr(torch, "get_device_module", lambda device: module)

@@ -5,7 +5,7 @@ import torch
 
 from node.machine.device_choice import copy_to, run_inference, usable_device
 from protocol.errors import OutOfMemoryError, UserError
-from tests.node.machine.fake_cards import GIB, Card, plug_in, refuse_tensors
+from tests.node.machine.fake_cards import GIB, FakeCard, plug_in, refuse_tensors
 
 
 @pytest.mark.parametrize("device", ["", "tpu", "cuda:77", "cpu:"])
@@ -21,7 +21,7 @@ def test_a_gpu_that_torch_cannot_use_is_reported_once(
     def zeros(size: int, device: torch.device) -> None:
         raise RuntimeError("no kernel image is available\nfor this card")
 
-    plug_in(monkeypatch, Card())
+    plug_in(monkeypatch, FakeCard())
     monkeypatch.setattr(torch, "zeros", zeros)
     assert usable_device("auto") == usable_device("auto") == "cpu"
     (message,) = caplog.messages
@@ -29,7 +29,7 @@ def test_a_gpu_that_torch_cannot_use_is_reported_once(
 
 
 def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    cards = plug_in(monkeypatch, Card(taken_bytes=70 * GIB))
+    cards = plug_in(monkeypatch, FakeCard(taken_bytes=70 * GIB))
     refuse_tensors(monkeypatch)
     precisions: list[str] = []
     monkeypatch.setattr(torch, "set_float32_matmul_precision", precisions.append)
@@ -40,7 +40,7 @@ def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypa
 
 
 def test_the_cpu_takes_over_unless_the_gpu_was_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, Card())
+    plug_in(monkeypatch, FakeCard())
     attempts = refuse_tensors(monkeypatch)
     assert run_inference(torch.ones(1).to, weight_bytes=4).is_cpu
     assert len(attempts) == 1

@@ -8,7 +8,7 @@ import torch
 from node.machine.compute import release_freed_memory
 from node.machine.devices import all_devices, has_bf16, num_cores, select_device
 from node.machine.memory import free_on
-from tests.node.machine.fake_cards import GIB, Card, plug_in
+from tests.node.machine.fake_cards import GIB, FakeCard, plug_in
 from tests.node.machine.fake_files import write
 
 
@@ -26,20 +26,20 @@ def test_the_cpu_limit_of_a_container_counts(tmp_path: Path) -> None:
 
 
 def test_a_kind_of_gpu_stands_for_the_largest_card_and_those_like_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, Card("small", 8 * GIB), Card(), Card())
+    plug_in(monkeypatch, FakeCard("small", 8 * GIB), FakeCard(), FakeCard())
     assert [str(each) for each in all_devices("cuda")] == ["cuda:1", "cuda:2"]
     assert all_devices("cuda:0") == [torch.device("cuda:0")]
     assert all_devices("cpu") == [torch.device("cpu")]
 
 
 def test_each_card_is_asked_for_bf16_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, Card(has_bf16=False), Card())
+    plug_in(monkeypatch, FakeCard(has_bf16=False), FakeCard())
     assert [has_bf16(f"cuda:{number}") for number in (0, 1, 0)] == [False, True, False]
 
 
 @pytest.mark.parametrize("kind", ["cuda", "xpu"])
 def test_the_free_memory_of_a_gpu_is_its_own(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    cards = plug_in(monkeypatch, Card(taken_bytes=30 * GIB), Card(taken_bytes=80 * GIB), kind=kind)
+    cards = plug_in(monkeypatch, FakeCard(taken_bytes=30 * GIB), FakeCard(taken_bytes=80 * GIB), kind=kind)
     assert [free_on(f"{kind}:{number}", GIB) for number in (0, 1)] == [50 * GIB, 0]
     release_freed_memory()
     assert cards.num_releases == 1
@@ -52,7 +52,7 @@ def test_an_apple_gpu_gets_only_a_part_of_main_memory(monkeypatch: pytest.Monkey
 
 
 def test_under_wsl_torch_is_limited_to_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, card := Card(taken_bytes=40 * GIB))
+    plug_in(monkeypatch, card := FakeCard(taken_bytes=40 * GIB))
     select_device(torch.device("cuda:0"))
     assert card.fraction == 1.0
     monkeypatch.setattr("platform.release", lambda: "5.15.167.4-microsoft-standard-WSL2")

@@ -82,6 +82,6 @@ def exported(swarm: VirtualSwarm, *, round: int | None = None) -> dict[str, torc
 
 def has_weights(swarm: VirtualSwarm, name: str, weights: dict[str, torch.Tensor]) -> bool:
     """Whether a peer's model or stage has exactly these weights."""
-    trainer = swarm.peers[name].trainer
-    assert trainer is not None
-    return all(torch.equal(own, weights[key]) for key, own in trainer.flat.views(trainer.replica.base).items())
+    learner = swarm.peers[name].learner
+    assert learner is not None
+    return all(torch.equal(own, weights[key]) for key, own in learner.flat.views(learner.state.replica.base).items())

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-import node.training.training_state
+import node.training.decoder_learner
 from bootstrap.document import STATUS_PROTOCOL
 from model.formats.weights import encode_weights
 from model.optim import set_learning_rate
-from node.events.training import RunFinished
+from node.events.rounds import RunFinished
 from node.machine.home import Home, keep_manifest
 from node.organiser.controls import Controls
 from node.organiser.serve import ServeOptions, serve
@@ -89,7 +89,7 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
         rates.append(rate)
         set_learning_rate(optimizer, rate, smoothing=smoothing)
 
-    monkeypatch.setattr(node.training.training_state, "set_learning_rate", note_rate)
+    monkeypatch.setattr(node.training.decoder_learner, "set_learning_rate", note_rate)
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", "c", step_s=STEP_S)
@@ -102,7 +102,9 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
     assert swarm.events("a", "end_announced") == [{"total_rounds": total}]
     assert approved_round(swarm) == total
     assert has_weights(swarm, "a", exported(swarm))
-    assert "all peers hold the same model" in RunFinished(**swarm.events("a", "finished")[0]).sentence()
+    # A peer may end before the others have adopted the approved model, but the last one sees that all have it.
+    sentences = [RunFinished(**swarm.events(name, "finished")[0]).sentence() for name in "abc"]
+    assert any("all peers hold the same model" in each for each in sentences)
     with pytest.raises(UserError, match="has reached its end"):
         swarm.controls().finish(in_s=None)
 
@@ -189,10 +191,10 @@ async def test_a_stage_that_ruins_the_whole_model_is_not_approved(split: Run, tm
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=1.0)
         await until(lambda: len(kept(swarm)) >= 2)
-        (trainer,) = [peer.trainer for peer in swarm.peers.values() if peer.session.announcement.stage == 1]
-        assert trainer is not None
-        honest = trainer.result.clone()
-        trainer.snapshot = lambda: encode_weights(trainer.flat.views(30.0 * honest.flip(0)))  # type: ignore[method-assign]
+        (learner,) = [peer.learner for peer in swarm.peers.values() if peer.session.announcement.stage == 1]
+        assert learner is not None
+        honest = learner.state.result.clone()
+        learner.state.snapshot = lambda: encode_weights(learner.flat.views(30.0 * honest.flip(0)))  # type: ignore[method-assign]
         await swarm.until("organiser", "not_approved")
         good = kept(swarm)
         await asyncio.sleep(2 * ROUND_S)

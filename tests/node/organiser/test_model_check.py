@@ -8,7 +8,7 @@ import pytest
 from model.data.shards import boundary
 from node.organiser.model_check import MAX_TOKENS, whole_model_loss
 from protocol.blobs import BlobStore
-from tests.node.machine.fake_cards import Card, plug_in, refuse_tensors
+from tests.node.machine.fake_cards import FakeCard, plug_in, refuse_tensors
 from tests.node.state.archives import MANIFEST, publish
 
 
@@ -25,7 +25,7 @@ def test_the_check_tries_the_gpu_and_gives_its_memory_back(store: BlobStore, mon
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     tokens = np.arange(200, dtype="<i2") % 9
     expected = whole_model_loss(MANIFEST, store, parts, tokens)
-    cards = plug_in(monkeypatch, Card())
+    cards = plug_in(monkeypatch, FakeCard())
     attempts = refuse_tensors(monkeypatch)
     assert whole_model_loss(MANIFEST, store, parts, tokens) == expected
     assert len(attempts) == cards.num_releases == 1

@@ -9,8 +9,8 @@ import torch
 
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.results.trained_model import load_trained
+from node.rounds.training_state import TrainingState
 from node.state.approved import read_approved
-from node.training.training_state import TrainingState
 from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError, first_leaf
 from tests.node.organiser.stories import approved_round, exported, has_weights, kept, story, swarm_of, until
@@ -45,9 +45,9 @@ def test_peers_that_exchange_slices_learn_and_end_with_one_model(run: Run, tmp_p
     swarm.train(*names)
     assert_one_model(swarm, *names)
     for name, summary in swarm.summaries.items():
-        trainer = swarm.peers[name].trainer
-        assert trainer is not None
-        assert torch.equal(trainer.result, trainer.flat.theta), "the last training of each slice is in the result"
+        learner = swarm.peers[name].learner
+        assert learner is not None
+        assert torch.equal(learner.state.result, learner.flat.theta), "the last training of each slice is in the result"
         assert summary.exchanges_failed == 0
         assert summary.exchanges_ok >= (num_peers > 1) * 7
         assert summary.val_loss_end < summary.val_loss_start - 0.3  # type: ignore[operator]
@@ -57,9 +57,9 @@ def test_peers_that_exchange_slices_learn_and_end_with_one_model(run: Run, tmp_p
 async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_with_the_best_checkpoint(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def spoil(trainer: TrainingState) -> None:
-        trainer.flat.theta.mul_(0.3)
-        trainer.replica.base.copy_(trainer.flat.theta)
+    def spoil(learner: TrainingState) -> None:
+        learner.flat.theta.mul_(0.3)
+        learner.replica.base.copy_(learner.flat.theta)
 
     monkeypatch.setattr(TrainingState, "end_training", spoil)
     swarm = swarm_of(run, tmp_path, total_rounds=6)

@@ -24,7 +24,7 @@ from tests.protocol.samples import flip_bit
 FULL = re.compile("No space left on device|disk is full")
 
 
-class Life:
+class PeerSessions:
     """The sessions of one peer, which keeps its files in a folder below `place`. No other peer is on its network."""
 
     def __init__(self, run: Run, place: Path) -> None:
@@ -73,14 +73,14 @@ class Life:
 
 
 @pytest.fixture
-def life(run: Run, tmp_path: Path) -> Life:
-    return Life(run, tmp_path)
+def life(run: Run, tmp_path: Path) -> PeerSessions:
+    return PeerSessions(run, tmp_path)
 
 
 # ---- a full disk
 
 
-def test_training_goes_on_when_nothing_can_be_saved(life: Life) -> None:
+def test_training_goes_on_when_nothing_can_be_saved(life: PeerSessions) -> None:
     life.session(1)
     assert life.saved_round() == 1
     with largest_file(16_384):
@@ -117,7 +117,7 @@ def fill(disk: Path) -> None:
 
 
 def test_training_goes_on_on_a_full_disk_and_is_saved_once_there_is_space(run: Run, small_disk: Path) -> None:
-    life = Life(run, small_disk)
+    life = PeerSessions(run, small_disk)
     life.session(1)
     assert life.saved_round() == 1
     summary = life.session(2, after_event=("training", lambda: fill(small_disk)))
@@ -136,7 +136,7 @@ def test_training_goes_on_on_a_full_disk_and_is_saved_once_there_is_space(run: R
 
 
 def test_training_continues_from_the_previous_checkpoint_if_the_newest_is_damaged(
-    life: Life, caplog: pytest.LogCaptureFixture
+    life: PeerSessions, caplog: pytest.LogCaptureFixture
 ) -> None:
     life.session(2)
     flip_bit(max(life.checkpoints.iterdir()))
@@ -147,7 +147,7 @@ def test_training_continues_from_the_previous_checkpoint_if_the_newest_is_damage
     assert life.saved_round() == resumed["round"] + 1
 
 
-def test_a_peer_does_not_start_if_all_its_checkpoints_are_damaged_and_keeps_them(life: Life) -> None:
+def test_a_peer_does_not_start_if_all_its_checkpoints_are_damaged_and_keeps_them(life: PeerSessions) -> None:
     life.session(2)
     for path in life.checkpoints.iterdir():
         flip_bit(path)
@@ -161,9 +161,9 @@ def test_a_peer_does_not_start_if_all_its_checkpoints_are_damaged_and_keeps_them
 
 
 @pytest.mark.parametrize("what", ["index", "heldout", "tokenizer"])
-def test_a_peer_does_not_train_on_damaged_data(life: Life, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_does_not_train_on_damaged_data(life: PeerSessions, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer tries to download the data again, but no other peer is there."""
-    monkeypatch.setattr("node.peer.peer.DATA_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("node.peer.decoder_workload.DATA_TIMEOUT_S", 1.0)
     monkeypatch.setattr("protocol.blob_transfer.PATIENCE_S", 1.0)
     manifest = life.signed.manifest
     blob = {"index": manifest.data.index, "heldout": manifest.data.heldout, "tokenizer": manifest.tokenizer.blob}[what]
@@ -174,13 +174,13 @@ def test_a_peer_does_not_train_on_damaged_data(life: Life, what: str, monkeypatc
     assert life.names()[0] == "blob_damaged"
 
 
-def test_training_goes_on_if_the_event_log_cannot_be_written(life: Life) -> None:
+def test_training_goes_on_if_the_event_log_cannot_be_written(life: PeerSessions) -> None:
     (life.folder / "events.jsonl").mkdir()
     assert life.session(1).rounds == 1
     assert life.names().count("disk_error") == 1
 
 
-def test_training_goes_on_if_the_status_history_is_damaged(life: Life) -> None:
+def test_training_goes_on_if_the_status_history_is_damaged(life: PeerSessions) -> None:
     (life.folder / "status.db").write_bytes(b"garbage" * 1000)
     assert life.session(1).rounds == 1
     (reason,) = life.reasons("history_unusable")

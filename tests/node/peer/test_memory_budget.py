@@ -12,13 +12,13 @@ import torch
 from model.optim import InnerOptimizer
 from node.limits import own_pause
 from node.machine.home import Home
-from node.peer import training
+from node.peer import decoder_workload
 from node.peer.memory_budget import FORGET_FAILURE_S, MAX_FAILURES, MEASURE_AGAIN_S, RETRY_AFTER_S, MemoryBudget
 from node.peer.options import PeerOptions
-from node.peer.whole_model import WholeModel
 from node.pipeline.worker import StageWorker
+from node.rounds.training_state import TrainingState
+from node.training.device_learner import DeviceLearner
 from node.training.memory_estimate import MemoryEstimate
-from node.training.training_state import TrainingState
 from protocol.errors import OutOfMemoryError, first_leaf
 from tests.node.machine.fake_cards import GIB
 from tests.node.runs import Run, changed, tiny_run
@@ -38,13 +38,13 @@ class Memory:
         monkeypatch.setattr("node.peer.memory_budget.total_bytes", lambda device: GIB)
         monkeypatch.setattr("node.training.memory_estimate.free_on", lambda device, main_bytes: self.free_bytes)
         monkeypatch.setattr("node.peer.memory_budget.allowed_gpu_bytes", lambda device: self.free_bytes)
-        choose_recipe = vars(training)["choose_recipe"]
+        choose_recipe = vars(decoder_workload)["choose_recipe"]
 
         def choose(options: PeerOptions, estimate: MemoryEstimate, **others: Any) -> Any:
             self.planned_bytes.append(estimate.bytes_for_steps())
             return choose_recipe(options, estimate, **others)
 
-        monkeypatch.setattr(training, "choose_recipe", choose)
+        monkeypatch.setattr(decoder_workload, "choose_recipe", choose)
 
     def runs_out(self, owner: type, name: str, *, when: Callable[[], bool] | None = None) -> list[weakref.ref[Any]]:
         """Let a method fail, by default once; returns a list to which its object is added at each failure."""
@@ -69,7 +69,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        (WholeModel, "__init__"),
+        (DeviceLearner, "__init__"),
         (InnerOptimizer, "step"),
         (TrainingState, "end_round"),
         (TrainingState, "checkpoint"),
@@ -116,7 +116,7 @@ async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(
 async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
     tmp_path: Path, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.peer.peer.FORGET_FAILURE_S", 20.0)
+    monkeypatch.setattr("node.peer.decoder_workload.FORGET_FAILURE_S", 20.0)
     run = tiny_run(tmp_path / "run", sync__total_rounds=0, model__num_layers=4, inner__sequence_tokens=64)
     memory.free_bytes = int(1.11 * MemoryEstimate(run[0].manifest).least_bytes())
     swarm = VirtualSwarm(run, tmp_path)

@@ -50,12 +50,12 @@ async def test_a_paused_peer_has_no_model_says_why_and_rejoins_afterwards(run: R
         await swarm.until("a", "exchange", outcome="averaged")
         peer = swarm.peers["a"]
         assert peer.session.announcement.is_relay
-        trainer = weakref.ref(peer.trainer)
+        learner = weakref.ref(peer.learner)
         swarm.sensors.on_battery = True
         await swarm.until("a", "paused", reason="battery")
         tokens = peer.progress.tokens
         await asyncio.sleep(40)
-        assert trainer() is None
+        assert learner() is None
         record = swarm.peers["b"].service.directory.peers[peer.session.identity.peer_id]
         assert (record.state, record.pause_reason, record.tokens) == ("paused", "battery", tokens)
         assert not record.is_relay

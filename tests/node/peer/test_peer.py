@@ -192,12 +192,12 @@ async def test_a_peer_whose_weights_have_diverged_downloads_those_of_the_others(
         for name in (*NAMES, "diverged"):
             tasks.create_task(swarm.live(name, step_s=1.4))
         await swarm.until("diverged", "exchange", round=2)
-        trainer = swarm.peers["diverged"].trainer
-        assert trainer is not None
-        trainer.replica.base.mul_(30.0)
-        trainer.flat.theta.mul_(30.0)
+        learner = swarm.peers["diverged"].learner
+        assert learner is not None
+        learner.state.replica.base.mul_(30.0)
+        learner.flat.theta.mul_(30.0)
         if not has_loss:
-            monkeypatch.setattr(trainer, "evaluate", lambda weights=None: None)
+            monkeypatch.setattr(learner, "evaluate", lambda weights=None: None)
         await swarm.until("diverged", "state_adopted")
         await asyncio.sleep(6)
         swarm.stop()

@@ -18,15 +18,14 @@ from model.tokenizer import train_tokenizer
 from node.machine.home import Home, keep_manifest
 from node.organiser.new_run import RunRequest, make_run
 from node.organiser.run_length import RunLength
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
 from node.results.export import export_model
 from node.results.export_options import ExportOptions
 from node.results.trained_model import Sampling, load_trained
-from node.training.initial_model import max_weights_bytes
+from node.training.device_learner import DeviceLearner
 from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from node.training.recipe import Recipe
 from node.training.savings import Savings
-from node.training.trainer import Trainer
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
@@ -116,7 +115,7 @@ def test_peers_begin_with_the_loss_of_the_published_model(tmp_path: Path, rank: 
     signed, store = run_from(tmp_path, inner__lora_rank=rank)
     heldout = decode_tokens(store.read(BlobId(signed.manifest.data.heldout)), signed.manifest.model.vocab_size)
     expected = heldout_loss(AutoModelForCausalLM.from_pretrained(tmp_path / "model"), signed.manifest, store)
-    assert Trainer(signed.manifest, heldout=heldout, store=store).evaluate() == pytest.approx(expected, abs=1e-4)
+    assert DeviceLearner(signed.manifest, heldout=heldout, store=store).evaluate() == pytest.approx(expected, abs=1e-4)
 
 
 @pytest.mark.parametrize(
@@ -169,13 +168,13 @@ def test_each_stage_needs_only_the_files_of_its_own_layers(tmp_path: Path, rank:
     signed, store = run_from(tmp_path, pipeline__stages=3, inner__lora_rank=rank)
     manifest, files = signed.manifest, signed.manifest.initial_state.files
     assert manifest.pipeline.skip_ratio == 0.0, "a published model has not learnt to do without some layers"
-    whole = Trainer(manifest, heldout=np.zeros(256, np.uint16), store=store).model.state_dict()
+    whole = DeviceLearner(manifest, heldout=np.zeros(256, np.uint16), store=store).model.state_dict()
     own_files = ([0, 1], [2], [3, 4])
     found: dict[str, torch.Tensor] = {}
     for stage, own in enumerate(own_files):
         some = BlobStore(tmp_path / str(stage))
         assert [some.put(store.read(BlobId(files[number]))) for number in own] == [files[number] for number in own]
-        found |= StageTrainer(manifest, stage=stage, store=some).worker.stage.state_dict()
+        found |= StageLearner(manifest, stage=stage, store=some).worker.stage.state_dict()
     assert found.keys() == whole.keys()
     assert all(torch.equal(found[name], whole[name]) for name in whole)
 
@@ -221,7 +220,9 @@ def test_frozen_weights_have_4_bits_to_save_memory_and_8_in_int8(
 ) -> None:
     signed, store = run_from(tmp_path, inner__lora_rank=4)
     heldout = np.arange(256, dtype=np.uint16)
-    normal, small = (Trainer(signed.manifest, heldout=heldout, store=store, recipe=each) for each in (Recipe(), recipe))
+    normal, small = (
+        DeviceLearner(signed.manifest, heldout=heldout, store=store, recipe=each) for each in (Recipe(), recipe)
+    )
     assert small.model.get_parameter("model.layers.0.mlp.up_proj.weight").dtype == stored
     assert small.evaluate() == pytest.approx(normal.evaluate(), abs=0.02)
     assert small.evaluate() != normal.evaluate(), "fewer bits are less exact than 16"
@@ -229,8 +230,8 @@ def test_frozen_weights_have_4_bits_to_save_memory_and_8_in_int8(
 
 def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:
     signed, store = run_from(tmp_path, inner__lora_rank=256)
-    trainer = Trainer(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
-    assert len(trainer.snapshot()) < max_weights_bytes(signed.manifest)
+    learner = DeviceLearner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
+    assert len(learner.state.snapshot()) < signed.manifest.max_snapshot_bytes
 
 
 def test_from_scratch_takes_only_shape_and_tokenizer(tmp_path: Path) -> None:
@@ -266,11 +267,11 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
     folder = home.run(signed.manifest.run_id)
     keep_manifest(folder, signed)
     if stages == 1:
-        trainer = Trainer(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
-        tensors, meta = trainer.checkpoint()
+        learner = DeviceLearner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
+        tensors, meta = learner.state.checkpoint()
         save_checkpoint(folder / "checkpoints", tensors, meta, generation=1)
     else:
-        states = [StageTrainer(signed.manifest, stage=stage, store=store).snapshot() for stage in range(stages)]
+        states = [StageLearner(signed.manifest, stage=stage, store=store).state.snapshot() for stage in range(stages)]
         approve(folder, [SnapshotRef(round=1, root=store.put(data)) for data in states])
     trained = load_trained(home, None)
     export_model(trained, tmp_path / "adapters", ExportOptions(adapter=True, base=str(tmp_path / "model")))

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from node.training.schedule import Schedule
+from node.rounds.schedule import Schedule
+from node.training.decoder_learner import DecoderLearner
 from protocol.ledger import Ledger
 from protocol.records import MAX_BLOCK, LedgerState
 from tests.node.organiser.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
@@ -55,9 +56,9 @@ async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_rou
     assert approved_round(swarm) == swarm.controls().file.read().data_end_round == last_round
     assert swarm.events("a", "length_reached")[-1] == {"total_rounds": last_round}
     for name in "abc":
-        trainer = swarm.peers[name].trainer
-        assert trainer is not None
-        assert trainer.lr_share == pytest.approx(0.1)
+        learner = swarm.peers[name].learner
+        assert isinstance(learner, DecoderLearner)
+        assert learner.lr_share == pytest.approx(0.1)
         assert swarm.summaries[name].agreed
 
 
@@ -161,4 +162,6 @@ def test_all_stages_follow_the_ledger_and_end_in_the_same_round(tmp_path: Path) 
     assert {summary.stage for summary in swarm.summaries.values()} == {0, 1}
     tokens = sum(summary.tokens for summary in swarm.summaries.values() if summary.stage == 0)
     assert tokens == pytest.approx(40 * STEP_TOKENS, rel=0.3)
-    assert all(peer.trainer is not None and peer.trainer.lr_share < 0.3 for peer in swarm.peers.values())
+    assert all(
+        isinstance(peer.learner, DecoderLearner) and peer.learner.lr_share < 0.3 for peer in swarm.peers.values()
+    )

@@ -1,8 +1,6 @@
 """The statistics of an iteration."""
 
 import asyncio
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -21,8 +19,9 @@ async def test_the_length_of_an_iteration_does_not_include_the_inner_step() -> N
         def step() -> int:
             return 0
 
-        trainer: Any = SimpleNamespace(stage=1, step=step)
         asyncio.get_running_loop().call_later(2.0, peer.server.microbatches.note_end, pipeline.at(0).peer, 0)
-        stats = await Iterations(peer.server, trainer, choose_paths=lambda *_: []).run(timeout_s=60.0)
+        stats = await Iterations(peer.server, stage=1, step_optimizer=step, choose_paths=lambda *_: []).run(
+            timeout_s=60.0
+        )
         assert stats.is_complete
         assert stats.seconds == pytest.approx(2.0)

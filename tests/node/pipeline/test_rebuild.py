@@ -10,7 +10,7 @@ import torch
 
 from node.events.log import EventLog
 from node.pipeline.rebuild import StageRebuilder, mean_of_neighbours
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
 from node.state.archive import STATE_PROTOCOL, StateReply, StateRequest
 from node.swarm.service import Resources
 from protocol.blob_transfer import serve_blobs
@@ -36,7 +36,7 @@ class StageScene:
 
     def __init__(self, folder: Path) -> None:
         self.own_store, self.others, self.folder = BlobStore(folder / "own"), BlobStore(folder / "others"), folder
-        self.trainer = StageTrainer(MANIFEST, stage=LOST)
+        self.learner = StageLearner(MANIFEST, stage=LOST)
         self.kept: dict[int, SnapshotRef] = {}
         self.published: list[list[SnapshotRef]] = []
         """The snapshots that the peers of stage 0 list, for each time that the directory is read."""
@@ -47,9 +47,9 @@ class StageScene:
 
     def rebuilt_from(self, *, newer_than: int | None = None) -> float | None:
         """Rebuild the stage. Returns the value of its new weights, or None if they have not changed."""
-        before = self.trainer.replica.base.clone()
+        before = self.learner.state.replica.base.clone()
         run_virtual(self._rebuild(newer_than))
-        after = self.trainer.replica.base
+        after = self.learner.state.replica.base
         return None if torch.equal(before, after) else float(after[0])
 
     async def _rebuild(self, newer_than: int | None) -> None:
@@ -68,7 +68,7 @@ class StageScene:
             session: Any = type("Session", (), {"manifest": MANIFEST, "service": service, "folder": self.folder})()
             session.compute, session.events = VirtualCompute(seconds_per_call=0.0), resources.events
             session.control = CONTROL
-            await StageRebuilder(session, self.trainer).rebuild(
+            await StageRebuilder(session, self.learner.state, stage=self.learner.stage).rebuild(
                 newer_than=newer_than, has_checkpoint=newer_than is not None
             )
 

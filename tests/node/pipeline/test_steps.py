@@ -17,8 +17,8 @@ from model.transformer import Transformer
 from node.pipeline.balance import Balance
 from node.pipeline.codec import FloatFormat
 from node.pipeline.planning.live_planner import LivePlanner
+from node.pipeline.stage_learner import StageLearner
 from node.pipeline.steps import heldout_microbatches
-from node.pipeline.trainer import StageTrainer
 from node.state.joining import Joining, Start
 from protocol.errors import TransportError
 from protocol.simulated.links import LinkSpec
@@ -109,7 +109,7 @@ def test_the_held_out_activations_are_encoded_once_per_stage(staged: Run, tmp_pa
         swarm.train(*NAMES[:3], step_s=PASS_S)
     measured = [event["loss"] for name in NAMES[:3] for event in swarm.events(name, "validation")]
     manifest = run[0].manifest
-    workers = [StageTrainer(manifest, stage=stage).worker for stage in range(3)]
+    workers = [StageLearner(manifest, stage=stage).worker for stage in range(3)]
     expected = []
     for tokens in heldout_microbatches(heldout, 2, manifest.inner.sequence_tokens):
         hidden = tokens
@@ -155,7 +155,7 @@ async def test_a_peer_that_was_measured_in_a_slow_moment_gets_microbatches_later
     two_stages: Run, tmp_path: Path
 ) -> None:
     swarm = VirtualSwarm(changed(two_stages, sync__total_rounds=10), tmp_path)
-    with mock.patch.object(StageTrainer, "measure_forward", side_effect=[PASS_S, PASS_S, 1000.0, 5.0]):
+    with mock.patch.object(StageLearner, "measure_forward", side_effect=[PASS_S, PASS_S, 1000.0, 5.0]):
         async with asyncio.TaskGroup() as tasks:
             for name in NAMES[:4]:
                 tasks.create_task(swarm.live(name, step_s=PASS_S))
@@ -231,7 +231,7 @@ async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged:
 def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
     two_stages: Run, tmp_path: Path, gets_state: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm, start, trainers = VirtualSwarm(two_stages, tmp_path), Joining.start, list[weakref.ref[Any]]()
+    swarm, start, learners = VirtualSwarm(two_stages, tmp_path), Joining.start, list[weakref.ref[Any]]()
     left_over: list[object] = []
 
     def poll(self: Balance, records: Any, **_options: int) -> int | None:
@@ -241,9 +241,9 @@ def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
     async def start_or_fail(self: Joining, *args: Any, **kwargs: Any) -> Start:
         is_mover = self._session.identity.peer_id == swarm.peers["a"].session.announcement.peer
         if is_mover:
-            left_over.extend(each() for each in trainers)
-            trainers.append(weakref.ref(self._trainer))
-        if not gets_state and is_mover and len(trainers) == 2:
+            left_over.extend(each() for each in learners)
+            learners.append(weakref.ref(self._state))
+        if not gets_state and is_mover and len(learners) == 2:
             raise TransportError("no peer offers a state")
         return await start(self, *args, **kwargs)
 

@@ -24,7 +24,6 @@ def test_a_microbatch_that_was_removed_does_not_count(saves_memory: bool) -> Non
     assert all(bool((p.grad == 0).all()) for p in second.stage.parameters() if p.grad is not None)
 
 
-@pytest.mark.usefixtures("no_compiler")
 def test_another_replica_computes_the_same_gradient_from_the_same_activations() -> None:
     (first, second), (_, replica) = two_workers(), two_workers()
     _, visit, gradient = run_forward(first, second, microbatches(1)[0])

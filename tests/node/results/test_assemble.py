@@ -9,7 +9,7 @@ import torch
 
 from model.initial_weights import initialise
 from model.transformer import Transformer
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
 from node.results.assemble import assemble
 from node.results.trained_model import TrainedModel
 from protocol.blobs import BlobStore
@@ -36,7 +36,7 @@ def test_the_trained_model_can_compute_without_some_stages() -> None:
     tokens = torch.tensor([[3, 1, 4, 1, 5]])
     complete = whole.logits(tokens)
     trained.omit_stages([2])
-    first, second = (StageTrainer(MANIFEST, stage=stage).worker.stage for stage in range(2))
+    first, second = (StageLearner(MANIFEST, stage=stage).worker.stage for stage in range(2))
     hidden = second(first(first.embed(tokens)))
     torch.testing.assert_close(whole.logits(tokens), whole.model.norm(hidden) @ whole.head_weight.t())
     assert not torch.allclose(complete, whole.logits(tokens), atol=1e-4)

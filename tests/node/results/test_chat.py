@@ -16,7 +16,7 @@ from node.cli.app import app
 from node.machine.home import Home
 from node.results.chat import Chat
 from node.results.trained_model import Sampling, load_trained
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from tests.node.cli.runner import done, refused
 from tests.node.homes import left_home
 from tests.node.runs import Run
@@ -75,20 +75,20 @@ def test_a_message_longer_than_the_context_is_refused(chat_home: Home) -> None:
     assert "the model reads only 64; shorten it" in refused("chat", "x" * 100, f"--home={chat_home.root}")
 
 
-def test_a_model_of_plain_text_cannot_chat(tmp_path: Path, run: Run, trainer: Trainer) -> None:
-    home = left_home(tmp_path / "home", run, trainer)
+def test_a_model_of_plain_text_cannot_chat(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+    home = left_home(tmp_path / "home", run, learner)
     assert "use `llm-node generate`" in refused("chat", "Hi", f"--home={home.root}")
 
 
 @pytest.mark.net
 def test_characters_that_the_terminal_lacks_are_replaced(chat_home: Home) -> None:
-    command = sys.executable, "-m", "node", "generate", "é", "--max-tokens=1", f"--home={chat_home.root}"
+    command = sys.executable, "-m", "llm_node", "generate", "é", "--max-tokens=1", f"--home={chat_home.root}"
     ended = subprocess.run(command, env=os.environ | {"PYTHONIOENCODING": "ascii"}, capture_output=True)
     assert (ended.returncode, ended.stdout[:1], ended.stderr) == (0, b"?", b"")
 
 
 @pytest.mark.net
 def test_closed_input_and_output_cause_no_traceback(chat_home: Home) -> None:
-    command = "sh", "-c", '"$@" <&- >&-', "sh", sys.executable, "-m", "node", "chat", f"--home={chat_home.root}"
+    command = "sh", "-c", '"$@" <&- >&-', "sh", sys.executable, "-m", "llm_node", "chat", f"--home={chat_home.root}"
     ended = subprocess.run(command, capture_output=True)
     assert (ended.returncode, ended.stderr) == (0, b"")

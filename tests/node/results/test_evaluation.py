@@ -11,12 +11,12 @@ import pytest
 
 from node.machine.home import Home
 from node.results.trained_model import Sampling, load_trained
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from tests.node.cli.runner import done, refused
 from tests.node.homes import left_home
-from tests.node.machine.fake_cards import Card, plug_in, refuse_tensors
+from tests.node.machine.fake_cards import FakeCard, plug_in, refuse_tensors
 from tests.node.runs import Run
-from tests.node.training.trainers import trainer_of
+from tests.node.training.learners import learner_of
 
 TASK = """
 task: zebra
@@ -36,11 +36,11 @@ def evaluate(home: Home, *arguments: str) -> Any:
     return json.loads(done("evaluate", f"--home={home.root}", "--json", *arguments))
 
 
-def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, trainer: Trainer) -> None:
+def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
     signed, store = run
-    loss = evaluate(left_home(tmp_path / "home", run, trainer, num_checkpoints=9))["heldout"]["loss"]
-    assert loss["start"] == pytest.approx(trainer_of(signed.manifest, store).evaluate(), abs=1e-5)
-    assert loss["trained"] == pytest.approx(trainer.evaluate(trainer.flat.views(trainer.replica.base)), abs=1e-5)
+    loss = evaluate(left_home(tmp_path / "home", run, learner, num_checkpoints=9))["heldout"]["loss"]
+    assert loss["start"] == pytest.approx(learner_of(signed.manifest, store).evaluate(), abs=1e-5)
+    assert loss["trained"] == pytest.approx(learner.evaluate(learner.flat.views(learner.state.replica.base)), abs=1e-5)
     assert loss["trained"] != pytest.approx(loss["start"], abs=1e-4)
 
 
@@ -48,7 +48,7 @@ def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, tr
 def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
     chat_home: Home, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
-    plug_in(monkeypatch, Card())
+    plug_in(monkeypatch, FakeCard())
     attempts = refuse_tensors(monkeypatch)
     expected = done(*command, f"--home={chat_home.root}", "--device=cpu")
     assert not attempts
@@ -58,7 +58,7 @@ def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
 
 def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
-    plug_in(monkeypatch, Card())
+    plug_in(monkeypatch, FakeCard())
     refuse_tensors(monkeypatch)
     monkeypatch.setattr("node.results.trained_model.copy_to", lambda model, device: model)
     trained = load_trained(chat_home, None, device="auto")

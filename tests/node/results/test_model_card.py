@@ -7,7 +7,7 @@ from node.results.export_options import ExportOptions
 from node.results.model_card import model_card
 from node.results.trained_model import load_trained
 from node.state.approved import KeptCheckpoint, write_approved
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.blobs import BlobStore
 from protocol.control import Approved
 from protocol.records import SnapshotRef
@@ -16,10 +16,10 @@ from tests.node.runs import Run
 from tests.protocol.samples import identity, record
 
 
-def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, trainer: Trainer) -> None:
-    trainer.tokens = 12_345
+def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+    learner.state.tokens = 12_345
     card = model_card(
-        load_trained(left_home(tmp_path, run, trainer), None), ExportOptions(), base="", precision="float32"
+        load_trained(left_home(tmp_path, run, learner), None), ExportOptions(), base="", precision="float32"
     )
     assert "trained on 12,345 tokens itself" in card
     assert f"{run[0].manifest.data.train_tokens:,} tokens of data" in card
@@ -27,10 +27,14 @@ def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, tra
     assert "Peers" not in card
 
 
-def test_the_organisers_card_separates_its_measurement_from_claims(tmp_path: Path, run: Run, trainer: Trainer) -> None:
-    home = left_home(tmp_path, run, trainer, num_checkpoints=0)
+def test_the_organisers_card_separates_its_measurement_from_claims(
+    tmp_path: Path, run: Run, learner: DeviceLearner
+) -> None:
+    home = left_home(tmp_path, run, learner, num_checkpoints=0)
     (folder,) = home.runs()
-    approved = Approved(parts=[SnapshotRef(round=4, root=BlobStore(home.blobs).put(trainer.snapshot()))], loss=2.5)
+    approved = Approved(
+        parts=[SnapshotRef(round=4, root=BlobStore(home.blobs).put(learner.state.snapshot()))], loss=2.5
+    )
     write_approved(
         folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
     )

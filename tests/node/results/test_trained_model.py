@@ -13,7 +13,7 @@ import torch
 from model.tokenizer import Tokenizer
 from node.machine.home import Home, keep_manifest, load_run
 from node.results.trained_model import Sampling, load_trained
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.signed_manifest import SignedManifest
@@ -23,9 +23,9 @@ from tests.protocol.samples import ORGANISER, flip_bit
 
 
 @pytest.fixture
-def home(tmp_path: Path, run: Run, trainer: Trainer) -> Home:
+def home(tmp_path: Path, run: Run, learner: DeviceLearner) -> Home:
     """A home with two checkpoints of the tiny run."""
-    return left_home(tmp_path / "home", run, trainer)
+    return left_home(tmp_path / "home", run, learner)
 
 
 def sample(home: Home, prompt: str = "def ", **changes: Any) -> str:
@@ -33,11 +33,11 @@ def sample(home: Home, prompt: str = "def ", **changes: Any) -> str:
     return "".join(load_trained(home, None).sample(prompt, Sampling(**options)))
 
 
-def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, trainer: Trainer) -> None:
+def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: DeviceLearner) -> None:
     trained = load_trained(home, None)
     assert trained.round == 2
     loaded = torch.cat([p.detach().reshape(-1) for p in trained.model.parameters()])
-    assert torch.equal(loaded, trainer.replica.base)
+    assert torch.equal(loaded, learner.state.replica.base)
 
 
 def test_samples_have_at_most_max_tokens_tokens(home: Home) -> None:
@@ -75,7 +75,8 @@ def test_a_run_is_found_by_its_name_or_the_beginning_of_its_id(home: Home, run: 
 
 def test_two_runs_with_the_same_name_must_be_chosen_by_id(home: Home, run: Run) -> None:
     other = SignedManifest.sign(
-        run[0].manifest.model_copy(update={"inner": run[0].manifest.inner.model_copy(update={"lr": 0.5})}), ORGANISER
+        run[0].manifest.model_copy(update={"optional_inner": run[0].manifest.inner.model_copy(update={"lr": 0.5})}),
+        ORGANISER,
     )
     keep_manifest(home.run(other.manifest.run_id), other)
     with pytest.raises(UserError, match=f"several runs.*{other.manifest.run_id[:12]}"):
@@ -94,14 +95,14 @@ def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run:
         load_run(home, None)
 
 
-def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, trainer: Trainer) -> None:
+def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
     with pytest.raises(UserError, match="no checkpoint yet"):
-        load_trained(left_home(tmp_path, run, trainer, num_checkpoints=0), None)
+        load_trained(left_home(tmp_path, run, learner, num_checkpoints=0), None)
 
 
 def test_a_checkpoint_copied_from_a_run_with_another_model_is_refused(home: Home, run: Run) -> None:
     spec = run[0].manifest.model.model_copy(update={"num_layers": 2})
-    other = SignedManifest.sign(run[0].manifest.model_copy(update={"model": spec}), ORGANISER)
+    other = SignedManifest.sign(run[0].manifest.model_copy(update={"optional_model": spec}), ORGANISER)
     keep_manifest(home.run(other.manifest.run_id), other)
     target = home.root / "runs" / other.manifest.run_id / "checkpoints"
     shutil.copytree(home.root / "runs" / run[0].manifest.run_id / "checkpoints", target)

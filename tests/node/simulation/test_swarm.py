@@ -13,7 +13,7 @@ from averaging.transfer import ExchangeResult
 from model.presets import PRESETS
 from node.events.pipeline import HopFailed, IterationDone
 from node.simulation.scenario import Scenario
-from node.simulation.swarm import Swarm, simulate
+from node.simulation.swarm import SimulatedSwarm, simulate
 from node.simulation.tally import Tally
 from node.simulation.toy import STEP_TOKENS
 from protocol.directory import Directory
@@ -180,6 +180,8 @@ def test_rare_fast_peers_average_with_each_other_in_a_swarm_with_several_buckets
 
     monkeypatch.setattr(Averager, "exchange", observed)
     monkeypatch.setattr("protocol.directory.BUCKET_RECORDS", 8)
-    monkeypatch.setattr(Swarm, "duration_s", lambda self, mean_s, number, round: 2.0 if number < 2 else 16.0)
+    # The id draws the pairs, and would change with every new field. With some draws, the two miss each other in a round.
+    monkeypatch.setattr("protocol.manifest.Manifest.run_id", "0" * 64)
+    monkeypatch.setattr(SimulatedSwarm, "duration_s", lambda self, mean_s, number, round: 2.0 if number < 2 else 16.0)
     run(40, 4, sync={"round_s": 50.0})
     assert met_a_fast_peer == [True] * 6

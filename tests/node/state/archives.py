@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import cast
 
-from node.pipeline.trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
 from node.state.approved import KeptCheckpoint, write_approved
 from node.state.archive import Archive
 from node.swarm.service import Resources
@@ -31,10 +31,10 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
         value: of all weights; by default they are the initial ones.
         data: replaces the content of the snapshot.
     """
-    trainer = StageTrainer(MANIFEST, stage=stage)
+    learner = StageLearner(MANIFEST, stage=stage)
     if value is not None:
-        trainer.replica.base.fill_(value)
-    data = data or trainer.snapshot()
+        learner.state.replica.base.fill_(value)
+    data = data or learner.state.snapshot()
     ref = SnapshotRef(round=round, root=store.put(data))
     return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
 

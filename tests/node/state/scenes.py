@@ -11,7 +11,7 @@ from node.state.checkpoints import Checkpoints
 from node.state.joining import Joining
 from node.state.sharing import Sharing
 from node.state.snapshots import Snapshots
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.control import Approved, pack_control
 from protocol.directory import Directory
 from protocol.records import SnapshotRef
@@ -23,13 +23,13 @@ from tests.protocol.samples import ORGANISER, record, ticket
 class SyncScene:
     """Node 0 is the tested peer. The others have the snapshots and publish the records that a test gives them."""
 
-    def __init__(self, run: Run, trainer: Trainer, nodes: list[Node], folder: Path) -> None:
-        self.trainer, self.nodes, self.folder = trainer, nodes, folder
+    def __init__(self, run: Run, learner: DeviceLearner, nodes: list[Node], folder: Path) -> None:
+        self.learner, self.nodes, self.folder = learner, nodes, folder
         self.events, self.recorded = recording()
         self.manifest = run[0].manifest
         self.session = session_of(run[0], nodes[0], self.events, folder=folder)
         self.progress = self.session.progress
-        self.snapshots = Snapshots(self.session, trainer=trainer, view=self.session.service.directory)
+        self.snapshots = Snapshots(self.session, learner=learner, view=self.session.service.directory)
         self.sharing = Sharing(self.snapshots)
         self.catch_up = CatchUp(self.snapshots)
         self._sequence = 0
@@ -75,7 +75,7 @@ class SyncScene:
 
     def weights(self, factor: float) -> bytes:
         """A snapshot of the tested peer's weights times `factor`. With a large factor, the loss is bad."""
-        own = self.trainer.flat.views(self.trainer.replica.base)
+        own = self.learner.flat.views(self.learner.state.replica.base)
         return encode_weights({name: view * factor for name, view in own.items()})
 
     def named(self, event: str) -> list[dict[str, object]]:
@@ -83,6 +83,6 @@ class SyncScene:
 
 
 @contextlib.asynccontextmanager
-async def among(run: Run, trainer: Trainer, folder: Path, num_nodes: int) -> AsyncIterator[SyncScene]:
+async def among(run: Run, learner: DeviceLearner, folder: Path, num_nodes: int) -> AsyncIterator[SyncScene]:
     async with neighbourhood(folder, num_nodes) as nodes:
-        yield SyncScene(changed(run, sync__total_rounds=0), trainer, nodes, folder)
+        yield SyncScene(changed(run, sync__total_rounds=0), learner, nodes, folder)

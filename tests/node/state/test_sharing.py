@@ -4,7 +4,7 @@ from collections import Counter
 from pathlib import Path
 
 from node.state.sharing import NUM_KEEPERS, drawn_order
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.identity import RunId
 from tests.node.runs import Run
 from tests.node.state.scenes import SyncScene, among
@@ -20,17 +20,17 @@ def test_all_peers_publish_snapshots_about_equally_often() -> None:
 
 
 @virtual
-async def test_the_final_model_is_adopted_and_not_only_stored(run: Run, trainer: Trainer, tmp_path: Path) -> None:
+async def test_the_final_model_is_adopted_and_not_only_stored(run: Run, learner: DeviceLearner, tmp_path: Path) -> None:
     async with neighbourhood(tmp_path, 2) as nodes:
-        scene = SyncScene(run, trainer, nodes, tmp_path)
+        scene = SyncScene(run, learner, nodes, tmp_path)
         final = reference(run[0].manifest.sync.total_rounds, scene.weights(1.01), nodes[1])
         await scene.offer({1: [final]}, round=final.round)
         assert scene.snapshots.held == []
 
 
 @virtual
-async def test_only_the_four_chosen_peers_store_a_snapshot(run: Run, trainer: Trainer, tmp_path: Path) -> None:
-    async with among(run, trainer, tmp_path, 8) as scene:
+async def test_only_the_four_chosen_peers_store_a_snapshot(run: Run, learner: DeviceLearner, tmp_path: Path) -> None:
+    async with among(run, learner, tmp_path, 8) as scene:
         peers = [node.peer for node in scene.nodes]
         rounds, kept = range(9, 29, 2), []
         for round in rounds:

@@ -1,13 +1,13 @@
 """A program that asks peers for their status.
 
 It reads lines with a JSON list of a timeout in seconds and addresses, and answers each with a list of outcomes. When its
-input is closed, it prints the slow packages that it has imported.
+input is closed, it prints the slow packages that it has imported. The modules that its arguments name count as missing.
 """
 
 import json
 import sys
 
-from node.swarm.light_client import fetch_status
+from node.swarm.fetch import fetch_status
 from protocol.errors import LlmNodeError
 
 
@@ -20,6 +20,7 @@ def ask(address: str, timeout_s: float) -> dict[str, object]:
 
 
 if __name__ == "__main__":
+    sys.modules.update(dict.fromkeys(sys.argv[1:]))  # type: ignore[arg-type]
     for line in sys.stdin:
         timeout_s, *addresses = json.loads(line)
         sys.stdout.write(json.dumps([ask(address, timeout_s) for address in addresses]) + "\n")

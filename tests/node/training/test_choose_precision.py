@@ -10,7 +10,7 @@ from model.layers.precision import DTYPES
 from model.presets import PRESETS
 from node.training import choose_precision
 from node.training.choose_precision import candidates, fastest_correct
-from node.training.layer_trial import ComputeMode, LayerTrial, Verdict
+from node.training.layer_trial import ComputeMode, LayerTrial, TrialResult
 from protocol.errors import UserError
 
 
@@ -25,8 +25,8 @@ class MadeUpTrial(LayerTrial):
     def product_s(self, dtype: torch.dtype) -> float:
         return 1 / self.speeds[dtype] if self.speeds[dtype] else math.inf
 
-    def check(self, mode: ComputeMode) -> Verdict:
-        return Verdict(problem="it is wrong" * any(word in str(mode) for word in self.wrong))
+    def check(self, mode: ComputeMode) -> TrialResult:
+        return TrialResult(problem="it is wrong" * any(word in str(mode) for word in self.wrong))
 
     def tokens_per_s(self, modes: Sequence[ComputeMode]) -> dict[ComputeMode, float]:
         return {each: self.speeds[torch.int8 if each.precision.int8 else each.precision.dtype] for each in modes}

@@ -18,7 +18,7 @@ from tests.node.organiser.requests import request
 from tests.node.pipeline.stages import CONFIG, microbatches
 from tests.node.pipeline.workers import two_workers
 from tests.node.runs import tiny_run, write_conversations, write_corpus
-from tests.node.training.trainers import batches_of, trainer_of
+from tests.node.training.learners import batches_of, learner_of
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
 
@@ -39,14 +39,14 @@ def reference_loss(model: Transformer, plain: torch.Tensor) -> torch.Tensor:
 @pytest.mark.usefixtures("six_threads")
 def test_the_gradient_is_that_of_the_mean_over_all_trained_tokens_of_the_step(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path)
-    trainer = trainer_of(signed.manifest, store)
+    learner = learner_of(signed.manifest, store)
     plain = batches_of(signed.manifest, store).next(4)
     assert num_targets(masked(plain)) == 1 + 4 + 7 + 10
-    expected = reference_loss(trainer.model, plain)
+    expected = reference_loss(learner.model, plain)
     expected.backward()  # type: ignore[no-untyped-call]  # torch has no types for it
-    gradient = trainer.gradients.vector.clone()
-    assert trainer.gradients.compute(masked(plain)) == pytest.approx(expected.item(), abs=1e-5)
-    torch.testing.assert_close(trainer.gradients.vector, gradient)
+    gradient = learner.gradients.vector.clone()
+    assert learner.gradients.compute(masked(plain)) == pytest.approx(expected.item(), abs=1e-5)
+    torch.testing.assert_close(learner.gradients.vector, gradient)
 
 
 def test_stages_count_only_the_trained_tokens() -> None:

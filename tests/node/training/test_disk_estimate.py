@@ -27,9 +27,9 @@ def test_the_estimates_agree_with_the_files_of_a_real_peer(tmp_path: Path) -> No
     manifest = run[0].manifest
     swarm = VirtualSwarm(run, tmp_path)
     swarm.train("a", max_rounds=2)
-    trainer = swarm.peers["a"].trainer
-    assert trainer is not None
-    snapshot_bytes = len(trainer.snapshot())
+    learner = swarm.peers["a"].learner
+    assert learner is not None
+    snapshot_bytes = len(learner.state.snapshot())
     assert first_download_bytes(manifest) == pytest.approx(folder_bytes(run[1].root) + snapshot_bytes, rel=0.05)
     checkpoint_bytes = max(path.stat().st_size for path in (swarm.folder("a") / "checkpoints").iterdir())
     two_layers = changed(run, model__num_layers=2)[0].manifest

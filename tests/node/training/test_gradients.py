@@ -9,27 +9,27 @@ import pytest
 import torch
 
 from tests.node.runs import tiny_run
-from tests.node.training.trainers import batches_of, step, trainer_of
+from tests.node.training.learners import batches_of, learner_of, step
 
 
 @pytest.mark.usefixtures("six_threads")
 def test_threads_that_compute_different_sequences_give_the_same_gradient(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path, inner__step_sequences=8)
-    trainer, sequences = trainer_of(signed.manifest, store), batches_of(signed.manifest, store).next(8)
-    together = float(trainer.model.loss(sequences).detach())
-    assert trainer.gradients.compute(sequences) == pytest.approx(together, abs=1e-5)
-    gradient = trainer.gradients.vector.clone()
+    learner, sequences = learner_of(signed.manifest, store), batches_of(signed.manifest, store).next(8)
+    together = float(learner.model.loss(sequences).detach())
+    assert learner.gradients.compute(sequences) == pytest.approx(together, abs=1e-5)
+    gradient = learner.gradients.vector.clone()
     for must_pause in (False, True):
-        parts = trainer.gradients.compute_in_parts(sequences, must_pause=functools.partial(bool, must_pause))
+        parts = learner.gradients.compute_in_parts(sequences, must_pause=functools.partial(bool, must_pause))
         assert bool([*parts]) == must_pause
-        torch.testing.assert_close(trainer.gradients.vector, gradient)
+        torch.testing.assert_close(learner.gradients.vector, gradient)
 
 
 def test_if_memory_runs_out_the_micro_batch_size_is_halved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     signed, store = tiny_run(tmp_path, inner__step_sequences=4)
-    plain, small = trainer_of(signed.manifest, store), trainer_of(signed.manifest, store)
+    plain, small = learner_of(signed.manifest, store), learner_of(signed.manifest, store)
     most, compute = 2, small.model.loss
 
     def loss(tokens: torch.Tensor) -> torch.Tensor:

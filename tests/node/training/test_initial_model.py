@@ -12,7 +12,7 @@ from protocol.errors import TransportError, UserError
 from protocol.manifest import InitialStateSpec
 from protocol.signed_manifest import SignedManifest
 from tests.node.runs import tiny_run
-from tests.node.training.trainers import trainer_of
+from tests.node.training.learners import learner_of
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import manifest, virtual
 
@@ -21,7 +21,7 @@ def test_initial_weights_that_do_not_have_the_hash_in_the_manifest_are_refused(t
     signed, store = tiny_run(tmp_path)
     wrong = signed.manifest.model_copy(update={"initial_state": InitialStateSpec(seed=1, sha256="0" * 64)})
     with pytest.raises(UserError, match="initial_state"):
-        trainer_of(wrong, store)
+        learner_of(wrong, store)
 
 
 @virtual

@@ -7,18 +7,18 @@ import torch
 
 from model.layers.precision import Precision
 from node.training import mixed_precision
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from tests.node.runs import Run, tiny_run
-from tests.node.training.trainers import batches_of, step, trainer_of
+from tests.node.training.learners import batches_of, learner_of, step
 
 FP16 = Precision(torch.float16)
 
 
-def pair(run: Run, precision: Precision) -> tuple[Trainer, Trainer]:
-    return trainer_of(run[0].manifest, run[1]), trainer_of(run[0].manifest, run[1], precision=precision)
+def pair(run: Run, precision: Precision) -> tuple[DeviceLearner, DeviceLearner]:
+    return learner_of(run[0].manifest, run[1]), learner_of(run[0].manifest, run[1], precision=precision)
 
 
-def gradient_error(run: Run, exact: Trainer, rough: Trainer) -> float:
+def gradient_error(run: Run, exact: DeviceLearner, rough: DeviceLearner) -> float:
     sequences = batches_of(run[0].manifest, run[1]).next(4)
     assert rough.gradients.compute(sequences) == pytest.approx(exact.gradients.compute(sequences), rel=0.01)
     return float((rough.gradients.vector - exact.gradients.vector).norm() / exact.gradients.vector.norm())
@@ -26,8 +26,8 @@ def gradient_error(run: Run, exact: Trainer, rough: Trainer) -> float:
 
 def test_gradients_that_are_too_small_for_fp16_are_kept(run: Run) -> None:
     exact, rough = pair(run, FP16)
-    for trainer in (exact, rough):
-        trainer.model.model.norm.weight.data.fill_(1e-5)
+    for learner in (exact, rough):
+        learner.model.model.norm.weight.data.fill_(1e-5)
     assert gradient_error(run, exact, rough) < 0.01
     expected, found = (each.model.model.layers["0"].get_parameter("mlp.up_proj.weight").grad for each in (exact, rough))
     assert expected is not None
@@ -53,8 +53,8 @@ def test_after_an_overflow_the_gradient_is_computed_again_with_a_smaller_scale(
 
 def test_a_model_whose_activations_exceed_fp16_goes_on_in_fp32(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     exact, rough = pair(run, FP16)
-    for trainer in (exact, rough):
-        trainer.model.get_parameter("model.layers.0.post_attention_layernorm.weight").data.fill_(1e4)
+    for learner in (exact, rough):
+        learner.model.get_parameter("model.layers.0.post_attention_layernorm.weight").data.fill_(1e4)
     assert gradient_error(run, exact, rough) < 1e-6
     assert caplog.messages == ["this model's values are too large for fp16, so this peer goes on in fp32"]
 
@@ -65,9 +65,9 @@ def test_a_peer_in_int8_learns_as_much_and_measures_the_same_loss_as_others(tmp_
     exact, rough = pair(run, Precision(int8=True))
     untrained = exact.evaluate()
     assert rough.evaluate() == untrained
-    for trainer in (exact, rough):
+    for learner in (exact, rough):
         batches = batches_of(run[0].manifest, run[1])
         for _ in range(20):
-            step(trainer, batches)
+            step(learner, batches)
     assert not torch.equal(rough.flat.theta, exact.flat.theta)
     assert untrained - rough.evaluate() == pytest.approx(untrained - exact.evaluate(), rel=0.05)

@@ -9,7 +9,7 @@ import torch
 from node.organiser.new_run import planned_run
 from node.training.step_size import MAX_LEARNING_RATE_FACTOR, MIN_STEPS, STEPS_PER_PERIOD, StepSize, choose_step_size
 from tests.node.runs import Run, changed
-from tests.node.training.trainers import batches_of, step, trainer_of
+from tests.node.training.learners import batches_of, learner_of, step
 from tests.node.virtual_swarm import VirtualSwarm
 
 RTX_4090_TOKENS_PER_S = 7500.0
@@ -54,29 +54,29 @@ def test_the_optimizer_uses_the_size_the_learning_rate_and_the_smoothing(run: Ru
     signed, store = changed(run, inner__optimizer=optimizer, inner__weight_decay=0.0)
     moved, means = [], []
     for size in (StepSize(sequences=6), StepSize(sequences=6, lr_factor=3.0, smoothing=2.0)):
-        trainer = trainer_of(signed.manifest, store)
-        trainer.step_size, start = size, trainer.flat.theta.clone()
-        assert step(trainer, batches_of(signed.manifest, store)).tokens == 6 * 16
-        moved.append(float((trainer.flat.theta - start).norm()))
-        means.append(trainer.optimizer.state_dict()[0][state])
+        learner = learner_of(signed.manifest, store)
+        learner.step_size, start = size, learner.flat.theta.clone()
+        assert step(learner, batches_of(signed.manifest, store)).tokens == 6 * 16
+        moved.append(float((learner.flat.theta - start).norm()))
+        means.append(learner.optimizer.state_dict()["state"][0][state])
     assert moved[1] == pytest.approx(3.0 * moved[0], rel=0.01)
     torch.testing.assert_close(means[1] / (1 - 0.9**0.5), means[0] / (1 - 0.9))
 
 
 def test_a_slow_peer_has_no_higher_learning_rate_than_the_fastest_can_have(run: Run) -> None:
     signed, store = changed(run, inner__optimizer="muon")
-    trainer = trainer_of(signed.manifest, store)
-    trainer.replica.swarm_size.load_state_dict({"value": 1.0, "slowness": 8.0, "rounds": []})
-    trainer.step_size = StepSize(sequences=4, lr_factor=2.0)
-    step(trainer, batches_of(signed.manifest, store))
-    assert trainer.optimizer.param_groups[0]["lr"] == pytest.approx(MAX_LEARNING_RATE_FACTOR * signed.manifest.inner.lr)
+    learner = learner_of(signed.manifest, store)
+    learner.state.replica.swarm_size.load_state_dict({"value": 1.0, "slowness": 8.0, "rounds": []})
+    learner.step_size = StepSize(sequences=4, lr_factor=2.0)
+    step(learner, batches_of(signed.manifest, store))
+    assert learner.optimizer.param_groups[0]["lr"] == pytest.approx(MAX_LEARNING_RATE_FACTOR * signed.manifest.inner.lr)
 
 
 def test_a_peer_with_noise_keeps_the_size_for_which_its_privacy_is_computed(run: Run) -> None:
     signed, store = changed(run, inner__steps_grow=True)
-    plain, noisy = (trainer_of(signed.manifest, store, noise=noise) for noise in (0.0, 1.0))
-    for trainer in (plain, noisy):
-        trainer.fit_step_size(tokens_per_s=1e6, num_rounds=math.inf)
+    plain, noisy = (learner_of(signed.manifest, store, noise=noise) for noise in (0.0, 1.0))
+    for learner in (plain, noisy):
+        learner.fit_step_size(tokens_per_s=1e6, num_rounds=math.inf)
     assert plain.step_size.sequences > 4
     assert noisy.step_size == StepSize(sequences=4)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from model.data.documents import Place
+from model.data.documents import SourcePlace
 from tests.model.data.reading.files import jsonl, read, turns, written
 
 USER = {"role": "user", "content": "Hi"}
@@ -58,7 +58,11 @@ def test_each_format_gives_the_same_messages(tmp_path: Path, record: dict[str, A
         csv.writer(file).writerows([list(record), fields])
     conversations, _ = read(tmp_path)
     assert list(map(turns, conversations)) == [expected] * 3
-    assert [each.place for each in conversations] == [Place("a.json", 1), Place("b.jsonl", 1), Place("c.csv", 2)]
+    assert [each.place for each in conversations] == [
+        SourcePlace("a.json", 1),
+        SourcePlace("b.jsonl", 1),
+        SourcePlace("c.csv", 2),
+    ]
 
 
 def read_one(folder: Path, record: dict[str, Any]) -> Any:

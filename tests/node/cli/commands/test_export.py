@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from node.machine.home import Home
 from node.results.trained_model import load_trained
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from protocol.errors import UserError
 from tests.node.cli.runner import done, invoke, refused
 from tests.node.homes import left_home
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:Use 'content=:DeprecationWarning
 
 
 @pytest.fixture
-def command(home: Path, run: Run, trainer: Trainer, tmp_path: Path) -> tuple[object, ...]:
-    return "export", tmp_path / "model", f"--home={left_home(home, run, trainer).root}"
+def command(home: Path, run: Run, learner: DeviceLearner, tmp_path: Path) -> tuple[object, ...]:
+    return "export", tmp_path / "model", f"--home={left_home(home, run, learner).root}"
 
 
 @pytest.fixture

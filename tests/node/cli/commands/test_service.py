@@ -60,7 +60,7 @@ def test_a_unit_is_installed_started_and_removed(machine: Machine) -> None:
     machine.install("--name", "a\\b", "--no-compile")
     unit = machine.files()[".service"]
     escaped = rf'"join" "--home={machine.folder}/my 100%% \"$home\"" "--name=a\\b" "--no-compile"'
-    assert f'\nExecStart=":{sys.executable}" "-P" "-m" "node" {escaped}\n' in unit.read_text()
+    assert f'\nExecStart=":{sys.executable}" "-P" "-m" "llm_node" {escaped}\n' in unit.read_text()
     assert "\nRestart=on-failure\nRestartSec=300\n" in unit.read_text()
     assert machine.calls() == [
         "systemctl --user daemon-reload",

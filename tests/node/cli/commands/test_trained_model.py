@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 
 from node.machine.home import Home
-from node.training.trainer import Trainer
+from node.training.device_learner import DeviceLearner
 from tests.node.cli.runner import done
 from tests.node.homes import left_home
 from tests.node.runs import Run
 
 
 @pytest.fixture
-def trained(home: Path, run: Run, trainer: Trainer) -> Home:
-    return left_home(home, run, trainer)
+def trained(home: Path, run: Run, learner: DeviceLearner) -> Home:
+    return left_home(home, run, learner)
 
 
 def test_generate_continues_the_prompt_and_repeats_it_with_the_same_seed(trained: Home) -> None:

@@ -1,0 +1,36 @@
+// The fixed texts that differ between a language model and a custom one, which has its own unit and loss.
+
+import { byId, setTexts } from "./dom.js";
+
+const LANGUAGE_MODEL = {
+  "tokens-title": "Text read",
+  "chart-title": "How wrong its guesses are",
+  "chart-about": "The model guesses each next token, a piece of a word. The lower its error (loss), the better.",
+  "chart-empty": "The curve begins a few seconds after the first computer starts to train.",
+  "train-label": "On training text",
+  "val-label": "On unseen text",
+  "join-how": "Install llm-node and run this command. A GPU helps, but is not required. You can pause or stop at any time.",
+  "join-memory-label": "Free memory",
+};
+const CUSTOM = {
+  "tokens-title": "Trained on",
+  "chart-title": "Loss",
+  "chart-about": "The organiser's training script defines the loss. The lower, the better.",
+  "chart-empty": "The curve begins when a training script reports a loss.",
+  "train-label": "On training data",
+  "val-label": "On held-out data",
+  "join-how": "Install llm-node, get the training script from the organiser, and run it with this link. You can stop at any time.",
+  "join-memory-label": "Free memory, besides the script's",
+};
+
+export function drawWording({ run }) {
+  const heading = run.unit.charAt(0).toUpperCase() + run.unit.slice(1);
+  setTexts({
+    ...(run.is_custom ? CUSTOM : LANGUAGE_MODEL),
+    unit: run.unit,
+    "axis-unit": heading,
+    "peers-speed": `${heading}/s`,
+    "contributors-note": `${run.unit}, as claimed`,
+  });
+  byId("val-key").hidden = !run.has_loss;
+}

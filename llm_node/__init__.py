@@ -1,0 +1,31 @@
+"""Train any PyTorch model together with other machines, over the internet. docs/library.md is the tutorial.
+
+    with llm_node.Swarm(link, model, optimizer, loss=held_out_loss) as swarm:
+        for batch in loader:
+            ...  # your training step
+            swarm.step(samples=len(batch))
+
+The network code runs in a process of its own. This package imports none of it, so it lives beside any other module.
+Start reading at swarm.py.
+"""
+
+import importlib
+from typing import TYPE_CHECKING
+
+from llm_node.errors import RunEnded, SwarmError
+
+if TYPE_CHECKING:
+    from llm_node.callback import SwarmCallback
+    from llm_node.runs import create_run
+    from llm_node.swarm import Swarm
+
+__all__ = ["RunEnded", "Swarm", "SwarmCallback", "SwarmError", "create_run"]
+_MODULES = {"Swarm": "swarm", "SwarmCallback": "callback", "create_run": "runs"}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """The command `llm-node` imports this package too, and must start without torch and transformers."""
+        if name not in _MODULES:
+            raise AttributeError(f"module 'llm_node' has no attribute {name!r}")
+        return getattr(importlib.import_module(f"llm_node.{_MODULES[name]}"), name)

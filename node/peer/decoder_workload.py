@@ -1,0 +1,139 @@
+"""A peer that trains our decoder: its data, its memory, and the choice between a device, a cluster and a stage."""
+
+import asyncio
+import math
+
+from model.data.shards import Tokens
+from node.cluster.cluster_learner import ClusterLearner
+from node.events.data import WaitingForData
+from node.events.rounds import CheckingGpu
+from node.limits.monitor import Pause
+from node.machine.devices import is_cpu
+from node.peer.choose_recipe import choose_recipe
+from node.peer.lifecycle import Lifecycle, Trigger
+from node.peer.memory_budget import FORGET_FAILURE_S, MemoryBudget
+from node.peer.options import PeerOptions
+from node.peer.stage_duties import stage_watchers
+from node.peer.workload import Workload
+from node.pipeline.assignment import Assignment
+from node.pipeline.stage_learner import StageLearner
+from node.rounds.learner import Learner
+from node.swarm.service import Watcher
+from node.swarm.session import Session
+from node.training.batches import BatchSource, open_source
+from node.training.decoder_learner import DecoderLearner
+from node.training.device_learner import DeviceLearner
+from node.training.initial_model import fetch_initial_files
+from node.training.privacy import epsilon
+from node.training.recipe import Recipe
+from node.training.savings import NO_SAVINGS
+from protocol.errors import TransportError
+
+DATA_TIMEOUT_S = 120.0
+
+
+class DecoderWorkload(Workload):
+    """The decoder of the run's manifest.
+
+    Raises:
+        UserError: this machine has too little memory.
+    """
+
+    def __init__(self, session: Session, options: PeerOptions, *, assignment: Assignment, lifecycle: Lifecycle) -> None:
+        self._session = session
+        self._options = options
+        self._assignment = assignment
+        self._lifecycle = lifecycle
+        self._memory = MemoryBudget(session.manifest, options, session.compute)
+        self._data: tuple[BatchSource, Tokens] | None = None
+        self._learner: DecoderLearner | None = None
+        self._noise_and_tokens = 0.0, 0
+        """The least noise and the tokens so far, from which the privacy is computed."""
+
+    async def pause(self) -> Pause | None:
+        if (pause := await self._memory.pause()) is None:
+            await self._session.compute.run(self._assignment.fit, self._memory.estimate)
+        return pause
+
+    async def prepare(self) -> None:
+        deadline_s = asyncio.get_running_loop().time() + DATA_TIMEOUT_S
+        options = self._options
+        while True:
+            try:
+                self._data = await open_source(
+                    self._session, local_data=options.local_data, text_field=options.text_field
+                )
+                return
+            except TransportError as error:
+                if asyncio.get_running_loop().time() > deadline_s:
+                    raise
+                self._session.events.emit(WaitingForData(reason=str(error)))
+                await asyncio.sleep(1.0)
+                await self._session.service.beat()
+
+    async def new_learner(self) -> Learner:
+        session, stage = self._session, self._assignment.stage
+        has_trained = session.progress.session_tokens > 0
+        options = self._memory.options(has_trained=has_trained)
+        await fetch_initial_files(session.manifest, session.service, stage)
+        if not is_cpu(options.device) and not has_trained:
+            session.events.emit(CheckingGpu(device=options.device))
+        recipe = await session.compute.run(
+            choose_recipe, options, self._memory.estimate, stage=stage, folder=session.folder
+        )
+        self._learner = await session.compute.run(self._build, recipe)
+        return self._learner
+
+    def _build(self, recipe: Recipe) -> DecoderLearner:
+        assert self._data is not None
+        source, heldout = self._data
+        manifest, store = self._session.manifest, self._session.service.store
+        if (stage := self._assignment.stage) is not None:
+            return StageLearner(manifest, stage=stage, heldout=heldout, store=store, recipe=recipe, source=source)
+        if (cluster := self._options.cluster) is not None:
+            return ClusterLearner(manifest, cluster=cluster, heldout=heldout, store=store, recipe=recipe, source=source)
+        return DeviceLearner(manifest, heldout=heldout, store=store, recipe=recipe, source=source)
+
+    def watchers(self) -> list[Watcher]:
+        learner = self._learner
+        assert learner is not None
+        found = stage_watchers(learner, self._assignment, self._lifecycle) if isinstance(learner, StageLearner) else []
+        is_slowed = learner.recipe.savings != NO_SAVINGS and not self._options.saves_memory
+        return [*found, self._use_freed_memory] if is_slowed else found
+
+    async def _use_freed_memory(self) -> None:
+        """Otherwise one evening with a game would slow this peer for the rest of the run."""
+        await asyncio.sleep(FORGET_FAILURE_S)
+        if await self._memory.has_grown():
+            self._lifecycle.advance(Trigger.MEMORY_FREED)
+
+    async def release(self) -> None:
+        """Raises OutOfMemoryError if memory ran out in the ranks of torchrun, which this peer cannot start again."""
+        self._note_privacy()
+        self._learner = None
+        if self._options.cluster is not None:
+            await self._session.compute.run(self._options.cluster.unload)
+
+    def count_memory_failure(self, cause: str) -> None:
+        self._memory.count_failure(cause, tokens=self._session.progress.session_tokens)
+
+    def _note_privacy(self) -> None:
+        if (learner := self._learner) is not None and learner.state.tokens:
+            noise, tokens = self._noise_and_tokens  # a new learner knows them only after it has read the checkpoint
+            self._noise_and_tokens = min(learner.least_noise, noise if tokens else math.inf), learner.state.tokens
+
+    def privacy(self) -> str:
+        self._note_privacy()
+        if not self._options.noise or self._data is None or not (num_sequences := self._data[0].num_local_sequences):
+            return ""
+        inner = self._session.manifest.inner
+        noise, tokens = self._noise_and_tokens
+        found, delta = epsilon(
+            noise=noise,
+            num_steps=tokens // (inner.step_sequences * inner.sequence_tokens),
+            step_sequences=inner.step_sequences,
+            num_sequences=num_sequences,
+        )
+        if math.isinf(found):
+            return "Your text is not protected, because part of the training was without --noise."
+        return f"Your text is protected with ε = {found:.2f} and δ = {delta:.1g} per sequence (docs/privacy.md)."

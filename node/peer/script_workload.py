@@ -1,0 +1,41 @@
+"""A peer whose model is trained by a user's script."""
+
+from node.peer.workload import Workload
+from node.rounds.learner import Learner
+from node.script.channel import ScriptChannel
+from node.script.custom_weights import fetch_custom_weights, initial_weights
+from node.script.script_learner import ScriptLearner
+from node.swarm.session import Session
+from protocol.errors import UserError
+
+
+class ScriptWorkload(Workload):
+    """The custom model of the run's manifest.
+
+    Raises:
+        UserError: the run has no custom model.
+    """
+
+    def __init__(self, session: Session, channel: ScriptChannel) -> None:
+        if session.manifest.custom is None:
+            raise UserError(
+                f"{session.manifest.name} trains a language model of llm-node; take part with `llm-node join`"
+            )
+        self._session = session
+        self._channel = channel
+        self._learner: ScriptLearner | None = None
+
+    async def new_learner(self) -> Learner:
+        session = self._session
+        await fetch_custom_weights(session.manifest, session.service)
+        flat = await session.compute.run(initial_weights, session.manifest, session.service.store)
+        self._learner = await session.compute.run(ScriptLearner, session.manifest, flat, self._channel)
+        return self._learner
+
+    async def release(self) -> None:
+        self._learner = None
+
+    async def finish(self) -> None:
+        if self._learner is None:
+            raise UserError("the run has ended while this peer was paused; ask its organiser for the final model")
+        await self._session.compute.run(self._learner.finish)

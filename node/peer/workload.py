@@ -1,0 +1,46 @@
+"""What a peer trains in a run. It lasts as long as the peer, and makes a new learner after each pause or move."""
+
+from abc import ABC, abstractmethod
+
+from node.limits.monitor import Pause
+from node.rounds.learner import Learner
+from node.swarm.service import Watcher
+from protocol.errors import OutOfMemoryError
+
+
+class Workload(ABC):
+    """Our decoder (decoder_workload.py), or the model of a user's script (script_workload.py)."""
+
+    async def pause(self) -> Pause | None:
+        """Why no learner can be made now; None if one can. Called only while there is none."""
+        return None
+
+    async def prepare(self) -> None:  # noqa: B027
+        """Get what all learners need, such as the data. A pause cancels this, and it is then called again."""
+
+    @abstractmethod
+    async def new_learner(self) -> Learner:
+        """A learner with the run's initial weights.
+
+        Raises:
+            UserError: the owner must fix something.
+            TransportError: no other peer provides these weights.
+        """
+
+    def watchers(self) -> list[Watcher]:
+        """Functions to run after every heartbeat, while the newest learner trains."""
+        return []
+
+    async def release(self) -> None:  # noqa: B027
+        """Forget the newest learner, so that its memory is free."""
+
+    async def finish(self) -> None:  # noqa: B027
+        """The run has ended, or the owner's number of rounds is done. Not called if the peer is stopped before."""
+
+    def count_memory_failure(self, cause: str) -> None:
+        """Memory has run out. Plan with less, or raise OutOfMemoryError to end the peer."""
+        raise OutOfMemoryError(f"{cause}; close other programs, or use a machine with more memory")
+
+    def privacy(self) -> str:
+        """A sentence on how well the owner's data is protected; empty if that does not apply."""
+        return ""

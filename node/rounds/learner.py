@@ -1,0 +1,151 @@
+"""The seam between the swarm, which knows a vector of weights θ, and a learner, which knows a model.
+
+    the swarm                               a learner
+    rounds, partners, averaging,    ◄──►    our decoder on one device, on a cluster, or as one stage of a pipeline;
+    snapshots, checkpoints                  the loop of a user's script; the simulator's toy
+
+The swarm asks a learner to take steps. Between two steps it changes a slice of θ, replaces all of θ, or asks for the loss
+of other weights. Plain methods run on the compute thread, and coroutines on the event loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from torch import Tensor
+
+from averaging.flat_parameters import FlatWeights
+from node.events.event import NodeEvent
+from node.events.rounds import RoundsStarted
+from node.rounds.training_state import TrainingState
+from node.swarm.session import Session
+from protocol.errors import UserError
+from protocol.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepStats:
+    """The result of one inner step: its mean loss (NaN if there is none), and its number of tokens or other samples."""
+
+    loss: float
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class HeldoutLoss:
+    """The held-out loss, and that of each source of the data if there are several."""
+
+    mean: float
+    sources: dict[str, float] | None = None
+
+
+class Rebuilder(Protocol):
+    """Restores a pipeline stage that has lost all its peers (see node/pipeline/rebuild.py)."""
+
+    def swarm_round(self) -> int: ...
+
+    async def rebuild(self, *, newer_than: int | None, has_checkpoint: bool) -> bool: ...
+
+
+class Learner(ABC):
+    """Trains a model whose shared weights are `flat`. Only `step` and `evaluate` must be defined.
+
+    Args:
+        keeps_ema: see `TrainingState`.
+    """
+
+    session: Session
+    """Set by `connect`. The plain methods work without it."""
+    serves_others = False
+    """Whether other peers wait for this learner's steps. Then it goes on until `finish_step`, even if a pause is due."""
+    heldout_tokens = 0
+    """The size of the held-out set, from which the time of the first measurement is estimated; 0 if it is unknown."""
+
+    def __init__(self, manifest: Manifest, flat: FlatWeights, *, keeps_ema: bool = False) -> None:
+        self.manifest = manifest
+        self.flat = flat
+        self.state = TrainingState(self, keeps_ema=keeps_ema)
+
+    # ---- training
+
+    async def connect(self, session: Session) -> Rebuilder | None:
+        """Called first, before the weights are loaded. A stage returns what can restore it."""
+        self.session = session
+        return None
+
+    @contextlib.asynccontextmanager
+    async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
+        """The steps are taken inside this block. After it, the weights must not change any more.
+
+        Args:
+            data: the entry "data" of `state_dict` in this peer's last checkpoint, even if the weights come from elsewhere.
+        """
+        yield
+
+    def started(self) -> NodeEvent:
+        """The event that tells the owner how this learner trains."""
+        return RoundsStarted(round=self.state.round)
+
+    @abstractmethod
+    async def step(self, lr_share: float) -> tuple[StepStats, float]:
+        """Take one inner step and call `state.count_step`; returns its statistics and the seconds that it took.
+
+        Without data, this may never return. If it is cancelled, the weights must be those before or after the step.
+
+        Args:
+            lr_share: the learning rate as a share of its peak (node/rounds/schedule.py).
+        """
+
+    async def finish_step(self) -> None:  # noqa: B027  # see `serves_others`
+        """Wait until no other peer waits for the step in progress."""
+
+    # ---- the weights
+
+    def read_weights(self, span: slice) -> None:  # noqa: B027  # most models are views of θ
+        """Bring θ[span] up to date, if θ is only a copy of the model's weights."""
+
+    @contextlib.contextmanager
+    def changing(self, span: slice) -> Iterator[None]:
+        """θ[span] is read and changed inside the block. The model must have that change afterwards."""
+        yield
+
+    def restart(self) -> None:  # noqa: B027
+        """All of θ has been replaced. Give it to the model, and forget the optimizer's state and the step in progress."""
+
+    # ---- the loss
+
+    @abstractmethod
+    def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
+        """The held-out loss of these weights, or of the current ones; None if this learner has no loss."""
+
+    def sample_loss(self, span: slice, values: Tensor) -> float | None:
+        """A quick loss with other values for θ[span], for the loss check of a partner; None if there is none."""
+        return None
+
+    async def heldout_loss(self) -> HeldoutLoss | None:
+        """The loss that this peer reports after a round; None if it does not measure it now."""
+        try:
+            loss = await self.session.compute.run(self.evaluate, self.flat.views(self.state.result))
+        except UserError:  # another program has taken the memory
+            return None
+        return None if loss is None else HeldoutLoss(loss)
+
+    # ---- checkpoints
+
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """What a checkpoint needs besides the `TrainingState`: tensors, and values that JSON can represent."""
+        return {}, {}
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None:  # noqa: B027
+        """Restore the tensors of `state_dict`, after `restart`."""
+
+    def continue_from(self, meta: Mapping[str, Any]) -> None:  # noqa: B027
+        """Take over the values of an earlier session's `state_dict`, even if its weights are not used.
+
+        Raises:
+            UserError: this session must not continue that one.
+        """

@@ -1,0 +1,261 @@
+"""Trains in rounds of a fixed length, and averages one slice of the weights with other peers after each round.
+
+    train in round r ──► pack ──► train in round r + 1 ─────────────────────────► pack ──► …
+                           └─ exchange the slice with partners ─► average between two steps
+
+The exchange runs in the background while training continues. If it is not finished after a few rounds, or when its
+slice has its next turn, it is given up, and the peer keeps its own weights. A step that is in progress at the end of a round
+continues in the next one. So peers whose steps take longer than a round also exchange on time.
+"""
+
+import asyncio
+import math
+import sys
+from collections.abc import Awaitable, Callable
+
+from averaging.clock import SUSPENDED_S
+from averaging.link_capacity import TIME_SHARE
+from averaging.slice import Update
+from averaging.transfer import ExchangeResult
+from node.events.network import ConnectionSlow
+from node.events.rounds import ExchangeEnded, LossMeasured, StepDone, TrainingDiverged
+from node.rounds.learner import Learner, StepStats
+from node.rounds.partners import Partners
+from node.rounds.schedule import Schedule
+from node.swarm.session import Session
+from protocol.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
+
+EVALUATION_SHARE = 0.02
+"""Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
+or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
+FIRST_EVALUATION_SHARE = 0.5
+"""The first measurement may take this share of a period, because all later ones are compared with it."""
+
+
+class RoundLoop:
+    """Trains, and averages the weights after each round. Enter `partners.averager` as a context manager before `run`.
+
+    Args:
+        session: the objects that all parts of the peer use.
+        view: the peers that train the same model or stage.
+        after_round: called with the round's number after each exchange, to save checkpoints and publish snapshots.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        *,
+        learner: Learner,
+        view: SwarmView,
+        after_round: Callable[[int], Awaitable[None]],
+    ) -> None:
+        self._session = session
+        self._learner = learner
+        self._state = learner.state
+        self._schedule = Schedule(session)
+        self._view = view
+        self._after_round = after_round
+        self.partners = Partners(session, learner.state)
+        self._step: asyncio.Task[tuple[StepStats, float]] | None = None
+        """The step in progress."""
+        self._evaluation_s = 0.0
+        """How long the last measurement of the held-out loss took."""
+        self._takes_steps = True
+        self._exchanges = True
+        self._averaging: dict[int, asyncio.Task[None]] = {}
+        """By round, the tasks that exchange a slice and then call `after_round`."""
+        self._unapplied: set[asyncio.Event] = set()
+        """One for each exchange in progress. It is set when the partners' updates are applied."""
+        self._has_warned = False
+
+    async def run(self, *, max_rounds: int = 0) -> None:
+        """Train until the run ends or `max_rounds` rounds are done.
+
+        If this is cancelled, the training state is still valid, because no change to it is interrupted. The step in
+        progress is dropped.
+
+        Args:
+            max_rounds: end after this many rounds; 0 for no limit.
+        """
+        session = self._session
+        state = self._state
+        clock = self._session.clock
+        self._start_clock(state.round)
+        present = min(int(clock.position), session.total_rounds or sys.maxsize)
+        if state.round < present:  # the others have gone on since this peer's checkpoint
+            state.round = present
+        self._update_progress()
+        async with asyncio.TaskGroup() as tasks:
+            await session.service.beat()  # from now on, other peers can choose this one as a partner
+            while not self._is_over(max_rounds):
+                await self._train_until_round_ends(tasks)
+                await self._wait_for_old_exchanges()
+                update = await self._close_round()
+                self._averaging[update.round] = tasks.create_task(self._average(update, [*self._averaging.values()]))
+            if self._step is not None:
+                self._step.cancel()
+
+    async def wind_down(self) -> None:
+        """Finish the work for which other peers wait, and begin no more. Then cancelling `run` costs no partner a round."""
+        if not self._learner.serves_others:  # the owner gets the machine back at once, however long an exchange takes
+            self._takes_steps = False
+            if self._step is not None:
+                self._step.cancel()
+        self._exchanges = False
+        for applied in list(self._unapplied):
+            await applied.wait()
+        await self._learner.finish_step()
+
+    async def _wait_for_old_exchanges(self) -> None:
+        """Wait for the exchanges whose time is over with this round, and for their `after_round`."""
+        ending = self._next_round() - 1
+        for round in list(self._averaging):
+            if not 0 < ending - round < self._session.manifest.exchange_rounds:
+                await self._averaging.pop(round)
+        # Python 3.11 can lose a cancellation if a task group in an exchange fails at the same moment.
+        if (this := asyncio.current_task()) is not None and this.cancelling():
+            raise asyncio.CancelledError
+
+    def _start_clock(self, round: int) -> None:
+        """Take over the time of the other trainers. If they have all left, go on after the newest approved checkpoint. So a
+        peer that was away at the end of a run does not train the rest alone."""
+        session = self._session
+        round = max(round, 0 if session.control.approved is None else session.control.approved.round)
+        is_online = bool(session.service.directory.peers)
+        session.clock.start(round, self._view.trainers | session.leader_record, is_online=is_online)
+
+    def _is_over(self, max_rounds: int) -> bool:
+        total = self._session.total_rounds
+        has_done_enough = bool(max_rounds) and self._session.progress.rounds_done >= max_rounds
+        return has_done_enough or (bool(total) and self._state.round >= total)
+
+    async def _train_until_round_ends(self, tasks: asyncio.TaskGroup) -> None:
+        """Take steps until the round ends. A step that is not finished by then continues in the next round."""
+        state = self._state
+        clock = self._session.clock
+        progress = self._session.progress
+        while True:
+            # If the swarm is rounds behind, because other peers have started the run again, go back to their round.
+            clock.follow(self._view.trainers | self._session.leader_record)
+            self._session.announcement.run_started_at_s = clock.started_at_s
+            state.round = min(state.round, int(clock.position) + 1)
+            if (left_s := clock.left_s(state.round)) <= 0.0:
+                return
+            if not self._takes_steps:
+                await asyncio.sleep(left_s)
+                continue
+            if self._step is None:
+                self._step = tasks.create_task(self._learner.step(self._schedule.begin_step()))
+            await asyncio.wait((self._step,), timeout=left_s)
+            if not self._step.done() or self._step.cancelled():
+                continue
+            stats, seconds = self._step.result()
+            self._step = None
+            if stats.tokens:
+                self._schedule.count_step()
+            now_s = asyncio.get_running_loop().time()
+            progress.count_step(loss=stats.loss, tokens=stats.tokens, seconds=seconds, now_s=now_s)
+            loss = round(stats.loss, 4) if math.isfinite(stats.loss) else None
+            self._session.events.emit(StepDone(round=state.round, step=progress.step, loss=loss))
+            if progress.first_val_loss is None and state.steps_in_round == 1:
+                await self._evaluate(state.round)
+
+    def _next_round(self) -> int:
+        """The round that begins now. A slow peer skips rounds that the others have finished meanwhile."""
+        session = self._session
+        return min(max(int(session.clock.position), self._state.round + 1), session.total_rounds or sys.maxsize)
+
+    async def _close_round(self) -> Update:
+        """Pack a slice and begin the next round."""
+        session = self._session
+        state = self._state
+        if session.clock.left_s(state.round) < -SUSPENDED_S:
+            # Other peers may have been suspended too. Wait until all records from before have expired, so that no peer
+            # takes over an old start time.
+            session.announcement.run_started_at_s = None
+            await asyncio.sleep(GONE_AFTER_S)
+            await self._view.refresh()
+            self._start_clock(state.round + 1)
+        num_divergences = state.num_divergences
+        update = await session.compute.run(state.end_round, self._next_round())
+        if state.num_divergences > num_divergences:
+            session.events.emit(TrainingDiverged(round=update.round))
+        session.progress.rounds_done += 1
+        self._update_progress()
+        return update
+
+    async def _average(self, update: Update, earlier: list[asyncio.Task[None]]) -> None:
+        """Exchange the packed slice with partners, and average it. When the `earlier` rounds are done too, measure the
+        held-out loss and call `after_round`."""
+        session = self._session
+        self._unapplied.add(applied := asyncio.Event())
+        try:
+            results = await self._exchange(update) if self._exchanges else []
+            notes = await self.partners.average(update, results, round=update.round)
+        finally:
+            self._unapplied.remove(applied)
+            applied.set()
+        for note in notes:
+            session.progress.count_exchange(note)
+            session.events.emit(ExchangeEnded.of(note, session.service.directory.all_records))
+        self._warn_of_slow_link(update)
+        if earlier:
+            await asyncio.wait(earlier)
+        await self._evaluate(update.round + 1)
+        await self._after_round(update.round)
+
+    def _warn_of_slow_link(self, update: Update) -> None:
+        manifest, is_too_slow = self._session.manifest, self.partners.averager.capacity.is_too_slow
+        if is_too_slow and not self._has_warned:
+            bytes_per_s = update.payload.nbytes / (TIME_SHARE * manifest.exchange_rounds * manifest.sync.round_s)
+            self._session.events.emit(ConnectionSlow(mbit_per_s=round_to(8e-6 * bytes_per_s, 2)))
+        self._has_warned = is_too_slow
+
+    async def _exchange(self, update: Update) -> list[ExchangeResult]:
+        if self._session.manifest.sync.partners == 0:
+            return []
+        limits = self.partners.limits(update.round)
+        own = self._session.identity.peer_id
+        run = self._session.manifest.run_id
+        await self._view.refresh(extra=bucket_to_visit(run, update.round, own))
+        similar = self._session.service.speed_groups.trainers
+        candidates = {
+            peer: record for peer, record in similar.items() if record.stage == self._session.announcement.stage
+        }
+        candidates |= self._view.trainers
+        return await self.partners.exchange(update, candidates, limits=limits)
+
+    async def _evaluate(self, round: int) -> None:
+        """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
+        after the last round."""
+        loop = asyncio.get_running_loop()
+        manifest = self._session.manifest
+        progress = self._session.progress
+        is_last = 0 < self._session.total_rounds <= round
+        # A forward pass takes about a third of a training step.
+        expected_s = self._evaluation_s or self._learner.heldout_tokens / max(3 * progress.tokens_per_s, 1e-9)
+        num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
+        share = (
+            EVALUATION_SHARE if progress.first_val_loss is not None else FIRST_EVALUATION_SHARE * manifest.num_slices
+        )
+        if expected_s > share * num_rounds * manifest.sync.round_s and not is_last:
+            return
+        started_s = loop.time()
+        loss = await self._learner.heldout_loss()
+        self._evaluation_s = loop.time() - started_s
+        if loss is not None:
+            progress.count_validation(loss.mean, round)
+            self._session.events.emit(LossMeasured(round=round, loss=round_to(loss.mean), sources=loss.sources))
+
+    def _update_progress(self) -> None:
+        progress = self._session.progress
+        clock = self._session.clock
+        progress.round = self._state.round
+        progress.step = self._state.steps_in_round
+        progress.tokens = self._state.tokens
+        self._session.announcement.run_started_at_s = clock.started_at_s
+
+
+def round_to(value: float, digits: int = 4) -> float:
+    """Round `value` to this many decimal places. In this module, variables named `round` hide the built-in function."""
+    return float(f"{value:.{digits}f}")

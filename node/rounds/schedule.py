@@ -1,0 +1,43 @@
+"""Finds a peer's place in the learning-rate schedule (model/lr_schedule.py).
+
+The fall follows the progress of the whole swarm: the used share of the lots, or that of the rounds. The rise follows
+steps, because a round may hold one step or hundreds. The ledger counts the longest chain of steps that trusted peers have
+taken one after another. So a slow or new peer does not warm up alone.
+"""
+
+from model.lr_schedule import falling_share, lr_share
+from node.swarm.session import Session
+
+
+def planned_share_done(session: Session) -> float:
+    """The share of the run's planned length that is done; 0 if it has none."""
+    total_rounds = session.manifest.sync.total_rounds or session.ledger.last_round
+    return max(session.ledger.used_share, session.clock.position / total_rounds if total_rounds else 0.0)
+
+
+class Schedule:
+    """The learning rate of one peer's steps."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._warmup_steps = 0 if session.manifest.custom else session.manifest.inner.warmup_steps
+        self._ledger = session.ledger
+        self._num_steps = 0
+        """The ledger and its count when the step in progress began. A rollback replaces the ledger."""
+
+    def begin_step(self) -> float:
+        """The learning rate of the next step, as a share of the peak."""
+        session = self._session
+        control = session.control
+        position = session.clock.position
+        ledger = self._ledger = session.ledger
+        self._num_steps = ledger.warmup_steps
+        share = lr_share(planned_share_done(session), num_steps=self._num_steps, warmup_steps=self._warmup_steps)
+        if not control.last_round:
+            return share
+        fall_rounds = max(control.last_round - control.fall_from_round, 1)
+        return min(share, falling_share((control.last_round - position) / fall_rounds))
+
+    def count_step(self) -> None:
+        """Note that the step has changed the weights."""
+        self._ledger.warmup_steps = max(self._ledger.warmup_steps, min(self._num_steps + 1, self._warmup_steps))

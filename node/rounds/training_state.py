@@ -1,0 +1,213 @@
+"""What the swarm keeps of a learner's weights: the averaging state, an EMA, and counters.
+
+    step, step, …  ─►  end_round (packs a slice to send)  ─►  step, step, …  ─►  apply
+
+All methods run on the compute thread, between two steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from averaging.replica import Replica
+from averaging.slice import Outcome, RemoteUpdate, Update
+from model.formats.weights import decode_weights, encode_weights
+
+if TYPE_CHECKING:
+    from node.rounds.learner import Learner
+
+EMA_SHARE, MAX_EMA_PERIODS = 1 / 8, 16
+"""The EMA covers about the last eighth of all rounds so far, but never more than 16 periods."""
+ALL_WEIGHTS = slice(None)
+
+
+class TrainingState:
+    """The state of one learner.
+
+    Args:
+        keeps_ema: whether to keep an EMA of the weights, for users and new peers. In a run without end the learning
+            rate never falls, so the weights of a single round are noisy, and their EMA has a much lower loss.
+    """
+
+    def __init__(self, learner: Learner, *, keeps_ema: bool) -> None:
+        self._learner = learner
+        self.flat = flat = learner.flat
+        self.replica = Replica(
+            flat.theta,
+            num_slices=learner.manifest.num_slices,
+            num_buffer_values=flat.num_buffer_values,
+            loss=learner.sample_loss,
+        )
+        self.num_rollbacks = 0
+        """`Control.num_rollbacks` when the weights were loaded."""
+        self.round = 0
+        self.steps_in_round = 0
+        self.tokens = 0
+        self.num_divergences = 0
+        """Number of rounds whose training was discarded, because the weights were not finite."""
+        self.is_shared = False
+        """Whether these weights contain training of other peers, from this session or an earlier one."""
+        self._ema = self.replica.base.clone() if keeps_ema else None
+
+    @property
+    def result(self) -> Tensor:
+        """The weights that users and new peers get, fp32 [P] in main memory."""
+        return self.replica.base if self._ema is None else self._ema
+
+    def end_training(self) -> None:
+        """Add the training since each slice's last turn to `base`. Call this when the last exchange is over."""
+        self._learner.read_weights(ALL_WEIGHTS)
+        if math.isfinite(float(torch.linalg.vector_norm(self.flat.theta))):
+            self.replica.base.copy_(self.flat.theta)
+        else:
+            self._undo_training()
+
+    def keep_better_result(self) -> float | None:
+        """Keep only the EMA or only the current weights, whichever has the lower held-out loss, and return that loss.
+
+        The current weights are better if the learning rate has fallen for long enough. Call this after `end_training`.
+        """
+        loss = self._learner.evaluate()
+        if self._ema is not None and loss is not None:
+            ema = self.flat.views(self._ema)
+            if (ema_loss := self._learner.evaluate(ema)) is not None and ema_loss < loss:
+                self.adopt(ema, self.round)
+                loss = ema_loss
+        self._ema = None
+        return loss
+
+    def result_loss(self) -> float | None:
+        """The held-out loss of `result`."""
+        return self._learner.evaluate(self.flat.views(self.result))
+
+    def count_step(self, tokens: int) -> None:
+        """Note that an inner step on this many tokens has changed the weights."""
+        self.steps_in_round += 1
+        self.replica.count_tokens(tokens)
+        self.tokens += tokens
+
+    def end_round(self, next_round: int) -> Update:
+        """End the round: take the outer momentum step of a slice, and pack it. The next step belongs to `next_round`.
+
+        The update gets the number `next_round - 1`. After missed rounds, this is the round for which the other peers
+        exchange now. If the slice is not finite, the training since the last exchanges is discarded, and the weights from
+        before it are packed.
+        """
+        round = next_round - 1
+        try:
+            update = self._pack(round)
+        except FloatingPointError:
+            self._undo_training()
+            update = self._pack(round)
+        self.round = next_round
+        self.steps_in_round = 0
+        return update
+
+    def _pack(self, round: int) -> Update:
+        with self._learner.changing(self.replica.span_of(round)):
+            return self.replica.end_round(round)
+
+    def _undo_training(self) -> None:
+        self.num_divergences += 1
+        self.replica.undo_training()
+        self._learner.restart()
+
+    def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
+        """Average the slice of our update with those of the partners, if there are any."""
+        replica, span = self.replica, self.replica.span_of(own.round)
+        with self._learner.changing(span) if partners else contextlib.nullcontext():
+            outcome = replica.slice_of(own.round).apply(own, partners)
+        self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
+        if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
+            num_periods = min(max(EMA_SHARE * self.round / len(replica.slices), 1.0), MAX_EMA_PERIODS)
+            self._ema[span].lerp_(replica.base[span], 1.0 / num_periods)
+        return outcome
+
+    def secret_seed(self, span: slice) -> int:
+        """A seed for the data of a loss check: a hash of our exact weights. Partners receive those only rounded."""
+        return int.from_bytes(hashlib.sha256(self.replica.base[span][:1024].numpy().tobytes()).digest(), "big")
+
+    def snapshot(self) -> bytes:
+        """`result` as a safetensors file, from which new peers start."""
+        return encode_weights(self.flat.views(self.result))
+
+    def read_snapshot(self, data: bytes) -> dict[str, Tensor]:
+        """Decode a snapshot of this run's model.
+
+        Raises:
+            CheckpointError: names, shapes or types do not fit the model, or values are not finite.
+        """
+        return decode_weights(data, self.flat.shapes)
+
+    def distance(self, weights: Mapping[str, Tensor]) -> float:
+        """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""
+        own = self.flat.views(self.replica.base)
+        squares = sum(float((weights[name] - view).square().sum()) for name, view in own.items())
+        return math.sqrt(squares) / max(float(torch.linalg.vector_norm(self.replica.base)), 1e-30)
+
+    def is_near(self, weights: Mapping[str, Tensor]) -> bool:
+        """Whether `weights` are as near to our own as those of a usual partner."""
+        norm = float(torch.linalg.vector_norm(self.replica.base))
+        return self.distance(weights) * norm <= self.replica.usual_distance
+
+    def adopt(self, weights: Mapping[str, Tensor], round: int) -> None:
+        """Continue from another peer's weights in `round`. The optimizer state is reset, and the training of the current
+        round is discarded."""
+        for name, view in self.flat.views(self.replica.base).items():
+            view.copy_(weights[name])
+        self.replica.start_from(self.replica.base)
+        if self._ema is not None:
+            self._ema.copy_(self.replica.base)
+        self._learner.restart()
+        self.round = round
+
+    def checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Everything needed to continue later: tensors, and a JSON-compatible dict with the other values."""
+        self._learner.read_weights(ALL_WEIGHTS)
+        averaging, histories = self.replica.state_dict()
+        tensors = {f"replica.{key}": value for key, value in averaging.items()}
+        tensors["theta"] = self.flat.theta
+        if self._ema is not None:
+            tensors["mean"] = self._ema
+        learner_tensors, learner_meta = self._learner.state_dict()
+        meta = {
+            "round": self.round,
+            "steps_in_round": self.steps_in_round,
+            "tokens": self.tokens,
+            "is_shared": self.is_shared,
+            "replica": histories,
+            "num_rollbacks": self.num_rollbacks,
+        }
+        return tensors | learner_tensors, meta | learner_meta
+
+    def count_earlier(self, meta: Mapping[str, Any]) -> None:
+        """Continue the count of tokens of an earlier session. See `Learner.continue_from`."""
+        self._learner.continue_from(meta)
+        self.tokens = max(self.tokens, int(meta["tokens"]))
+
+    def restore(self, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
+        """Load a state that `checkpoint` returned.
+
+        Raises:
+            KeyError, ValueError, RuntimeError: the checkpoint belongs to another model.
+        """
+        averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}
+        self.replica.load_state_dict(averaging, meta["replica"])
+        self.flat.theta.copy_(tensors["theta"])
+        if not self.flat.theta.sum().isfinite():  # a script that raises on NaN would never reach the end of a round
+            self.replica.undo_training()
+        self._learner.restart()
+        if self._ema is not None:
+            self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
+        self._learner.load_state_dict(tensors)
+        self.count_earlier(meta)
+        self.round = int(meta["round"])
+        self.steps_in_round = int(meta["steps_in_round"])
+        self.is_shared = bool(meta["is_shared"])

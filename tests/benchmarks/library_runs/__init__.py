@@ -1,0 +1,1 @@
+"""The training processes and swarms of tests/benchmarks/library.py."""

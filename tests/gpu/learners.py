@@ -1,0 +1,37 @@
+"""Learners for a device. Only this file knows how their settings are passed."""
+
+import torch
+
+from model.data.shards import decode_tokens
+from model.layers.precision import DTYPES, Precision
+from node.pipeline.stage_learner import StageLearner
+from node.training.device_learner import DeviceLearner
+from node.training.recipe import Recipe
+from node.training.savings import Savings
+from protocol.identity import BlobId
+from protocol.manifest import Manifest
+from tests.node.runs import Run
+
+CPU = torch.device("cpu")
+
+
+def learner_on(device: torch.device, run: Run, *, precision: str = "fp32", saves_memory: bool = False) -> DeviceLearner:
+    signed, store = run
+    manifest = signed.manifest
+    heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
+    return DeviceLearner(
+        manifest, heldout=heldout, store=store, recipe=recipe_for(device, precision, saves_memory=saves_memory)
+    )
+
+
+def stage_learner_on(device: torch.device, manifest: Manifest, *, stage: int, precision: str = "fp32") -> StageLearner:
+    return StageLearner(manifest, stage=stage, recipe=recipe_for(device, precision, saves_memory=False))
+
+
+def recipe_for(device: torch.device, precision: str, *, saves_memory: bool) -> Recipe:
+    """The CPU always computes in fp32, so that it is the reference."""
+    chosen = Precision(torch.bfloat16, int8=True) if precision == "int8" else Precision(DTYPES[precision])
+    if device == CPU:
+        return Recipe()
+    savings = Savings(quantized_state=True, checkpointing=True, small_weights=chosen.dtype == torch.bfloat16)
+    return Recipe(device=device, precision=chosen, savings=savings if saves_memory else Savings())

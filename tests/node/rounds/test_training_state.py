@@ -1,0 +1,151 @@
+"""The training state: checkpoints, snapshots, the EMA, and rounds that diverge."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from model.formats.checkpoint import load_newest, save_checkpoint
+from tests.node.runs import in_slices, tiny_run
+from tests.node.training.learners import batches_of, learner_of, step
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_training_from_a_checkpoint_gives_exactly_the_same_weights(tmp_path: Path, optimizer: str) -> None:
+    signed, store = tiny_run(tmp_path, inner__optimizer=optimizer)
+    first, batches = learner_of(signed.manifest, store), batches_of(signed.manifest, store)
+    for _ in range(5):
+        step(first, batches)
+    first.state.apply(first.state.end_round(1), [])
+    step(first, batches)
+    tensors, meta = first.state.checkpoint()
+    saved = {name: tensor.clone() for name, tensor in tensors.items()}
+
+    second = learner_of(signed.manifest, store)
+    second.state.restore(saved, meta)
+    again = batches_of(signed.manifest, store)
+    again.cursor = batches.cursor
+    for _ in range(2):
+        assert step(first, batches).loss == step(second, again).loss
+    assert torch.equal(first.flat.theta, second.flat.theta)
+    assert (second.state.round, second.state.steps_in_round, second.state.tokens) == (
+        first.state.round,
+        first.state.steps_in_round,
+        first.state.tokens,
+    )
+
+
+def test_users_and_new_peers_get_the_ema_of_the_weights(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path)
+    learner, other = (learner_of(signed.manifest, store, keeps_ema=True) for _ in range(2))
+    for next_round, share in ((8, 1.0), (16, 0.5), (800, 1 / 16)):
+        step(learner, batches_of(signed.manifest, store, seed=next_round))
+        update = learner.state.end_round(next_round)
+        expected = learner.state.result.lerp(learner.state.replica.base, share)
+        learner.state.apply(update, [])
+        assert torch.equal(learner.state.result, expected)
+    other.state.restore(*learner.state.checkpoint())
+    assert torch.equal(other.state.result, learner.state.result)
+    other.state.adopt(learner.state.read_snapshot(learner.state.snapshot()), 801)
+    assert torch.equal(other.state.replica.base, learner.state.result)
+
+
+@pytest.mark.parametrize(("optimizer", "factor"), [("muon", 2.0), ("adamw", 1.0)])
+def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(
+    tmp_path: Path, optimizer: str, factor: float
+) -> None:
+    signed, store = tiny_run(tmp_path, inner__optimizer=optimizer)
+    distances, decays = [], []
+    for size in (1.0, 8.0):
+        learner = learner_of(signed.manifest, store)
+        learner.state.replica.swarm_size.value, start = size, learner.flat.theta.clone()
+        step(learner, batches_of(signed.manifest, store))
+        learner.state.end_round(1)
+        distances.append(float((learner.flat.theta - start).norm()))
+        decays.append([group["weight_decay"] for group in learner.optimizer.param_groups[-2:]])
+    assert distances[1] == pytest.approx(factor * 1.18 * distances[0], rel=0.01)
+    assert decays == [[0.1, 0.0], [pytest.approx(0.1 / (factor * 1.36)), 0.0]]
+
+
+def test_outer_momentum_and_swarm_size_survive_a_restart(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path)
+    learner, restarted = (learner_of(signed.manifest, store) for _ in range(2))
+    learner.state.replica.swarm_size.value = 8.0
+    step(learner, batches_of(signed.manifest, store))
+    learner.state.end_round(1)
+    save_checkpoint(tmp_path / "saved", *learner.state.checkpoint(), generation=1)
+    saved, before = load_newest(tmp_path / "saved"), learner.flat.theta.clone()
+    assert saved is not None
+    restarted.state.restore(saved.tensors, saved.meta)
+    for each in (learner, restarted):
+        each.state.end_round(2)
+    assert torch.equal(restarted.flat.theta, learner.flat.theta)
+    assert not torch.equal(learner.flat.theta, before)
+
+
+def test_adopting_a_snapshot_replaces_the_weights_and_resets_the_optimizer_and_the_round(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path)
+    donor, other = learner_of(signed.manifest, store), learner_of(signed.manifest, store)
+    batches = batches_of(signed.manifest, store)
+    for _ in range(5):
+        step(donor, batches)
+    donor.state.apply(donor.state.end_round(1), [])
+    for _ in range(3):
+        step(other, batches)
+    assert other.optimizer.state
+    other.state.adopt(other.state.read_snapshot(donor.state.snapshot()), 7)
+    assert torch.equal(other.flat.theta, donor.state.replica.base)
+    assert other.state.round == 7
+    assert not other.optimizer.state
+    assert other.state.end_round(8).tokens == 0
+
+
+def test_a_round_that_ends_with_infinite_weights_is_discarded(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path)
+    learner = learner_of(signed.manifest, store)
+    start, batches = learner.flat.theta.clone(), batches_of(signed.manifest, store)
+    step(learner, batches)
+    learner.flat.theta[3] = learner.gradients.vector[3] = float("nan")
+    learner.state.apply(learner.state.end_round(1), [])
+    assert learner.state.num_divergences == 1
+    assert torch.equal(learner.flat.theta, start)
+    assert step(learner, batches).loss > 0
+    assert learner.flat.theta.isfinite().all()
+
+
+def test_a_session_without_training_does_not_count_as_unprotected(tmp_path: Path) -> None:
+    signed, store = tiny_run(tmp_path)
+    learner = learner_of(signed.manifest, store)
+    learner.least_noise = 1.0
+    for tokens, expected in ((0, 1.0), (64, 0.0)):
+        learner.state.count_earlier({"tokens": tokens, "least_noise": 0.0})
+        assert learner.least_noise == expected
+
+
+def test_training_that_diverges_is_undone_in_all_slices(tmp_path: Path) -> None:
+    signed, store = in_slices(tiny_run(tmp_path), 3)
+    learner = learner_of(signed.manifest, store)
+    start = learner.flat.theta.clone()
+    learner.flat.theta.fill_(float("nan"))
+    assert learner.state.end_round(2).tokens == 0
+    assert torch.equal(learner.flat.theta, start)
+
+
+@pytest.mark.parametrize("is_ema_better", [False, True])
+def test_the_result_of_a_run_is_the_better_of_the_ema_and_the_last_weights(tmp_path: Path, is_ema_better: bool) -> None:
+    signed, store = in_slices(tiny_run(tmp_path), 3)
+    learner, batches = learner_of(signed.manifest, store, keeps_ema=True), batches_of(signed.manifest, store)
+    for round in range(1, 7):
+        step(learner, batches)
+        learner.state.apply(learner.state.end_round(round), [])
+    for _ in range(10):
+        step(learner, batches)
+    if is_ema_better:
+        learner.flat.theta.neg_()
+    expected = (learner.state.result if is_ema_better else learner.flat.theta).clone()
+    learner.state.end_training()
+    loss = learner.state.keep_better_result()
+    assert torch.equal(learner.state.result, expected)
+    assert loss == learner.evaluate()
