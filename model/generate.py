@@ -5,15 +5,12 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from model.layers.attention import KeyValueCache
-from model.transformer import Transformer
+from model.language_model import LanguageModel
 from protocol.errors import DataError
-
-_CHUNK_ROWS = 8192
 
 
 def generate(
-    model: Transformer,
+    model: LanguageModel,
     prompt_tokens: Sequence[int],
     *,
     max_tokens: int,
@@ -49,31 +46,24 @@ def generate(
 
 
 def _continue(
-    model: Transformer, text: list[int], max_tokens: int, sampling: tuple[float, float], source: torch.Generator
+    model: LanguageModel, text: list[int], max_tokens: int, sampling: tuple[float, float], source: torch.Generator
 ) -> Iterator[int]:
     context = model.config.max_sequence_tokens
     pending = text[-context:]
-    cache = None
+    read = None
+    num_read = 0
     for _ in range(max_tokens):
-        if cache is not None and cache.num_tokens + len(pending) > context:
+        if read is not None and num_read + len(pending) > context:
             pending = text[-max(1, context // 2) :]
-            cache = None
-        if cache is None:
-            room = min(context, len(pending) + max_tokens)
-            cache = KeyValueCache(model.config, max_tokens=room, device=model.head_weight.device)
-        token = _sample(_next_logits(model, pending, cache), sampling, source)
+            read = None
+        if read is None:
+            read = model.reader(min(context, len(pending) + max_tokens))
+            num_read = 0
+        num_read += len(pending)
+        token = _sample(read(pending), sampling, source)
         text.append(token)
         pending = [token]
         yield token
-
-
-@torch.no_grad()
-def _next_logits(model: Transformer, pending: list[int], cache: KeyValueCache) -> Tensor:
-    weight = model.head_weight
-    hidden = model(model.embed(torch.tensor([pending], device=weight.device)), cache)
-    last = model.model.norm(hidden[0, -1]).float()
-    # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
-    return torch.cat([torch.mv(rows.float(), last) for rows in torch.split(weight, _CHUNK_ROWS)]).cpu()
 
 
 def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generator) -> int:

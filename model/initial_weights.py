@@ -15,7 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from model.transformer import Stage, Transformer, trained_parameters
+from model.language_model import ModelPart
+from model.transformer import Transformer, trained_parameters
 from protocol.manifest import ModelSpec
 
 _STD = 0.02
@@ -23,7 +24,7 @@ _CHUNK_VALUES = 1 << 20  # values drawn at a time; even, since one 64-bit word g
 _RESIDUAL_OUTPUTS = ("o_proj.weight", "down_proj.weight")
 
 
-def initialise(model: Stage, seed: int) -> None:
+def initialise(model: ModelPart, seed: int) -> None:
     """Set all parameters that are trained to the initial weights of a run.
 
     Args:

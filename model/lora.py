@@ -19,7 +19,6 @@ from kernels import int8
 from kernels.int8 import Rounded
 from model.layers.linear import Linear
 from model.layers.precision import product_dtype
-from model.transformer import Transformer
 
 SCALE = 2.0
 """Factor of the adapters' part. `peft` calls it `lora_alpha / r`."""
@@ -94,13 +93,8 @@ class _FrozenProduct(torch.autograd.Function):
         return grads[0] @ ctx.layer.frozen_weight(grads[0].dtype), None
 
 
-def is_adapted(name: str) -> bool:
-    """Whether the parameter of this name gets an adapter."""
-    return name.endswith("_proj.weight")
-
-
 def add_adapters(part: nn.Module, rank: int, *, frozen_bits: int = 16) -> None:
-    """Replace the linear layers of a model, except its head, with `AdaptedLinear`, and stop training all other weights.
+    """Replace each `Linear` of a model with `AdaptedLinear`, and stop training all other weights.
 
     The new matrices are zero until `model.initial_weights.initialise` or a snapshot gives them values.
 
@@ -110,9 +104,14 @@ def add_adapters(part: nn.Module, rank: int, *, frozen_bits: int = 16) -> None:
     """
     part.requires_grad_(requires_grad=False)
     for name, module in list(part.named_modules()):
-        if isinstance(module, nn.Linear) and is_adapted(f"{name}.weight"):
+        if type(module) is Linear:
             parent, _, own_name = name.rpartition(".")
             setattr(part.get_submodule(parent), own_name, AdaptedLinear(module, rank, frozen_bits=frozen_bits))
+
+
+def adapters_of(model: nn.Module) -> dict[str, AdaptedLinear]:
+    """The layers that have adapters, by name."""
+    return {name: module for name, module in model.named_modules() if isinstance(module, AdaptedLinear)}
 
 
 class MergedWeights(Mapping[str, Tensor]):
@@ -121,7 +120,7 @@ class MergedWeights(Mapping[str, Tensor]):
     Each weight is computed when it is read, because a copy of the whole model may not fit into memory.
     """
 
-    def __init__(self, model: Transformer) -> None:
+    def __init__(self, model: nn.Module) -> None:
         self._weights = {name: weight for name, weight in model.named_parameters() if ".lora_" not in name}
         self._model = model
 

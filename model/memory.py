@@ -51,3 +51,13 @@ def attention_bytes(
         mean_keys = (sequence_tokens + min(sequence_tokens, ATTENTION_BLOCK)) // 2
         return value_bytes * spec.num_heads * sequence_tokens * mean_keys
     return 0 if is_fused else 4 * spec.num_heads * sequence_tokens**2
+
+
+def mask_bytes(sequence_tokens: int, *, value_bytes: int) -> int:
+    """Bytes of the attention mask of one sequence, which all layers share (model/layers/attention_mask.py)."""
+    return value_bytes * sequence_tokens**2
+
+
+def repeated_key_bytes(spec: ModelSpec, *, value_bytes: int) -> int:
+    """The further bytes per token that one layer keeps if keys and values are repeated for each query head."""
+    return 2 * value_bytes * (spec.num_heads - spec.num_kv_heads) * spec.head_dim

@@ -1,4 +1,4 @@
-"""The inner optimizers: AdamW, or Muon for the weight matrices of the layers with AdamW for all other parameters.
+"""The inner optimizers: AdamW, or Muon for the matrices of the linear layers with AdamW for all other parameters.
 
 Muon (Jordan et al. 2024) orthogonalises the momentum of each matrix, so that a step is about equally large in all
 directions. Its steps are scaled to the size of AdamW's (arXiv 2502.16982), so both use the same learning rate.
@@ -20,6 +20,7 @@ from torch.optim.adamw import adamw
 
 from kernels.outer_step import write_rounded
 from kernels.threads import in_threads
+from model.layers.linear import Linear
 from model.moments import MEAN, MEAN_SQUARE, MOMENTUM, Moments, moment_bytes, pieces_of
 from model.muon import in_batches, orthogonalised
 from model.transformer import trained_parameters
@@ -174,7 +175,8 @@ def parameter_groups(model: nn.Module, kind: str, *, weight_decay: float) -> lis
         weight_decay: per unit of learning rate.
     """
     trained = trained_parameters(model)
-    by_muon = {name: p for name, p in trained.items() if kind == "muon" and p.ndim == 2 and "layers." in name}
+    of_linear = {p for module in model.modules() if isinstance(module, Linear) for p in module.parameters()}
+    by_muon = {name: p for name, p in trained.items() if kind == "muon" and p.ndim == 2 and p in of_linear}
     others = [p for name, p in trained.items() if name not in by_muon]
     groups: list[Group] = [
         {"params": [p for p in others if p.ndim >= 2], "weight_decay": weight_decay},

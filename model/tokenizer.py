@@ -11,21 +11,24 @@ A run that continues from a published model uses that model's tokenizer. If it h
 text become these tokens, as in `transformers`, because conversations contain markers such as `<|im_start|>`.
 """
 
+import copy
 import math
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, Self
 
 import tokenizers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
 from protocol.errors import DataError
+from protocol.manifest import TokenizerSpec
 
 END_OF_TEXT = "<|endoftext|>"
 PADDING = "<|pad|>"
 """The only other special token of our tokenizers. Only exported models have it."""
-END_TOKENS = END_OF_TEXT, "<|im_end|>", "<|end_of_text|>", "<|eom_id|>", "<|eot_id|>"
-"""Tokens that end a text or an answer. A chat model may have several, and its own name for the end of a text."""
+END_TOKENS = END_OF_TEXT, "<|im_end|>", "<|end_of_text|>", "<|eom_id|>", "<|eot_id|>", "<|call|>", "<|tool_response>"
+"""Tokens that end a text, an answer or a tool call in every model that has them. `<|end|>` is not such a token: it ends an
+answer of Phi, but only the reasoning of gpt-oss. So a run also names its own end tokens (model/data/end_tokens.py)."""
 MAX_TOKENIZER_BYTES = 32 << 20
 QWEN_WORDS = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -87,12 +90,13 @@ class Tokenizer:
     Args:
         data: the bytes of a `tokenizer.json`.
         end_of_text: the token that ends a text.
+        end_of_turn: the token that ends an answer; empty for the same one.
 
     Raises:
         DataError: the file is too long or unreadable, has no end-of-text token, or has gaps in its token ids.
     """
 
-    def __init__(self, data: bytes, *, end_of_text: str = END_OF_TEXT) -> None:
+    def __init__(self, data: bytes, *, end_of_text: str = END_OF_TEXT, end_of_turn: str = "") -> None:
         if len(data) > MAX_TOKENIZER_BYTES:
             raise DataError(f"tokenizer.json has {len(data)} bytes, more than {MAX_TOKENIZER_BYTES}; use a smaller one")
         try:
@@ -100,20 +104,48 @@ class Tokenizer:
         except ValueError:
             raise DataError("tokenizer.json cannot be read; train it again or fetch it again") from None
         ids = self._tokenizer.get_vocab().values()
-        eot_id = self._tokenizer.token_to_id(end_of_text)
-        if eot_id is None or len(ids) != max(ids) + 1:
-            raise DataError(f"tokenizer.json has no {end_of_text} token, or has gaps in its token ids; use another one")
+        if len(ids) != max(ids, default=0) + 1:
+            raise DataError("tokenizer.json has gaps in its token ids; use another one")
         added = self._tokenizer.get_added_tokens_decoder()
         special = {token.content for token in added.values() if token.special}
         self._tokenizer.encode_special_tokens = special <= {END_OF_TEXT, PADDING}  # true of our own tokenizers
         self.vocab_size = len(ids)
-        self.eot_id: int = eot_id
-        self.end_ids = {eot_id, *(number for number, token in added.items() if token.content in END_TOKENS)}
-        """Ids of all tokens that end a text or an answer."""
         self.added_ids = frozenset(added)
         """Ids of the tokens that are no pieces of words, such as the markers of a conversation."""
         self._begin: list[int] = self._tokenizer.encode("").ids
         self._data = data if self._tokenizer.encode_special_tokens else None
+        self._set_ends(end_of_text, end_of_turn)
+
+    @classmethod
+    def of_run(cls, data: bytes, spec: TokenizerSpec) -> Self:
+        """The tokenizer with the end tokens that a manifest names."""
+        return cls(data, end_of_text=spec.end_of_text, end_of_turn=spec.end_of_turn)
+
+    def _set_ends(self, end_of_text: str, end_of_turn: str) -> None:
+        self.end_of_text = end_of_text
+        self.end_of_turn = end_of_turn or end_of_text
+        self.eot_id = self._id(end_of_text)
+        self.end_of_turn_id = self._id(self.end_of_turn)
+        usual = {number for number in self.added_ids if self.name(number) in END_TOKENS}
+        self.end_ids = {self.eot_id, self.end_of_turn_id, *usual}
+        """Ids of all tokens that end a text or an answer."""
+        self.end_tokens = [self.name(number) for number in sorted(self.end_ids)]
+
+    def _id(self, name: str) -> int:
+        number: int | None = self._tokenizer.token_to_id(name)
+        if number is None:
+            raise DataError(f"tokenizer.json has no {name} token; use another one")
+        return number
+
+    def with_ends(self, end_of_text: str, end_of_turn: str) -> Self:
+        """A copy with other end tokens."""
+        other = copy.copy(self)
+        other._set_ends(end_of_text, end_of_turn)
+        return other
+
+    def name(self, token: int) -> str:
+        """How the vocabulary writes a token, such as `<|im_end|>`."""
+        return str(self._tokenizer.id_to_token(token))
 
     @cached_property
     def _for_conversations(self) -> Any:

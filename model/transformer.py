@@ -11,6 +11,8 @@ B sequences, T tokens, V vocabulary, W width.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -18,9 +20,11 @@ from torch.utils.checkpoint import checkpoint
 
 from kernels.compiled import pinned
 from model.compiling import LayerCompiler
+from model.data.batch_format import packed_positions, token_ids
 from model.layers.attention import Attention, KeyValueCache
+from model.layers.attention_mask import AttentionMask, attention_mask
 from model.layers.feed_forward import FeedForward
-from model.layers.loss import head_loss
+from model.layers.loss import head_logits, head_loss
 from model.layers.norm import RMSNorm
 from model.layers.rotary import RotaryTables, rotary_tables
 from protocol.errors import DataError
@@ -41,37 +45,43 @@ class DecoderLayer(nn.Module):
         self.input_layernorm = RMSNorm(config.hidden_size, config.norm_eps)
         self.post_attention_layernorm = RMSNorm(config.hidden_size, config.norm_eps)
 
-    def forward(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
+    def forward(
+        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
+    ) -> Tensor:
         """Transform `hidden` [B, T, W]."""
         if not (self.checkpointing and torch.is_grad_enabled()):
-            return self._compiler.call(DecoderLayer.compute, self, hidden, tables, cache)
+            return self._compiler.call(DecoderLayer.compute, self, hidden, tables, mask, cache)
         # Autocast's cache would keep a 16-bit copy of all weights, and share it with the passes of other threads.
         device = hidden.device.type
         with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
-            return self._compiler.call(DecoderLayer.compute_checkpointed, self, hidden, tables, cache)
+            return self._compiler.call(DecoderLayer.compute_checkpointed, self, hidden, tables, mask, cache)
 
-    def compute(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
+    def compute(
+        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
+    ) -> Tensor:
         """Transform `hidden`, and keep what the backward pass needs."""
-        hidden = hidden + self.self_attn(self.input_layernorm(hidden), tables, cache)
+        hidden = hidden + self.self_attn(self.input_layernorm(hidden), tables, mask, cache)
         out: Tensor = hidden + self.mlp(self.post_attention_layernorm(hidden))
         return out
 
-    def compute_checkpointed(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
+    def compute_checkpointed(
+        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
+    ) -> Tensor:
         """Transform `hidden`, and let the backward pass compute it again. The layer uses no random numbers.
 
         This is compiled as a whole, so both passes use the same code even if compiling fails between them.
         """
         compute = pinned(self.compute)
-        out: Tensor = checkpoint(compute, hidden, tables, cache, use_reentrant=False, preserve_rng_state=False)
+        out: Tensor = checkpoint(compute, hidden, tables, mask, cache, use_reentrant=False, preserve_rng_state=False)
         return out
 
 
 def enable_activation_checkpointing(model: nn.Module) -> bool:
     """Turn on activation checkpointing in all layers, which needs less memory and is slower. Returns False if it is
     already on."""
-    layers = [module for module in model.modules() if isinstance(module, DecoderLayer) and not module.checkpointing]
+    layers = [module for module in model.modules() if not getattr(module, "checkpointing", True)]
     for layer in layers:
-        layer.checkpointing = True
+        vars(layer)["checkpointing"] = True
     return bool(layers)
 
 
@@ -142,27 +152,34 @@ class Stage(nn.Module):
         self.register_buffer("sin", tables.sin, persistent=False)
 
     @property
+    def layers(self) -> list[nn.Module]:
+        """This stage's layers, in their order."""
+        return [*self.model.layers.values()]
+
+    @property
     def head_weight(self) -> Tensor:
         """The matrix [V, W] that turns hidden states into logits. Stage 0 only."""
         return self.model.embed_tokens.weight if self.config.tie_embeddings else self.lm_head.weight
 
     def embed(self, tokens: Tensor) -> Tensor:
-        """Hidden states [B, T, W] of int64 `tokens` [B, T]. Stage 0 only.
-
-        A token may be given as `~id`, which marks it as not trained (model/data/shards.py).
-        """
-        ids = torch.maximum(tokens, ~tokens)
-        hidden: Tensor = self.model.embed_tokens(ids).float()  # frozen weights may have 16 bits
+        """Hidden states [B, T, W] of int64 `tokens` [B, T], which may be marked (model/data/batch_format.py). Stage 0 only."""
+        hidden: Tensor = self.model.embed_tokens(token_ids(tokens)).float()  # frozen weights may have 16 bits
         return hidden
 
-    def forward(self, hidden: Tensor, cache: KeyValueCache | None = None) -> Tensor:
-        """Send hidden states [B, T, W] through this stage's layers. Their positions follow those of the cached tokens."""
+    def forward(self, hidden: Tensor, cache: KeyValueCache | None = None, *, positions: Tensor | None = None) -> Tensor:
+        """Send hidden states [B, T, W] through this stage's layers. They follow the cached tokens.
+
+        Args:
+            positions: `packed_positions` of the tokens, which keep conversations apart. The rotary embedding does not
+                need them, because attention depends only on the distance between two tokens.
+        """
         start = cache.num_tokens if cache is not None else 0
         end = start + hidden.shape[1]
         assert end <= self.cos.shape[0], "more tokens than max_sequence_tokens"
         tables = RotaryTables(self.cos[start:end], self.sin[start:end])
+        mask = attention_mask(hidden, positions=positions, window=self.config.sliding_window, num_cached=start)
         for layer in self.model.layers.values():
-            hidden = layer(hidden, tables, cache)
+            hidden = layer(hidden, tables, mask, cache)
         if cache is not None:
             cache.num_tokens = end
         return hidden
@@ -184,19 +201,38 @@ class Transformer(Stage):
         super().__init__(config, 0, 1)
 
     def logits(self, tokens: Tensor, cache: KeyValueCache | None = None) -> Tensor:
-        """Logits [B, T, V] of int64 `tokens` [B, T], fp32 outside autocast."""
+        """Logits [B, T, V] of int64 `tokens` [B, T] that are not packed, fp32 outside autocast."""
         return F.linear(self.model.norm(self(self.embed(tokens), cache)), self.head_weight.float())
+
+    def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
+        """A function that reads the next tokens of one text, and returns the logits [V] of the token after them. The text
+        may have `max_tokens` tokens."""
+        device = self.head_weight.device
+        cache = KeyValueCache(self.config, max_tokens=max_tokens, device=device)
+
+        @torch.no_grad()
+        def read(tokens: list[int]) -> Tensor:
+            hidden = self(self.embed(torch.tensor([tokens], device=device)), cache)
+            return head_logits(self.model.norm(hidden[0, -1]), self.head_weight)
+
+        return read
+
+    def passes(self, tokens: Tensor) -> list[Tensor]:
+        """The batches that `loss` computes for `tokens`, each in one forward pass."""
+        return [tokens]
 
     def loss(self, tokens: Tensor) -> Tensor:
         """Mean cross entropy, in nats per token, of predicting tokens 1…T from tokens 0…T−1.
 
         Args:
-            tokens: int64 [B, T + 1]. Negative ones are read, but do not count in the loss (see `embed`).
+            tokens: int64 [B, T + 1]. Negative ones do not count in the loss, and packed conversations do not see
+                each other (model/data/batch_format.py).
 
         Returns:
             A scalar that can be differentiated.
         """
-        return self.final_loss(self(self.embed(tokens[:, :-1])), tokens[:, 1:])
+        inputs = tokens[:, :-1]
+        return self.final_loss(self(self.embed(inputs), positions=packed_positions(inputs)), tokens[:, 1:])
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

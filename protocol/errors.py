@@ -41,6 +41,10 @@ class DataError(UserError):
     """Text, tokens, a tokenizer or a setting cannot be used."""
 
 
+class NoGgufError(DataError):
+    """This program cannot write a model as GGUF. The message has only the cause; `export` adds the remedy."""
+
+
 class CheckpointError(UserError):
     """Weights or a checkpoint cannot be read or written, or are damaged."""
 

@@ -24,8 +24,10 @@ from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId, RunId
 from protocol.wire import Hash, PeerIdText
 
-FORMAT: Final = 11
+FORMAT: Final = 12
 MAX_SOURCES = 32
+MAX_SEQUENCE_TOKENS = 131_072
+MAX_WEIGHT_FILES = 257
 MAX_TOTAL_TOKENS = 10**15
 MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
@@ -87,8 +89,10 @@ class ModelSpec(Section):
     """Number of key/value heads; divides num_heads."""
     head_size: int = Field(default=0, ge=0, le=1024)
     """Width of an attention head; 0 for hidden_size / num_heads."""
-    max_sequence_tokens: int = Field(default=2048, ge=16, le=131_072)
+    max_sequence_tokens: int = Field(default=2048, ge=16, le=MAX_SEQUENCE_TOKENS)
     """Longest context, in tokens."""
+    sliding_window: int = Field(default=0, ge=0, le=131_072)
+    """In each layer, a token attends to at most this many tokens, including itself; 0 for no limit. Only for mistral."""
     rope_theta: float = Field(default=10_000.0, gt=1.0, le=1e10)
     """Base of the rotary position embedding."""
     rope_factor: float = Field(default=1.0, ge=1.0, le=1024.0)
@@ -106,6 +110,8 @@ class ModelSpec(Section):
             raise ValueError("the width of an attention head must be even, since rotary embedding rotates pairs")
         if self.num_heads % self.num_kv_heads:
             raise ValueError(f"num_heads {self.num_heads} is not divisible by num_kv_heads {self.num_kv_heads}")
+        if self.sliding_window and self.family != "mistral":
+            raise ValueError(f"sliding_window is only for the family mistral, not for {self.family}")
         return self
 
     @property
@@ -125,6 +131,39 @@ class ModelSpec(Section):
         embeddings = self.vocab_size * self.hidden_size * (1 if self.tie_embeddings else 2)
         return embeddings + self.num_layers * layer + self.hidden_size
 
+    @property
+    def linear_widths(self) -> int:
+        """Sum of the input and output widths of all linear layers but the head."""
+        attention = 4 * self.hidden_size + 2 * self.head_dim * (self.num_heads + self.num_kv_heads)
+        return self.num_layers * (attention + 3 * (self.hidden_size + self.intermediate_size))
+
+
+class TransformersSpec(Section):
+    """A model that the package transformers computes. It replaces [model]; do not edit it."""
+
+    family: str = Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")
+    """The model_type of its text part."""
+    version: str = Field(pattern=r"^[0-9]{1,4}\.[0-9]{1,4}$")
+    """The organiser's version of transformers. Peers need this one or a newer one."""
+    settings: str = Field(max_length=32768)
+    """The configuration of the text part, as JSON. Each peer checks that the sizes below follow from it."""
+    layout: Hash
+    """SHA-256 of the names and shapes of the parameters."""
+    vocab_size: int = Field(ge=258, le=1 << 20)
+    """Number of tokens in the model's vocabulary."""
+    hidden_size: int = Field(ge=1, le=65_536)
+    """Width of the head's input."""
+    num_layers: int = Field(ge=1, le=1024)
+    """Number of decoder layers."""
+    max_sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
+    """Longest context, in tokens."""
+    num_parameters: int = Field(ge=1, le=2 * 10**11)
+    """Number of parameters of the text part."""
+    linear_widths: int = Field(ge=0, le=10**9)
+    """Sum of the input and output widths of the linear layers that can get adapters."""
+    stored_bytes: int = Field(ge=1, le=10**12)
+    """Size of all initial_state.files together."""
+
 
 class TokenizerSpec(Section):
     """The tokenizer that every peer uses."""
@@ -133,6 +172,8 @@ class TokenizerSpec(Section):
     """Merkle root of the `tokenizer.json` file."""
     end_of_text: str = Field(default="<|endoftext|>", min_length=1, max_length=64)
     """Token that ends a text."""
+    end_of_turn: str = Field(default="", max_length=64)
+    """Token that ends an answer; empty if it is the same."""
     chat_template: str = Field(default="", max_length=32768)
     """How the model writes conversations; empty for a model of plain text. Exported models have it too."""
 
@@ -191,7 +232,7 @@ class InnerSpec(Section):
     """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
     """Train only adapters of this rank (LoRA) instead of a published model's own weights; 0 trains all weights."""
-    sequence_tokens: int = Field(ge=16, le=131_072)
+    sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
     """Tokens per training sequence."""
     step_sequences: int = Field(ge=1, le=65_536)
     """Sequences per training step on a slow peer. Not used in a pipeline, where `pipeline.microbatches` sets the size of a
@@ -267,9 +308,9 @@ class InitialStateSpec(Section):
     """Seed of random initial weights."""
     sha256: Hash | None = None
     """SHA-256 of random initial weights (see model/initial_weights.py)."""
-    files: list[Hash] = Field(default=[], max_length=257)
+    files: list[Hash] = Field(default=[], max_length=MAX_WEIGHT_FILES)
     """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
-    Empty for random weights. A custom model has one file."""
+    Empty for random weights. A custom model has one file, and a model in [transformers] has at least three."""
     published: PublishedSpec | None = None
     """Name, precision and other files of the published model. Exports keep them."""
 
@@ -308,7 +349,7 @@ class Manifest(Section):
     the second, these properties raise UserError.
     """
 
-    format: Literal[11] = FORMAT
+    format: Literal[12] = FORMAT
     """Version of this file format."""
     name: Name
     """Name of the run: lower-case letters, digits, - and _, at most 64."""
@@ -317,6 +358,7 @@ class Manifest(Section):
     is_open: bool = False
     """Whether anyone who knows an address of the run can join it, with the rights of a public invitation."""
     optional_model: ModelSpec | None = Field(default=None, alias="model")
+    transformers: TransformersSpec | None = None
     optional_tokenizer: TokenizerSpec | None = Field(default=None, alias="tokenizer")
     optional_data: DataSpec | None = Field(default=None, alias="data")
     optional_inner: InnerSpec | None = Field(default=None, alias="inner")
@@ -326,7 +368,13 @@ class Manifest(Section):
     initial_state: InitialStateSpec
 
     @property
-    def model(self) -> ModelSpec:
+    def model(self) -> ModelSpec | TransformersSpec:
+        return self.transformers or self.decoder
+
+    @property
+    def decoder(self) -> ModelSpec:
+        """The shape of our own decoder. Only for runs without `transformers`, such as those with stages."""
+        assert self.transformers is None
         return self._required(self.optional_model)
 
     @property
@@ -348,6 +396,11 @@ class Manifest(Section):
                 "llm_node.Swarm in the organiser's script, or get the weights with `llm-node export FOLDER`"
             )
         return section
+
+    @property
+    def is_fine_tuning(self) -> bool:
+        """Whether the run continues from given weights. A wrapped model has files even if it starts from scratch."""
+        return bool(self.initial_state.published if self.transformers else self.initial_state.files)
 
     @property
     def unit(self) -> str:
@@ -383,20 +436,14 @@ class Manifest(Section):
         """Number of parameters that are trained and sent: those of the adapters if there are any, else all."""
         if self.custom:
             return self.custom.num_values
-        model = self.model
-        rank = self.inner.lora_rank
-        if not rank:
-            return model.num_parameters
-        widths = 7 * model.hidden_size + 3 * model.intermediate_size  # of the inputs and outputs of the linear layers
-        widths += 2 * model.head_dim * (model.num_heads + model.num_kv_heads)
-        return rank * model.num_layers * widths
+        return self.inner.lora_rank * self.model.linear_widths or self.model.num_parameters
 
     @property
     def num_trained_per_peer(self) -> int:
         """The part of `num_trained` that one peer has. If the model is split, that of the largest stage."""
-        if self.custom:
-            return self.custom.num_values
-        model, num_stages = self.model, self.pipeline.stages
+        if self.pipeline.stages == 1:
+            return self.num_trained
+        model, num_stages = self.decoder, self.pipeline.stages
         num_matrices = 1 if model.tie_embeddings else 2
         outside_layers = 0 if self.inner.lora_rank else (num_matrices * model.vocab_size + 1) * model.hidden_size
         per_layer = (self.num_trained - outside_layers) // model.num_layers
@@ -434,6 +481,11 @@ class Manifest(Section):
             num_fitting = int(OPTIONAL_PARTNERS_SHARE * sync.round_s * sync.uplink_bytes_per_s / self.payload_bytes)
             return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
         return MAX_PARTNERS if sync.partners == "all" else sync.partners
+
+    @property
+    def may_have_conversations(self) -> bool:
+        """Whether the data may contain conversations. They need a chat template."""
+        return bool(self.tokenizer.chat_template)
 
     @property
     def has_end(self) -> bool:
@@ -476,7 +528,9 @@ class Manifest(Section):
     @model_validator(mode="after")
     def _sections_agree(self) -> Self:
         sections = {name: getattr(self, f"optional_{name}") for name in ("model", "tokenizer", "data", "inner")}
-        for name, section in sections.items():
+        if self.transformers and self.optional_model:
+            raise ValueError("[transformers] excludes [model]; remove one")
+        for name, section in (sections | {"model": self.transformers or self.optional_model}).items():
             if (section is None) == (self.custom is None):
                 raise ValueError(f"[{name}] is missing; add it" if section is None else f"[custom] excludes [{name}]")
         if self.custom is None:
@@ -490,9 +544,11 @@ class Manifest(Section):
         return self
 
     def _check_language_model(self) -> None:
-        if len(self.initial_state.files) not in (0, 1 + self.model.num_layers):
+        if self.transformers:
+            self._check_transformers_model(self.transformers)
+        elif len(self.initial_state.files) not in (0, 1 + self.model.num_layers):
             raise ValueError("initial_state.files must have one file for embedding and head, and one per layer")
-        if self.inner.lora_rank and not self.initial_state.files:
+        if self.inner.lora_rank and not self.is_fine_tuning:
             raise ValueError(
                 "inner.lora_rank needs the weights of a published model; name one with --model, without --from-scratch"
             )
@@ -510,6 +566,19 @@ class Manifest(Section):
                 "--data local cannot be used with stages, because other peers could read the text from the activations; "
                 "use one stage, or --lora"
             )
+
+    def _check_transformers_model(self, model: TransformersSpec) -> None:
+        if len(self.initial_state.files) < 3:
+            raise ValueError(
+                "initial_state.files must have the buffers, the parameters and the other parts of the model"
+            )
+        if self.pipeline.stages > 1:
+            raise ValueError(
+                f"transformers computes this {model.family} model, and cannot run its layers on different peers; leave out "
+                "--stages and use --lora, or choose a plain Llama, Mistral, Qwen 2 or Qwen 3 model"
+            )
+        if self.inner.lora_rank and not model.linear_widths:
+            raise ValueError(f"this {model.family} model has no linear layers that can get adapters; leave out --lora")
 
     @classmethod
     def from_toml(cls, text: str) -> Self:

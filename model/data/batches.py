@@ -4,7 +4,7 @@ Training batches are made of windows of the shard. Each window is used once, in 
 windows at other places, and their order changes. The only state is the number of windows used so far, so training resumes
 exactly from a checkpoint. In a shard with conversations, the windows are the fixed sequences of packing.py.
 
-Negative values in a batch are tokens that do not count in the loss (shards.py).
+Negative values in a batch are tokens that do not count in the loss (batch_format.py).
 """
 
 import hashlib

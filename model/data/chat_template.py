@@ -15,9 +15,8 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from model.data.documents import Conversation
 from protocol.errors import DataError
 
 EXTRA_CHARS = 8000
@@ -31,12 +30,7 @@ CPU_RESERVE_S = 20.0
 _JSON_BYTES_PER_CHAR = 12
 """The longest escape, as for an emoji."""
 
-
-class Rendered(NamedTuple):
-    """A conversation as text. `answers` has the range of characters of each answer that is trained and not empty."""
-
-    text: str
-    answers: list[tuple[int, int]]
+Message = Mapping[str, Any]
 
 
 def simple_template(*, begin_of_text: str, end_of_text: str) -> str:
@@ -67,40 +61,41 @@ class ChatTemplate:
         self._source = source
         self._worker: subprocess.Popen[bytes] | None = None
 
-    def render(self, conversation: Conversation) -> Rendered | None:
-        """The text of a conversation and the places of its answers; None if the template refuses it or has an error.
+    def render(
+        self, messages: Sequence[Message], *, tools: object = None, is_prompt: bool = False, is_thinking: bool = False
+    ) -> str | None:
+        """The text of a conversation; None if the template refuses it or has an error.
+
+        Args:
+            is_prompt: end with the text after which the assistant writes its next answer.
+            is_thinking: turn reasoning on, in templates that have a switch for it. Otherwise their default holds.
 
         Raises:
             DataError: the template has exceeded a limit, or its process cannot be started.
         """
-        return self._ask(conversation.messages, tools=conversation.tools, answers=conversation.answers, is_prompt=False)
-
-    def prompt(self, messages: Sequence[Mapping[str, Any]]) -> str | None:
-        """The text after which the assistant writes its next answer. Otherwise like `render`."""
-        rendered = self._ask(messages, tools=None, answers=(), is_prompt=True)
-        return None if rendered is None else rendered.text
-
-    def _ask(
-        self, messages: Sequence[Mapping[str, Any]], *, tools: object, answers: Sequence[int], is_prompt: bool
-    ) -> Rendered | None:
         # Some templates indent the description of each tool.
-        num_chars = len(json.dumps(messages, ensure_ascii=False)) + len(json.dumps(tools, indent=4))
+        num_chars = len(json.dumps(messages, ensure_ascii=False)) + len(json.dumps(tools, indent=4) if tools else "")
         max_chars = num_chars + EXTRA_CHARS + EXTRA_CHARS_PER_MESSAGE * len(messages)
-        num_renderings = 1 + 2 * len(answers)
-        cpu_s = num_renderings * (CPU_S_PER_MESSAGE * len(messages) + CPU_S_PER_CHAR * num_chars)
-        request = {"messages": messages, "tools": tools, "answers": answers, "is_prompt": is_prompt}
-        max_bytes = _JSON_BYTES_PER_CHAR * (max_chars + 4 * len(answers) + 2)
-        line = self._exchange(request | {"cpu_s": cpu_s, "cut_at": max_chars + 1}, max_bytes)
+        variables = {"messages": messages, "tools": tools, "documents": None, "add_generation_prompt": is_prompt}
+        if is_thinking:
+            variables |= {"enable_thinking": True, "thinking": True}
+        cpu_s = CPU_S_PER_MESSAGE * len(messages) + CPU_S_PER_CHAR * num_chars
+        request = {"variables": variables, "cpu_s": cpu_s, "cut_at": max_chars + 1}
+        line = self._exchange(request, _JSON_BYTES_PER_CHAR * (max_chars + 2))
         if not line.endswith(b"\n"):
             is_too_slow = self.close() == -signal.SIGPROF
             raise _error("takes too long" if is_too_slow else "needs too much memory or has crashed")
-        if (reply := json.loads(line)) is None:
+        text: str | None = json.loads(line)
+        if text is None:
             return None
-        text, spans = reply
         if len(text) > max_chars:
             raise _error(f"makes more than {max_chars:,} characters from a conversation of {num_chars:,}")
         # A template can write lone surrogates, which no tokenizer accepts.
-        return Rendered(text.encode(errors="replace").decode(), [(start, end) for start, end in spans])
+        return text.encode(errors="replace").decode()
+
+    def prompt(self, messages: Sequence[Message]) -> str | None:
+        """The text after which the assistant writes its next answer. Otherwise like `render`."""
+        return self.render(messages, is_prompt=True)
 
     def _exchange(self, request: Mapping[str, object], max_bytes: int) -> bytes:
         """Send a request to the process, and return its reply."""

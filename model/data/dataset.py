@@ -1,7 +1,7 @@
 """Divides tokenised documents into a held-out set and training shards.
 
 Documents are taken in the order of their hashes (token_file.py). Some are held out for validation. Duplicates have been
-dropped, so no held-out document is also trained on. Long documents are then cut into pieces, which are shuffled, too.
+dropped, so no held-out document is also trained on. Long texts are then cut into pieces, which are shuffled, too.
 Otherwise a shard might contain only a few books, and a peer would learn their style instead of the language.
 """
 
@@ -61,10 +61,12 @@ def training_documents(file: TokenFile, source: int, heldout: Iterable[Piece]) -
 def add_training_pieces(
     file: TokenFile, source: int, *, heldout: list[Piece], num_tokens: int, piece_tokens: int
 ) -> None:
-    """Choose exactly `num_tokens` tokens of a source for `make_shards`. Its documents are repeated if necessary.
+    """Choose `num_tokens` tokens of a source for `make_shards`. Its documents are repeated if necessary.
+
+    Conversations are taken whole, so the last one may exceed the number.
 
     Args:
-        piece_tokens: longer documents are cut into pieces of this length.
+        piece_tokens: longer texts are cut into pieces of this length.
     """
 
     def pieces() -> Iterator[Piece]:
@@ -75,7 +77,8 @@ def add_training_pieces(
                 if not missing:
                     return
                 digest = hashlib.sha256(document.digest + bytes([epoch])).digest() if epoch else document.digest
-                yield from _cut(document.first(missing)._replace(digest=digest), piece_tokens)
+                piece = document._replace(digest=digest)
+                yield from [piece] if piece.is_conversation else _cut(piece.first(missing), piece_tokens)
                 missing -= min(missing, document.num_tokens)
             if missing == before:
                 return

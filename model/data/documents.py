@@ -3,6 +3,9 @@
 from dataclasses import dataclass
 from typing import Any
 
+REASONING_KEYS = "reasoning_content", "thinking", "reasoning"
+"""Names that datasets and chat templates use for the reasoning of an answer. A `Conversation` uses the first."""
+
 
 @dataclass(frozen=True, slots=True)
 class SourcePlace:

@@ -1,31 +1,40 @@
 """Turns documents into tokens, stored as shards.py describes, and marks which tokens of a conversation are trained.
 
+A conversation becomes one document, even if it has several samples (samples.py), so it is held out or trained as a whole.
+An answer is dropped if it does not fit into a sequence together with its prompt.
+
 The next batch of documents is read while the tokenizer works on all cores, which hides the time for reading.
 """
 
 import hashlib
+import math
 import os
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
-import numpy.typing as npt
 
-from model.data.chat_template import ChatTemplate, Rendered
-from model.data.documents import Conversation, Document
-from model.data.reading.report import ReadReport
+from model.data.chat_template import ChatTemplate
+from model.data.documents import Document, SourcePlace
+from model.data.reading.report import ReadReport, UnusableRecordError
+from model.data.samples import Rendered, Sample, SampleWriter
 from model.data.shards import Tokens, boundary, token_dtype
 from model.tokenizer import Tokenizer
 from protocol.errors import DataError
+
+T = TypeVar("T")
+U = TypeVar("U")
 
 BATCH_CHARS_PER_CORE = 1 << 19
 """Text that is tokenised at once. The tokenizer needs about 100 bytes of memory for each character."""
 _MAX_CORES = 32
 """With more cores, a batch does not grow any further."""
+_MAX_CHARS_PER_TOKEN = 32
+"""Real text has about 4. A prompt with more than this for each token of a sequence is too long without being tokenised."""
 
 
 class Encoded(NamedTuple):
@@ -34,12 +43,21 @@ class Encoded(NamedTuple):
     Attributes:
         digest: SHA-256 of its text.
         num_bytes: size of its text in UTF-8.
+        num_samples: of a conversation. Each has a boundary before and after it.
     """
 
     tokens: Tokens
     digest: bytes
     num_bytes: int
-    is_conversation: bool
+    num_samples: int = 0
+
+    @property
+    def is_conversation(self) -> bool:
+        return self.num_samples > 0
+
+
+_Tokenised = tuple[list[int], list[tuple[int, int]]]
+"""Token ids, and the range of characters of each."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,122 +68,160 @@ class Encoder:
         vocab_size: the model's vocabulary, which may be larger than the tokenizer's.
         chat_template: empty if the run has none. Then conversations are skipped.
         only_answers: whether only the assistant's turns of a conversation are trained, or all its tokens.
+        sequence_tokens: the length of the run's training sequences.
+        untrained: tokens that the model cannot learn to write (end_tokens.py). Answers with them are reported.
     """
 
     tokenizer: Tokenizer
     vocab_size: int
     chat_template: str = ""
     only_answers: bool = True
+    sequence_tokens: float = math.inf
+    untrained: tuple[str, ...] = ()
 
     def encode(self, documents: Iterable[Document], report: ReadReport, *, name: str) -> Generator[Encoded, None, None]:
         """Tokenise documents, in their order.
 
         Args:
-            report: is told about conversations that cannot be used.
+            report: is told about conversations and answers that are dropped or changed.
             name: of the source, for errors.
 
         Raises:
             DataError: no document can be used, or the chat template exceeds a limit.
         """
-        with closing(ChatTemplate(self.chat_template)) as template, ThreadPoolExecutor(1) as thread:
-            running: Future[list[Encoded]] | None = None
-            for batch in _batches(self._texts(documents, template, report, name)):
-                following = thread.submit(self._encode_batch, batch)
-                yield from running.result() if running else ()
-                running = following
-            yield from running.result() if running else ()
+        return self._encode(documents, report, name, BATCH_CHARS_PER_CORE * min(os.cpu_count() or 1, _MAX_CORES))
 
     def check(self, documents: Iterable[Document], report: ReadReport, *, name: str) -> None:
-        """Raise the errors of `encode`, but read only up to the first document that can be used."""
-        with closing(ChatTemplate(self.chat_template)) as template:
-            next(self._texts(documents, template, report, name))
+        """Raise the errors of `encode`, but stop reading soon after the first document that can be used."""
+        with closing(self._encode(documents, report, name, batch_chars=0)) as encoded:
+            next(encoded)
+
+    def _encode(
+        self, documents: Iterable[Document], report: ReadReport, name: str, batch_chars: int
+    ) -> Generator[Encoded, None, None]:
+        is_empty = True
+        with closing(ChatTemplate(self.chat_template)) as template, ThreadPoolExecutor(1) as thread:
+            batches = _batches(self._texts(documents, template, report), batch_chars)
+            for batch, (plain, samples) in _one_ahead((each, thread.submit(self._tokenise, each)) for each in batches):
+                for each in batch:
+                    if isinstance(each, str):
+                        encoded: Encoded | None = self._text(each, next(plain))
+                    else:
+                        encoded = self._conversation(each, samples, report)
+                    if encoded is not None:
+                        is_empty = False
+                        yield encoded
+        if is_empty:
+            raise DataError(f"no token of {name} would be trained: {' | '.join(report.skipped_lines()[:3])}")
 
     def _texts(
-        self, documents: Iterable[Document], template: ChatTemplate, report: ReadReport, name: str
+        self, documents: Iterable[Document], template: ChatTemplate, report: ReadReport
     ) -> Iterator[str | Rendered]:
-        first_problem = ""
-        has_text = False
+        writer = SampleWriter(
+            template,
+            end_tokens=self.tokenizer.end_tokens,
+            end_of_turn=self.tokenizer.end_of_turn,
+            only_answers=self.only_answers,
+            max_chars=_MAX_CHARS_PER_TOKEN * self.sequence_tokens,
+        )
         for document in documents:
             if isinstance(document, str):
-                has_text = True
                 yield document
-                continue
-            rendered = template.render(document) if self.chat_template else None
-            if problem := self._problem(document, rendered):
-                report.skip(problem, document.place, was_read=True)
-                first_problem = first_problem or f"{document.place}: {problem}"
-            elif rendered is not None:
-                has_text = True
-                yield rendered
-        if not has_text:
-            raise DataError(f"no token of {name} would be trained ({first_problem}); correct it, or use other data")
-
-    def _problem(self, conversation: Conversation, rendered: Rendered | None) -> str:
-        """Why a conversation cannot be used; empty if it can."""
-        if not self.chat_template:
-            return "a conversation, but the run is for plain text and has no chat template"
-        if rendered is None:
-            return "the model's chat template refuses the conversation"
-        calls = [call for message in conversation.messages for call in message.get("tool_calls") or ()]
-        if any(_tool_name(each) not in rendered.text for each in [*calls, *(conversation.tools or ())]):
-            return "the model's chat template leaves out tools"
-        if self.only_answers and not rendered.answers:
-            return "no answer of the assistant to train on"
-        return ""
-
-    def _encode_batch(self, batch: list[str | Rendered]) -> list[Encoded]:
-        dtype = token_dtype(self.vocab_size)
-        plain = iter(self.tokenizer.encode_many([each for each in batch if isinstance(each, str)]))
-        texts = [each.text for each in batch if isinstance(each, Rendered)]
-        conversations = iter(self.tokenizer.encode_conversations(texts) if texts else ())
-        encoded = []
-        for each in batch:
-            if isinstance(each, str):
-                data = each.encode()
-                tokens = np.array([*next(plain), self.tokenizer.eot_id], dtype)
+            elif not self.chat_template:
+                reason = 'the run is for plain text and has no chat template; write conversations as {"text": "…"}'
+                report.skip(reason, document.place, was_read=True)
             else:
-                data = each.text.encode()
-                ids, offsets = next(conversations)
-                tokens = np.array([boundary(dtype), *ids, boundary(dtype)], dtype)
-                if self.only_answers:
-                    np.invert(tokens[1:-1], out=tokens[1:-1], where=~self._is_trained(each, ids, offsets))
-            encoded.append(Encoded(tokens, hashlib.sha256(data).digest(), len(data), isinstance(each, Rendered)))
-        return encoded
+                try:
+                    yield writer.write(document)
+                except UnusableRecordError as error:
+                    report.skip(str(error), document.place, was_read=True)
 
-    def _is_trained(self, rendered: Rendered, ids: list[int], offsets: list[tuple[int, int]]) -> npt.NDArray[np.bool_]:
-        """For each token, whether it belongs to an answer or ends one."""
+    def _tokenise(self, batch: list[str | Rendered]) -> tuple[Iterator[list[int]], Iterator[_Tokenised]]:
+        plain = self.tokenizer.encode_many([each for each in batch if isinstance(each, str)])
+        texts = [sample.text for each in batch if isinstance(each, Rendered) for sample in each.samples]
+        return iter(plain), iter(self.tokenizer.encode_conversations(texts) if texts else ())
+
+    def _text(self, text: str, ids: list[int]) -> Encoded:
+        data = text.encode()
+        tokens = np.array([*ids, self.tokenizer.eot_id], token_dtype(self.vocab_size))
+        return Encoded(tokens, hashlib.sha256(data).digest(), len(data))
+
+    def _conversation(self, rendered: Rendered, tokenised: Iterator[_Tokenised], report: ReadReport) -> Encoded | None:
+        """The samples as far as they fit into a sequence; None if no answer does."""
+        place = rendered.conversation.place
+        parts = []
+        data = b""
+        num_dropped = rendered.num_unrendered
+        for sample in rendered.samples:
+            tokens, kept = self._fitted(sample, *next(tokenised))
+            num_dropped += len(sample.spans) - len(kept.spans)
+            if kept.spans:
+                parts.append(tokens)
+                data += kept.text.encode()
+                self._report_untrained(kept, place, report)
+        if not parts:
+            report.skip(self._too_long, place, was_read=True)
+            return None
+        for _ in range(num_dropped):
+            report.omit_answer(self._too_long, place)
+        for reason in rendered.changes:
+            report.change_answer(reason, place)
+        return Encoded(np.concatenate(parts), hashlib.sha256(data).digest(), len(data), len(parts))
+
+    def _fitted(self, sample: Sample, ids: list[int], offsets: list[tuple[int, int]]) -> tuple[Tokens, Sample]:
+        """The stored tokens of a sample up to the last answer that fits into a sequence, and that part of the sample."""
+        max_tokens = self.sequence_tokens + 1  # the last token is only predicted
         is_trained = np.zeros(len(ids), bool)
-        for start, end in rendered.answers:
-            first = bisect_right(offsets, start, key=lambda offset: offset[1])
-            last = bisect_left(offsets, end, key=lambda offset: offset[0]) - 1
-            is_trained[first : self._end_of_turn(ids, last) + 1] = True
-        return is_trained
+        spans = []
+        num_needed = 0
+        for span in sample.spans:
+            end = bisect_left(offsets, span.end, key=lambda offset: offset[0])
+            if end <= max_tokens:
+                is_trained[bisect_right(offsets, span.start, key=lambda offset: offset[1]) : end] = True
+                spans.append(span)
+                num_needed = end
+        text = sample.text
+        if len(ids) > max_tokens:
+            ids = ids[:num_needed]
+            text = text[: spans[-1].end] if spans else ""
+        dtype = token_dtype(self.vocab_size)
+        tokens = np.array([boundary(dtype), *ids, boundary(dtype)], dtype)
+        np.invert(tokens[1:-1], out=tokens[1:-1], where=~is_trained[: len(ids)])
+        return tokens, Sample(text, spans)
 
-    def _end_of_turn(self, ids: list[int], last: int) -> int:
-        """The position of the end token after an answer that ends at `last`, skipping spaces; `last` if there is none."""
-        if last < 0 or ids[last] in self.tokenizer.end_ids:
-            return last
-        for position in range(last + 1, len(ids)):
-            if ids[position] in self.tokenizer.added_ids:
-                return position
-            if self.tokenizer.decode([ids[position]]).strip():
-                break
-        return last
+    @property
+    def _too_long(self) -> str:
+        return (
+            f"prompt and answer are longer than a sequence of {self.sequence_tokens:,} tokens; shorten them, or create the "
+            "run with a higher --set inner.sequence_tokens"
+        )
+
+    def _report_untrained(self, sample: Sample, place: SourcePlace, report: ReadReport) -> None:
+        for start, end in sample.spans if self.only_answers else ():
+            if name := next((name for name in self.untrained if name in sample.text[start:end]), ""):
+                remedy = "leave out --lora, or use the model's instruct version"
+                report.change_answer(
+                    f"adapters cannot teach the model to write its untrained token {name}; {remedy}", place
+                )
 
 
-def _tool_name(tool: Any) -> str:
-    """The name in the description or call of a tool; empty if it has none."""
-    function = tool.get("function", tool) if isinstance(tool, dict) else None
-    return str(function.get("name", "")) if isinstance(function, dict) else ""
+def _one_ahead(started: Iterable[tuple[T, Future[U]]]) -> Iterator[tuple[T, U]]:
+    """Wait for each result only after the next task has been started."""
+    running = None
+    for following in started:
+        if running:
+            yield running[0], running[1].result()
+        running = following
+    if running:
+        yield running[0], running[1].result()
 
 
-def _batches(texts: Iterable[str | Rendered]) -> Iterator[list[str | Rendered]]:
-    max_chars = BATCH_CHARS_PER_CORE * min(os.cpu_count() or 1, _MAX_CORES)
+def _batches(texts: Iterable[str | Rendered], max_chars: int) -> Iterator[list[str | Rendered]]:
     batch = []
     num_chars = 0
     for each in texts:
         batch.append(each)
-        num_chars += len(each if isinstance(each, str) else each.text)
+        num_chars += len(each) if isinstance(each, str) else 1 + sum(len(sample.text) for sample in each.samples)
         if num_chars >= max_chars:
             yield batch
             batch = []

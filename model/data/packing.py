@@ -2,9 +2,9 @@
 
 Plain text can be cut anywhere. A conversation that is cut would teach the model to answer a question that it has not
 seen. So conversations are placed whole, the longest first, each into the fullest sequence that has room for it (best-fit
-decreasing; Ding et al., arXiv 2404.10830). Only a conversation that is longer than a sequence is cut.
+decreasing; Ding et al., arXiv 2404.10830). Only plain text among them is cut; encoding.py has dropped answers that do not fit.
 
-A token can attend to earlier conversations in its sequence, as it can to earlier documents in plain text.
+The first token of each conversation is marked (batch_format.py), so that the model can keep them apart.
 """
 
 from bisect import bisect_left, insort
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from model.data.batch_format import START
 from model.data.shards import Tokens, boundary
 
 _PADDING = ~0
@@ -23,7 +24,7 @@ def has_conversations(tokens: Tokens) -> bool:
 
 
 def pack(tokens: Tokens, length: int) -> Tokens:
-    """Sequences [N, length] that contain each piece of `tokens` once. In each, at least one token is trained."""
+    """Sequences, int32 [N, length], that contain each piece of `tokens` once. In each, at least one token is trained."""
     rows: list[list[Tokens]] = []
     rooms: list[tuple[int, int]] = []  # (free places, number of the row), sorted
     for piece in sorted(_pieces(tokens, length), key=len, reverse=True):
@@ -34,15 +35,16 @@ def pack(tokens: Tokens, length: int) -> Tokens:
         rows[number].append(piece)
         if room > len(piece):
             insort(rooms, (room - len(piece), number))
-    packed = np.full((len(rows), length), _PADDING, tokens.dtype)
+    packed = np.full((len(rows), length), _PADDING, np.int32)
     for number, (row, pieces) in enumerate(zip(packed, rows, strict=True)):
         # A prompt begins at position 0, so short conversations must also be trained there, not only after a long one.
         first = number % len(pieces)
         start = 0
         for piece in pieces[first:] + pieces[:first]:
             row[start : start + len(piece)] = piece
-            row[start] = min(piece[0], ~piece[0])  # it cannot be predicted from the unrelated piece before it
+            row[start] = ~(max(row[start], ~row[start]) + START)
             start += len(piece)
+        row[start : start + 1] = _PADDING - START
     return packed
 
 

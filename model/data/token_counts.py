@@ -12,18 +12,16 @@ class TokenCounts:
     """The counts of one source. Duplicates are counted only in `num_duplicates`.
 
     Attributes:
-        sequence_tokens: the length of the run's training sequences.
         num_trained: tokens that count in the loss.
-        num_cut: conversations that do not fit into one sequence.
+        num_samples: the samples of all conversations (samples.py).
     """
 
-    sequence_tokens: int
     num_tokens: int = 0
     num_trained: int = 0
     num_bytes: int = 0
     num_duplicates: int = 0
     num_conversations: int = 0
-    num_cut: int = 0
+    num_samples: int = 0
 
     def add(self, document: Encoded, *, is_duplicate: bool) -> None:
         """Count a document."""
@@ -35,19 +33,18 @@ class TokenCounts:
         self.num_bytes += document.num_bytes
         if document.is_conversation:
             self.num_conversations += 1
-            self.num_cut += len(document.tokens) - 2 > self.sequence_tokens + 1  # without its two boundaries
+            self.num_samples += document.num_samples
 
     def lines(self) -> list[str]:
         """The counts in words."""
-        share = self.num_trained / max(self.num_tokens - 2 * self.num_conversations, 1)
+        share = self.num_trained / max(self.num_tokens - 2 * self.num_samples, 1)
         percent = f"{100 * share:.0f}" if share >= 0.01 else f"{100 * share:.2g}"
         lines = [
             f"{self.num_tokens:,} tokens, of which {percent} % are trained; duplicates dropped: {self.num_duplicates:,}"
         ]
-        if self.num_cut:
+        if self.num_samples > self.num_conversations:
             lines.append(
-                f"{self.num_cut:,} of {self.num_conversations:,} conversations are longer than inner.sequence_tokens "
-                f"({self.sequence_tokens:,}), so their ends are trained without their beginnings; "
-                "the organiser can raise it with --set"
+                f"{self.num_conversations:,} conversations give {self.num_samples:,} samples, because the chat template "
+                "writes earlier turns differently from the last one"
             )
         return lines

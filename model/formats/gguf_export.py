@@ -2,9 +2,10 @@
 
 The `gguf` package writes the container and quantises. llama.cpp's own converter is not used: it is not installable as a
 package, and it refuses every vocabulary that it has not seen before. One tensor at a time is converted and written.
+gguf_architectures.py lists the kinds of model that can be written.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Literal
@@ -14,31 +15,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from model.formats.gguf_architectures import Settings, gguf_architecture, head_dim, rope_tensors
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.weights import in_dtype
-from model.layers.rotary import stretched
-from protocol.errors import DataError
-from protocol.manifest import Dtype, ModelSpec
+from protocol.errors import NoGgufError
+from protocol.manifest import Dtype
 
 TensorType = Dtype | Literal["q8_0", "q4_0"]
 
 _TYPE_NAMES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16", "q8_0": "Q8_0", "q4_0": "Q4_0"}
-_NAMES = {
-    "embed_tokens": "token_embd",
-    "norm": "output_norm",
-    "lm_head": "output",
-    "input_layernorm": "attn_norm",
-    "q_proj": "attn_q",
-    "k_proj": "attn_k",
-    "v_proj": "attn_v",
-    "o_proj": "attn_output",
-    "q_norm": "attn_q_norm",
-    "k_norm": "attn_k_norm",
-    "post_attention_layernorm": "ffn_norm",
-    "gate_proj": "ffn_gate",
-    "up_proj": "ffn_up",
-    "down_proj": "ffn_down",
-}
+_ALWAYS_FP32 = "position_embd.weight", "ffn_gate_inp.weight"
+"""Small matrices to which the results are sensitive: learnt positions, and the router that chooses the experts."""
+_VALUE_TYPES = {int: gguf.GGUFValueType.UINT32, float: gguf.GGUFValueType.FLOAT32, str: gguf.GGUFValueType.STRING}
 _BLOCK = 32
 """Values of a row that share a scale in q8_0 and q4_0."""
 _ROWS_PER_STEP = 1024
@@ -47,7 +35,7 @@ _ROWS_PER_STEP = 1024
 def write_gguf(
     path: Path,
     *,
-    config: ModelSpec,
+    settings: Settings,
     weights: Mapping[str, Tensor],
     tokenizer: GgufTokenizer,
     precision: TensorType,
@@ -56,85 +44,73 @@ def write_gguf(
     """Write the file.
 
     Args:
-        weights: in fp32, by their names in `transformers`.
+        settings: the configuration of the text model, as `to_dict` of transformers returns it.
+        weights: by their names in `transformers`, without a tied head. Matrices are [outputs, inputs]. Each is read twice.
         precision: of the matrices. Norms and biases stay in fp32.
         texts: further keys, such as `general.name` and `tokenizer.chat_template`. Empty ones are left out.
 
     Raises:
-        DataError: llama.cpp cannot compute this model, or a weight is too large for float16.
+        NoGgufError: the family, a setting or the name of a weight is not known.
+        DataError: a weight is too large for float16.
         OSError: the file cannot be written.
     """
-    architecture = _architecture(config)
-    extra = {"rope_freqs.weight": _rope_factors(config)} if config.rope_factor != 1.0 else {}
-    with closing(gguf.GGUFWriter(path, architecture)) as writer:
+    architecture = gguf_architecture(settings)
+    keys = architecture.keys(settings)
+    with closing(gguf.GGUFWriter(path, architecture.name)) as writer:
         for key, text in texts.items():
             writer.add_string(key, text)
-        _add_shape(writer, config)
+        for key, value in keys.items():
+            writer.add_key_value(f"{architecture.name}.{key}", value, _VALUE_TYPES[type(value)])
         writer.add_file_type(
             gguf.LlamaFileType["ALL_F32" if precision == "float32" else f"MOSTLY_{_TYPE_NAMES[precision]}"]
         )
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         tokenizer.add_to(writer)
-        for name, factors in extra.items():
-            _announce(writer, name, factors.shape, "float32")
-        for name, weight in weights.items():
-            _announce(writer, _gguf_name(name), weight.shape, _precision_of(name, weight.shape, precision))
+        for name, tensor in _tensors(settings, weights):
+            _announce(writer, name, tensor.shape, _precision_of(name, tensor.shape, precision))
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
-        for factors in extra.values():
-            writer.write_tensor_data(factors.numpy())
-        for name, weight in weights.items():
-            if architecture == "llama" and name.endswith(("q_proj.weight", "k_proj.weight")):
-                weight = _with_adjacent_pairs(weight, config.head_dim)
-            writer.write_tensor_data(_encoded(name, weight, _precision_of(name, weight.shape, precision)))
+        for name, tensor in _tensors(settings, weights):
+            writer.write_tensor_data(_encoded(name, tensor, _precision_of(name, tensor.shape, precision)))
 
 
-def _architecture(config: ModelSpec) -> str:
-    if config.family in ("llama", "mistral"):
-        return "llama"
-    if config.rope_factor != 1.0:
-        raise DataError(f"llama.cpp has no rope_factor for {config.family}; export with --format huggingface")
-    if config.family == "qwen2" and config.head_dim * config.num_heads != config.hidden_size:
-        raise DataError("llama.cpp has no separate head_size for qwen2; export with --format huggingface")
-    return config.family
+def _tensors(settings: Settings, weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+    """The tensors of the file in fp32, with llama.cpp's names and in its layout."""
+    architecture = gguf_architecture(settings)
+    kind = next(kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name)
+    names = gguf.get_tensor_name_map(kind, int(architecture.keys(settings)["block_count"]))
+    yield from rope_tensors(settings).items()
+    for source, weight in _with_split_experts(weights):
+        name = names.get_name(source, try_suffixes=(".weight", ".bias"))
+        if name is None:
+            raise NoGgufError(f"GGUF has no name for the weight {source}")
+        weight = weight.detach().to("cpu", torch.float32)
+        if architecture.rotates_neighbours and name.endswith(("attn_q.weight", "attn_k.weight")):
+            weight = _with_adjacent_pairs(weight, head_dim(settings))
+        if name.endswith("norm.weight"):
+            weight = weight + architecture.norm_offset
+        yield name, weight
 
 
-def _add_shape(writer: gguf.GGUFWriter, config: ModelSpec) -> None:
-    writer.add_vocab_size(config.vocab_size)
-    writer.add_context_length(config.max_sequence_tokens)
-    writer.add_embedding_length(config.hidden_size)
-    writer.add_feed_forward_length(config.intermediate_size)
-    writer.add_block_count(config.num_layers)
-    writer.add_head_count(config.num_heads)
-    writer.add_head_count_kv(config.num_kv_heads)
-    writer.add_key_length(config.head_dim)
-    writer.add_value_length(config.head_dim)
-    writer.add_rope_dimension_count(config.head_dim)
-    writer.add_rope_freq_base(config.rope_theta)
-    writer.add_layer_norm_rms_eps(config.norm_eps)
-
-
-def _rope_factors(config: ModelSpec) -> Tensor:
-    """The number by which each rotary angle is divided, [head_dim / 2]."""
-    angles = 1.0 / config.rope_theta ** (torch.arange(0, config.head_dim, 2, dtype=torch.float32) / config.head_dim)
-    return angles / stretched(angles, config.rope_factor)
-
-
-def _gguf_name(name: str) -> str:
-    parts = name.split(".")
-    layer = f"blk.{parts[2]}." if name.startswith("model.layers.") else ""
-    return f"{layer}{_NAMES[parts[-2]]}.{parts[-1]}"
+def _with_split_experts(weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+    """transformers keeps two matrices of all experts in one tensor [experts, 2 · width, inputs]. llama.cpp needs two."""
+    for name, weight in weights.items():
+        if name.endswith("experts.gate_up_proj"):
+            for part, half in zip(("gate_proj", "up_proj"), weight.chunk(2, dim=1), strict=True):
+                yield name.replace("gate_up_proj", f"{part}.weight"), half
+        else:
+            yield f"{name}.weight" if name.endswith("experts.down_proj") else name, weight
 
 
 def _precision_of(name: str, shape: torch.Size, wanted: TensorType) -> TensorType:
-    if len(shape) == 1:
+    if len(shape) == 1 or name.endswith(_ALWAYS_FP32):
         return "float32"
     if wanted not in ("q8_0", "q4_0"):
         return wanted
-    if shape[1] % _BLOCK:
+    if shape[-1] % _BLOCK:
         return "float16"
-    return wanted if name.startswith("model.layers.") else "q8_0"  # errors of the head change the logits directly
+    return wanted if name.startswith("blk.") else "q8_0"  # errors of the head change the logits directly
 
 
 def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: TensorType) -> None:
@@ -144,13 +120,14 @@ def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: 
     writer.add_tensor_info(name, tuple(shape), np.dtype(np.float32), num_bytes, raw_dtype=kind)
 
 
-def _with_adjacent_pairs(weight: Tensor, head_dim: int) -> Tensor:
-    """Reorder the rows of each head. We rotate row i with row i + head_dim / 2; llama.cpp's Llama rotates neighbours."""
-    return weight.reshape(-1, 2, head_dim // 2, weight.shape[1]).transpose(1, 2).flatten(0, 2)
+def _with_adjacent_pairs(weight: Tensor, width: int) -> Tensor:
+    """Reorder the rows of each head. We rotate row i with row i + width / 2; llama.cpp's Llama rotates neighbours."""
+    return weight.reshape(-1, 2, width // 2, weight.shape[1]).transpose(1, 2).flatten(0, 2)
 
 
 def _encoded(name: str, weight: Tensor, precision: TensorType) -> np.ndarray[Any, Any]:
     if precision == "q8_0" or precision == "q4_0":
         kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
-        return np.concatenate([gguf.quantize(rows.numpy(), kind) for rows in torch.split(weight, _ROWS_PER_STEP)])
+        steps = torch.split(weight.flatten(0, -2), _ROWS_PER_STEP)
+        return np.concatenate([gguf.quantize(rows.contiguous().numpy(), kind) for rows in steps])
     return in_dtype(name, weight, precision).contiguous().view(torch.uint8).numpy()

@@ -15,7 +15,7 @@ from typing import Any
 from gguf import GGUFWriter, TokenType
 
 from model.tokenizer import END_TOKENS, QWEN_WORDS, Tokenizer
-from protocol.errors import DataError
+from protocol.errors import NoGgufError
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _SPACES = r"|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -55,7 +55,8 @@ class GgufTokenizer:
         loaded = Tokenizer(data, end_of_text=end_of_text)
         self._document = json.loads(data)
         model = self._document["model"]
-        if model.get("type") != "BPE" or model.get("continuing_subword_prefix") or model.get("end_of_word_suffix"):
+        # Old files, such as that of GPT-2, do not name their kind. Only BPE has merges.
+        if "merges" not in model or model.get("continuing_subword_prefix") or model.get("end_of_word_suffix"):
             raise _unknown("kind")
         self._splitting = "default" if model.get("byte_fallback") else _splitting_name(self._document)
         self._adds_space = bool(model.get("byte_fallback")) and _adds_space(self._document)
@@ -103,7 +104,8 @@ class GgufTokenizer:
             return int(TokenType.UNUSED)
         if model.get("byte_fallback") and self.tokens[number] in _BYTE_TOKENS:
             return int(TokenType.BYTE)
-        if number not in self._added:
+        # Gemma also lists runs of spaces as added tokens. llama.cpp would print the marks of such a token as they are.
+        if number not in self._added or (model.get("byte_fallback") and set(self.tokens[number]) == {_SPACE}):
             return int(TokenType.NORMAL)
         is_control = self._added[number]["special"] or number in self.end_ids
         return int(TokenType.CONTROL if is_control else TokenType.USER_DEFINED)
@@ -133,7 +135,8 @@ def _step_name(step: dict[str, Any]) -> str:
         return "words and bytes" if step.get("use_regex", True) else "bytes"
     if step["type"] == "Digits" and step["individual_digits"]:
         return "digits"
-    if step["type"] == "Split" and step["behavior"] == "Isolated" and not step["invert"]:
+    if step["type"] == "Split" and (step["behavior"], step["invert"]) in (("Isolated", False), ("Removed", True)):
+        # The second form keeps only the matches. That is the same, because each known rule matches every character.
         return str(step["pattern"].get("Regex"))
     return "unknown"
 
@@ -149,6 +152,8 @@ def _adds_space(document: dict[str, Any]) -> bool:
         elif step["type"] == "Metaspace" and step["replacement"] == _SPACE:
             marks_spaces = True
             adds_space = adds_space or (step.get("prepend_scheme") != "never" and step.get("add_prefix_space", True))
+        elif marks_spaces and step["type"] == "Split" and step["pattern"] == {"String": " "} and not step["invert"]:
+            continue  # Gemma splits at spaces when none are left
         else:
             raise _unknown("way of preparing text")
     if not marks_spaces or not document["model"]["vocab"].keys() >= _BYTE_TOKENS:
@@ -156,8 +161,7 @@ def _adds_space(document: dict[str, Any]) -> bool:
     return adds_space
 
 
-def _unknown(what: str) -> DataError:
-    return DataError(
-        f"this tokenizer's {what} has no known equivalent in llama.cpp, so the model would get wrong tokens there; "
-        "export with --format huggingface"
+def _unknown(what: str) -> NoGgufError:
+    return NoGgufError(
+        f"this tokenizer's {what} has no known equivalent in llama.cpp, so the model would get wrong tokens there"
     )

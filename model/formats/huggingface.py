@@ -1,110 +1,50 @@
-"""Reads published models in Hugging Face's format, from a folder or from the Hub.
+"""Reads published models in Hugging Face's format from a folder. hub_download.py fetches such folders.
 
 Our parameters have the same names as in `transformers`, so weights need no conversion.
 """
 
 import json
+import math
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_args
 
+import tokenizers
 import torch
 from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
-from model.formats.published_files import CHAT_TEMPLATE_FILE, FILE_NAMES
+from model.formats.published_files import CHAT_TEMPLATE_FILE, VOCABULARY_FILES, token_ids
 from model.formats.weights import encode_weights, file_number
 from model.transformer import Transformer
 from protocol.errors import DataError, first_problem
-from protocol.manifest import Dtype, Family, ModelSpec
+from protocol.helpers.install_hints import require_package
+from protocol.manifest import MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
 
-_CARD_FILE = "README.md"
-_WEIGHT_FILES = "model*.safetensors"
-_WEIGHT_INDEX = "model.safetensors.index.json"
+CARD_FILE = "README.md"
+WEIGHT_FILES = "model*.safetensors"
+WEIGHT_INDEX = "model.safetensors.index.json"
 _WEIGHT_TYPES = torch.float32, torch.float16, torch.bfloat16
 _DTYPE_NAMES: dict[str, Dtype] = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 """The only stretched rotary embedding that model/layers/rotary.py computes."""
-_LONGEST_CONTEXT = 131_072
-"""The manifest allows no longer context. Models with a longer one are used up to here."""
-
-
-def download(name: str, *, with_weights: bool = True) -> Path:
-    """Download a model from the Hugging Face Hub, or find it among earlier downloads.
-
-    Args:
-        name: such as `Qwen/Qwen3-0.6B`.
-        with_weights: whether to download the weights too, and not only the model's shape and tokenizer.
-
-    Returns:
-        The folder with its files.
-
-    Raises:
-        DataError: there is no such model, it may not be downloaded, or the download failed.
-    """
-    # Imported here because it takes a second and is seldom needed.
-    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
-
-    try:
-        return _download(name, with_weights=with_weights)
-    except GatedRepoError:
-        raise DataError(
-            f"{name} needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`"
-        ) from None
-    except (RepositoryNotFoundError, HFValidationError):
-        raise DataError(f"{name} is neither a folder nor a model on the Hugging Face Hub; check its spelling") from None
-    except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
-        reason = (str(error) or type(error).__name__).splitlines()[0]
-        raise DataError(
-            f"cannot download {name} from the Hugging Face Hub ({reason}); try again later, or name a folder"
-        ) from None
-
-
-def _download(name: str, *, with_weights: bool) -> Path:
-    from huggingface_hub import hf_hub_download, snapshot_download
-
-    patterns = [*FILE_NAMES, _CARD_FILE, *([_WEIGHT_FILES, _WEIGHT_INDEX] if with_weights else [])]
-    try:
-        return Path(snapshot_download(name, allow_patterns=patterns))
-    except Exception as error:
-        if not _is_refusal(error):
-            raise
-    # Some mirrors of the Hub serve files, but do not list them.
-    folder = Path(hf_hub_download(name, "config.json")).parent
-    for file in [*FILE_NAMES, _CARD_FILE, *(["model.safetensors", _WEIGHT_INDEX] if with_weights else [])]:
-        try:
-            hf_hub_download(name, file)
-        except Exception as error:
-            if not _is_refusal(error):
-                raise
-    for path in _weight_files(folder) if with_weights else []:
-        hf_hub_download(name, path.name)
-    return folder
-
-
-def _is_refusal(error: BaseException) -> bool:
-    """Whether the server has answered that it does not have this, as opposed to a failure of the network."""
-    responses = [getattr(each, "response", None) for each in (error, error.__cause__)]
-    return any(getattr(response, "status_code", None) in (403, 404) for response in responses)
+OWN_MODEL_KEY = "pretrained_with_llm_node"
+"""Marks the config.json of a model that began with random weights in one of our runs."""
 
 
 def read_config(folder: Path) -> ModelSpec:
-    """The shape of a published model.
+    """The shape of a published model for which `is_our_decoder` is true.
 
     Raises:
-        DataError: config.json is missing or damaged, or the model has parts that model/transformer.py does not compute.
+        DataError: config.json is missing or damaged.
     """
-    document = {name: value for name, value in _read_json(folder / "config.json").items() if value is not None}
-    _check_is_supported(folder, document)
+    document = _read_settings(folder)
     rope = _rope(document)
     try:
-        context = min(int(document["max_position_embeddings"]), _LONGEST_CONTEXT)
-        if document.get("sliding_window") and (
-            document["model_type"] == "mistral" or document.get("use_sliding_window")
-        ):
-            # We compute full attention, which is the same as long as the text fits into one window.
-            context = min(context, int(document["sliding_window"]))
+        context = min(int(document["max_position_embeddings"]), MAX_SEQUENCE_TOKENS)
         return ModelSpec(
             family=document["model_type"],
             vocab_size=int(document["vocab_size"]),
@@ -115,6 +55,7 @@ def read_config(folder: Path) -> ModelSpec:
             num_kv_heads=int(document.get("num_key_value_heads", document["num_attention_heads"])),
             head_size=int(document.get("head_dim", 0)),
             max_sequence_tokens=context,
+            sliding_window=_sliding_window(folder),
             rope_theta=float(rope["rope_theta"]),
             rope_factor=float(rope["factor"]) if rope["rope_type"] == "llama3" else 1.0,
             norm_eps=float(document["rms_norm_eps"]),
@@ -128,21 +69,39 @@ def read_config(folder: Path) -> ModelSpec:
         raise DataError(f"{folder}/config.json has a wrong value ({error}); download the model again") from None
 
 
-def _check_is_supported(folder: Path, document: Mapping[str, Any]) -> None:
+def is_our_decoder(folder: Path) -> bool:
+    """Whether model/transformer.py computes this published model. Others are left to model/wrapped/.
+
+    Raises:
+        DataError: config.json is missing or damaged, or the weights are quantized.
+    """
+    document = _read_settings(folder)
+    if document.get("quantization_config"):
+        raise DataError(
+            f"{folder} has quantized weights (quantization_config), which cannot be trained; use its version in 16 bits"
+        )
     family = document.get("model_type")
     rope = _rope(document)
-    if family not in get_args(Family):
-        raise DataError(f"{folder} has a model of type {family}; use one of {', '.join(get_args(Family))}")
     is_known_rope = rope["rope_type"] == "default" or rope.items() >= ({"rope_type": "llama3"} | LLAMA3_ROPE).items()
-    unsupported = {
-        "quantization_config": document.get("quantization_config"),
-        "hidden_act": document.get("hidden_act", "silu") != "silu",
-        "attention_bias": document.get("attention_bias"),
-        "mlp_bias": document.get("mlp_bias"),
-        f"rope type {rope['rope_type']}": not is_known_rope,
-    }
-    if names := [name for name, is_used in unsupported.items() if is_used]:
-        raise DataError(f"{folder}/config.json has a setting that is not supported ({names[0]}); use another model")
+    return (
+        family in get_args(Family)
+        and is_known_rope
+        and document.get("hidden_act", "silu") == "silu"
+        # With a sliding window, Qwen has it in some layers only.
+        and not any(document.get(name) for name in ("attention_bias", "mlp_bias", "use_sliding_window"))
+        and not (family == "mistral" and "layer_types" in document)
+    )
+
+
+def _read_settings(folder: Path) -> dict[str, Any]:
+    return {name: value for name, value in read_json(folder / "config.json").items() if value is not None}
+
+
+def _sliding_window(folder: Path) -> int:
+    """Mistral's window; 0 for none. As in transformers, null means none, but a missing key means 4,096."""
+    document = read_json(folder / "config.json")
+    window = document.get("sliding_window", 4096) if document["model_type"] == "mistral" else None
+    return min(int(window or 0), MAX_SEQUENCE_TOKENS)
 
 
 def _rope(document: Mapping[str, Any]) -> dict[str, Any]:
@@ -153,18 +112,46 @@ def _rope(document: Mapping[str, Any]) -> dict[str, Any]:
     return {"rope_type": rope.get("type", "default"), "rope_theta": document.get("rope_theta", 10_000.0)} | rope
 
 
-def read_tokenizer(folder: Path) -> tuple[bytes, str]:
+def is_own_model(folder: Path) -> bool:
+    """Whether this is the export of a model that began with random weights in one of our runs."""
+    return optional_json(folder / "config.json").get(OWN_MODEL_KEY) is True
+
+
+def read_tokenizer(folder: Path, *, vocab_size: float = math.inf) -> tuple[bytes, str]:
     """The tokenizer.json of a published model, and the name of the token that ends a text.
 
     Some files say that texts are cut or padded to a certain length. This is removed, so that whole texts are encoded.
 
+    Args:
+        vocab_size: of the model. Added tokens beyond it are removed, such as the image token of Gemma 3 1B.
+
     Raises:
-        DataError: a file is missing, or names no token that ends a text.
+        DataError: the tokenizer is missing or cannot be converted, or no file names a token that ends a text.
     """
+    document = _tokenizer_json(folder) | {"truncation": None, "padding": None}
+    with suppress(LookupError, TypeError):  # a damaged file is reported when it is loaded
+        document["added_tokens"] = [each for each in document["added_tokens"] if each["id"] < vocab_size]
     if not (end := _special_token(folder, "eos_token")):
-        raise DataError(f"{folder}/tokenizer_config.json has no eos_token; add one, or use another model")
-    document = _read_json(folder / "tokenizer.json") | {"truncation": None, "padding": None}
+        raise DataError(f"{folder} names no token that ends a text; add an eos_token to its tokenizer_config.json")
     return json.dumps(document, ensure_ascii=False).encode(), end
+
+
+def _tokenizer_json(folder: Path) -> dict[str, Any]:
+    """Older models have only a vocabulary in another format, which transformers converts."""
+    if (folder / "tokenizer.json").is_file() or not any((folder / name).is_file() for name in VOCABULARY_FILES):
+        return read_json(folder / "tokenizer.json")
+    purpose = f"{folder} has no tokenizer.json, and converting its tokenizer"
+    require_package("transformers", extra="transformers", purpose=purpose, error=DataError)
+    from transformers import AutoTokenizer
+
+    try:
+        converted = AutoTokenizer.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+        return dict(json.loads(converted.backend_tokenizer.to_str()))
+    except Exception as error:  # each of the many tokenizer classes fails in its own way
+        if any(folder.glob("*.model")):
+            require_package("sentencepiece", extra="transformers", purpose=purpose, error=DataError)
+        reason = " ".join(str(error).split())[:100] or type(error).__name__
+        raise DataError(f"{purpose} failed ({reason}); use a model that has this file") from None
 
 
 def read_chat_template(folder: Path) -> str:
@@ -177,18 +164,32 @@ def read_chat_template(folder: Path) -> str:
 
 
 def _special_token(folder: Path, name: str) -> str:
-    token = _read_json(folder / "tokenizer_config.json").get(name)
-    token = token.get("content") if isinstance(token, dict) else token
-    return token if isinstance(token, str) else ""
+    """The text of a token such as `eos_token`; empty if the model has none. Some models give only its id."""
+    for file in ("tokenizer_config.json", "special_tokens_map.json"):
+        token = optional_json(folder / file).get(name)
+        token = token.get("content") if isinstance(token, dict) else token
+        if token and isinstance(token, str):
+            return token
+    ids = token_ids(f"{name}_id", *(optional_json(folder / file) for file in ("generation_config.json", "config.json")))
+    if not ids:
+        return ""
+    try:
+        return tokenizers.Tokenizer.from_buffer(json.dumps(_tokenizer_json(folder)).encode()).id_to_token(ids[0]) or ""
+    except (ValueError, OverflowError):
+        return ""
 
 
 def _chat_template(folder: Path) -> str:
     if (folder / CHAT_TEMPLATE_FILE).is_file():
         return (folder / CHAT_TEMPLATE_FILE).read_text(encoding="utf-8", errors="replace")
-    found = _read_json(folder / "tokenizer_config.json").get("chat_template")
-    if isinstance(found, list):  # several templates with names
-        found = next((each.get("template") for each in found if each.get("name") == "default"), None)
-    return found if isinstance(found, str) else ""
+    for file in ("tokenizer_config.json", "chat_template.json", "processor_config.json"):
+        found = optional_json(folder / file).get("chat_template")
+        if isinstance(found, list):  # several templates with names
+            found = {each.get("name"): each.get("template") for each in found if isinstance(each, dict)}
+        found = found.get("default") if isinstance(found, dict) else found
+        if found and isinstance(found, str):
+            return found
+    return ""
 
 
 def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -> Iterator[bytes]:
@@ -205,7 +206,7 @@ def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -
     """
     with torch.device("meta"):
         shapes = {name: parameter.shape for name, parameter in Transformer(config).named_parameters()}
-    found = _open_weights(folder)
+    found = open_weights(folder)
     embedding, head = "model.embed_tokens.weight", "lm_head.weight"
     if config.tie_embeddings and head in found:
         file = found.pop(head)
@@ -215,7 +216,7 @@ def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -
                 "tie_word_embeddings to false there"
             )
     if missing := sorted(shapes.keys() - found.keys()):
-        raise DataError(f"{folder} has no weights for {missing[0]}; download {_WEIGHT_FILES} again")
+        raise DataError(f"{folder} has no weights for {missing[0]}; download {WEIGHT_FILES} again")
     if unknown := sorted(found.keys() - shapes.keys()):
         raise DataError(
             f"{folder} has weights that a {config.family} model does not have ({unknown[0]}); use another model"
@@ -237,15 +238,16 @@ def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -
 
 
 def read_dtype(folder: Path) -> Dtype:
-    """The precision of a published model's matrices. Call `read_weights` first, which checks them."""
-    name = "model.layers.0.mlp.up_proj.weight"
-    return _DTYPE_NAMES[_open_weights(folder)[name].get_slice(name).get_dtype()]
+    """The precision of most matrices of a published model."""
+    tensors = [file.get_slice(name) for name, file in open_weights(folder).items()]
+    counts = Counter(each.get_dtype() for each in tensors if len(each.get_shape()) == 2)
+    return _DTYPE_NAMES[max(_DTYPE_NAMES, key=lambda name: counts[name])]
 
 
 def read_licence(folder: Path) -> str:
     """The Hub's name for the licence in a model's card; empty if it names none, or one that the Hub does not list."""
     try:
-        card = (folder / _CARD_FILE).read_text(encoding="utf-8", errors="replace")
+        card = (folder / CARD_FILE).read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
     metadata = card.partition("\n---")[0] if card.startswith("---") else ""
@@ -253,28 +255,33 @@ def read_licence(folder: Path) -> str:
     return found[1] if found and found[1] != "other" else ""
 
 
-def _open_weights(folder: Path) -> dict[str, Any]:
+def open_weights(folder: Path) -> dict[str, Any]:
     """For the name of each tensor, the open file that contains it."""
     try:
-        files: list[Any] = [safe_open(path, framework="pt") for path in _weight_files(folder)]
+        files: list[Any] = [safe_open(path, framework="pt") for path in weight_files(folder)]
     except (OSError, SafetensorError) as error:
         raise DataError(f"the weights in {folder} cannot be read ({error}); download the model again") from None
     if not files:
-        raise DataError(f"{folder} has no {_WEIGHT_FILES}; use a model with weights in this format")
+        raise DataError(f"{folder} has no {WEIGHT_FILES}; use a model with weights in this format")
     # Old Llama models also have the angles of the rotary embedding, which are computed here.
     return {name: file for file in files for name in file.keys() if not name.endswith("rotary_emb.inv_freq")}  # noqa: SIM118
 
 
-def _weight_files(folder: Path) -> list[Path]:
+def weight_files(folder: Path) -> list[Path]:
     """The files that transformers reads. Others may be left over from an earlier version of the model."""
     if (folder / "model.safetensors").is_file():
         return [folder / "model.safetensors"]
-    if (folder / _WEIGHT_INDEX).is_file():
-        return [folder / name for name in sorted(set(_read_json(folder / _WEIGHT_INDEX)["weight_map"].values()))]
-    return sorted(folder.glob(_WEIGHT_FILES))
+    if (folder / WEIGHT_INDEX).is_file():
+        return [folder / name for name in sorted(set(read_json(folder / WEIGHT_INDEX).get("weight_map", {}).values()))]
+    return sorted(folder.glob(WEIGHT_FILES))
 
 
-def _read_json(path: Path) -> dict[str, Any]:
+def optional_json(path: Path) -> dict[str, Any]:
+    """The content of a JSON file; empty if there is no such file. Raises DataError if it is damaged."""
+    return read_json(path) if path.is_file() else {}
+
+
+def read_json(path: Path) -> dict[str, Any]:
     try:
         document = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError):

@@ -12,14 +12,13 @@ from typing import Any
 
 from torch import Tensor
 
-from model.formats.huggingface import LLAMA3_ROPE
-from model.formats.published_files import CHAT_TEMPLATE_FILE, PublishedFiles, json_file
+from model.formats.huggingface import LLAMA3_ROPE, OWN_MODEL_KEY
+from model.formats.published_files import PublishedFiles, json_file, without_code
 from model.formats.weights import encode_chunks, in_dtype
 from model.lora import SCALE, AdaptedLinear
 from model.tokenizer import END_TOKENS, PADDING, Tokenizer
-from model.transformer import Transformer
 from protocol.errors import DataError
-from protocol.manifest import Dtype, ModelSpec
+from protocol.manifest import Dtype, ModelSpec, TransformersSpec
 
 _BYTE_FF = "ÿ"
 """How byte-level tokenizers write byte 0xFF, which never occurs in UTF-8."""
@@ -37,27 +36,29 @@ def export_huggingface(
     _write(folder, "model.safetensors", _Converted(weights, dtype), files)
 
 
-def kept_files(source: PublishedFiles, *, new_dtype: Dtype | None, chat_template: str) -> dict[str, bytes]:
+def kept_files(source: PublishedFiles, *, new_dtype: Dtype | None) -> dict[str, bytes]:
     """The files of a published model for its export, by name.
 
     Args:
         new_dtype: replaces the dtype in config.json.
-        chat_template: added as a further file, if the model has none.
     """
     files = dict(source.files)
     if new_dtype:
         config = source.settings("config.json")
         keys = config.keys() & {"dtype", "torch_dtype"} or {"torch_dtype"}
         files["config.json"] = json_file(config | dict.fromkeys(keys, new_dtype))
-    if chat_template and not source.has_chat_template:
-        files[CHAT_TEMPLATE_FILE] = chat_template.encode()
     return files
 
 
 def built_files(
-    config: ModelSpec, *, tokenizer: bytes, end_of_text: str, chat_template: str = "", dtype: Dtype = "float32"
+    config: ModelSpec | TransformersSpec,
+    *,
+    tokenizer: bytes,
+    end_of_text: str,
+    chat_template: str = "",
+    dtype: Dtype = "float32",
 ) -> dict[str, bytes]:
-    """config.json, generation_config.json, tokenizer.json and tokenizer_config.json for a model of our own.
+    """config.json, generation_config.json, tokenizer.json and tokenizer_config.json for a run from scratch.
 
     Args:
         tokenizer: the bytes of its tokenizer.json.
@@ -84,7 +85,7 @@ def built_files(
     token_names = {f"{kind}_token": names.get(number, end_of_text) for kind, number in special_ids.items()}
     template = {"chat_template": chat_template} if chat_template else {}
     documents = {
-        "config.json": _model_config(config, dtype) | token_ids,
+        "config.json": model_settings(config, dtype) | token_ids | {OWN_MODEL_KEY: True},
         "generation_config.json": token_ids,
         "tokenizer.json": document,
         "tokenizer_config.json": _tokenizer_config(config) | token_names | template,
@@ -93,27 +94,36 @@ def built_files(
 
 
 def export_adapters(
-    folder: Path, model: Transformer, *, base: str, files: Mapping[str, bytes], dtype: Dtype = "float32"
+    folder: Path,
+    adapters: Mapping[str, AdaptedLinear],
+    *,
+    base: str,
+    files: Mapping[str, bytes],
+    dtype: Dtype = "float32",
 ) -> None:
     """Write the adapters into a new or empty folder, which `peft` can load on top of the published model.
 
     Args:
+        adapters: by the names of their layers in that model.
         base: that model's name on the Hub, or its folder.
         files: further files, such as those of the tokenizer.
 
     Raises:
         OSError: the folder cannot be written.
     """
-    weights = {f"base_model.model.{name}.weight": p for name, p in model.named_parameters() if ".lora_" in name}
-    layers = {name: module for name, module in model.named_modules() if isinstance(module, AdaptedLinear)}
-    rank = next(iter(layers.values())).lora_A.shape[0]
+    weights = {
+        f"base_model.model.{name}.{matrix}.weight": layer.get_parameter(matrix)
+        for name, layer in adapters.items()
+        for matrix in ("lora_A", "lora_B")
+    }
+    rank = next(iter(adapters.values())).lora_A.shape[0]
     settings = {
         "peft_type": "LORA",
         "base_model_name_or_path": base,
         "task_type": "CAUSAL_LM",
         "r": rank,
         "lora_alpha": SCALE * rank,
-        "target_modules": sorted({name.rpartition(".")[2] for name in layers}),
+        "target_modules": [*adapters],  # whole names, since a vision part may have layers of the same last name
     }
     files = {**files, "adapter_config.json": json_file(settings)}
     _write(folder, "adapter_model.safetensors", _Converted(weights, dtype), files)
@@ -166,7 +176,10 @@ def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_t
     return int(padding_id)
 
 
-def _model_config(config: ModelSpec, dtype: Dtype) -> dict[str, Any]:
+def model_settings(config: ModelSpec | TransformersSpec, dtype: Dtype = "float32") -> dict[str, Any]:
+    """The configuration of a model's text part for `transformers`. Our decoder's has no ids of special tokens."""
+    if isinstance(config, TransformersSpec):
+        return without_code(json.loads(config.settings)) | {"dtype": dtype}
     rope: dict[str, Any] = {"rope_type": "default"}
     if config.rope_factor != 1.0:
         rope = {"rope_type": "llama3", "factor": config.rope_factor} | LLAMA3_ROPE
@@ -186,7 +199,7 @@ def _model_config(config: ModelSpec, dtype: Dtype) -> dict[str, Any]:
         "hidden_act": "silu",
         "attention_bias": False,
         "mlp_bias": False,
-        "sliding_window": config.max_sequence_tokens if config.family == "mistral" else None,
+        "sliding_window": config.sliding_window or None,
         # Version 5 of transformers reads rope_parameters and dtype; version 4 reads the other names.
         "rope_parameters": rope | {"rope_theta": config.rope_theta},
         "rope_scaling": rope,
@@ -197,7 +210,7 @@ def _model_config(config: ModelSpec, dtype: Dtype) -> dict[str, Any]:
     }
 
 
-def _tokenizer_config(config: ModelSpec) -> dict[str, Any]:
+def _tokenizer_config(config: ModelSpec | TransformersSpec) -> dict[str, Any]:
     return {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "padding_side": "left",  # generation continues at the right end of each prompt

@@ -14,7 +14,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 from model.data.chat_template import ChatTemplate
-from model.data.documents import Conversation, SourcePlace
 
 _PARAMETERS = {"temperature": "temperature", "top_p": "top_p", "min_p": "min_p", "repetition_penalty": "repeat_penalty"}
 """Ollama's names for those of generation_config.json."""
@@ -81,8 +80,7 @@ def _between_messages(template: ChatTemplate, roles: Sequence[str]) -> list[str]
     """The text before, between and after messages of these roles; empty if some are missing or out of order."""
     contents = [f"MESSAGE{number}X" for number in range(len(roles))]
     messages = [{"role": role, "content": each} for role, each in zip(roles, contents, strict=True)]
-    rendered = template.render(Conversation(messages=messages, tools=None, answers=(), place=SourcePlace("")))
-    parts = re.split(r"(MESSAGE\dX)", rendered.text if rendered else "")
+    parts = re.split(r"(MESSAGE\dX)", template.render(messages) or "")
     return parts[::2] if parts[1::2] == contents else []
 
 

@@ -1,4 +1,4 @@
-"""The small files of a published model: configuration, generation settings, tokenizer and licence.
+"""The small files of a published model: configuration, generation settings, tokenizer, processor and licence.
 
 They travel to every peer as one blob, a msgpack map from file name to content, so that an export can differ from its
 source only in the weights. The organiser makes this blob, and a volunteer may load the export with `transformers`. So
@@ -20,16 +20,26 @@ from protocol.errors import DataError
 MAX_PUBLISHED_FILES_BYTES = 64 << 20
 CHAT_TEMPLATE_FILE = "chat_template.jinja"
 MODEL_SETTINGS = "config.json", "generation_config.json"
-_SETTINGS = *MODEL_SETTINGS, "tokenizer_config.json", "special_tokens_map.json"
-_VOCABULARIES = "tokenizer.json", "tokenizer.model", "added_tokens.json", "vocab.json", "merges.txt"
+_PROCESSOR_SETTINGS = "preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"
+SETTINGS_FILES = (
+    *MODEL_SETTINGS, "tokenizer_config.json", "special_tokens_map.json", "chat_template.json", *_PROCESSOR_SETTINGS
+)  # fmt: skip
+VOCABULARY_FILES = "tokenizer.json", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json"
 LICENCE_FILES = "LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md"
-FILE_NAMES = *_SETTINGS, *_VOCABULARIES, CHAT_TEMPLATE_FILE, *LICENCE_FILES
-_REQUIRED = {"config.json", "tokenizer.json", "tokenizer_config.json"}
+FILE_NAMES = *SETTINGS_FILES, *VOCABULARY_FILES, "added_tokens.json", "merges.txt", CHAT_TEMPLATE_FILE, *LICENCE_FILES
 _MAX_SETTINGS_BYTES = 4 << 20
-_CODE_KEYS = "auto_map", "custom_pipelines", "custom_generate", "transformers_weights"
-"""With these, `transformers` loads code, or weights from another file."""
-_PATH_KEY = re.compile(r"implementation|_files?$")
-"""If the value of such a key has a slash, it names a kernel on the Hub or a file outside the folder."""
+_MAX_DEPTH = 32
+_CODE_KEYS = (
+    "auto_map", "custom_pipelines", "custom_generate", "trust_remote_code", "use_kernels", "kernel_config",
+    "transformers_weights", "quantization_config", "attribute_map",
+)  # fmt: skip
+"""With these, `transformers` loads code, or weights from another file. The last one can give any setting another name."""
+_TORCH_IMPLEMENTATIONS = None, "eager", "sdpa", "grouped_mm", "batched_mm"
+"""Other ways to compute attention or experts may be fetched from the Hub, even `flash_attention_2`."""
+_PATH_KEY = re.compile(r"(^|_)(files?|path|dir|url|repo|repo_id|model_id)$|^(vocab|merges|architecture|backbone)$")
+"""If the value of such a key has a slash, it names a file outside the folder or a repository on the Hub."""
+_ORIGIN_KEYS = "_name_or_path", "name_or_path"
+"""Where the model was loaded from before it was saved. Nothing is loaded from there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,16 +89,22 @@ class PublishedFiles:
         """The content of a JSON file with settings; empty if the model has no such file."""
         return _parsed(name, self.files.get(name, b"{}"))
 
+    def with_context(self, num_tokens: int) -> Self:
+        """A copy whose settings name a context of at least this length."""
+        length = self.settings("config.json").get("max_position_embeddings")
+        if not isinstance(length, int) or length >= num_tokens:
+            return self
+        files = dict(self.files)
+        for name, key in (("config.json", "max_position_embeddings"), ("tokenizer_config.json", "model_max_length")):
+            files[name] = json_file(self.settings(name) | {key: num_tokens})
+        return type(self)(files)
+
     @property
     def end_ids(self) -> frozenset[int]:
         """The ids at which `transformers` stops generating."""
-        found = (self.settings("generation_config.json") or self.settings("config.json")).get("eos_token_id")
-        return frozenset(each for each in (found if isinstance(found, list) else [found]) if type(each) is int)
-
-    @property
-    def has_chat_template(self) -> bool:
-        """Whether the model was published with a chat template."""
-        return bool(self.files.get(CHAT_TEMPLATE_FILE) or self.settings("tokenizer_config.json").get("chat_template"))
+        return frozenset(
+            token_ids("eos_token_id", self.settings("generation_config.json"), self.settings("config.json"))
+        )
 
 
 def json_file(document: object) -> bytes:
@@ -96,22 +112,57 @@ def json_file(document: object) -> bytes:
     return json.dumps(document, indent=2).encode() + b"\n"
 
 
+def token_ids(key: str, *documents: Mapping[str, Any]) -> list[int]:
+    """The ids under a key such as `eos_token_id`, from the first of the settings that has any, also in `text_config`."""
+    for document in documents:
+        for part in (document, document.get("text_config")):
+            found = part.get(key) if isinstance(part, Mapping) else None
+            if ids := [each for each in (found if isinstance(found, list) else [found]) if type(each) is int]:
+                return ids
+    return []
+
+
+def without_code(document: dict[str, Any], *, is_private: bool = False) -> dict[str, Any]:
+    """A copy of JSON settings without those that name code, kernels on the Hub or outside files, at every depth.
+
+    What is nested more than 32 levels deep becomes None.
+
+    Args:
+        is_private: also remove the paths that `transformers` has noted when it saved the model.
+    """
+
+    def cleaned(value: Any, depth: int) -> Any:
+        if depth > _MAX_DEPTH:
+            return None
+        if isinstance(value, list | tuple):
+            return type(value)(cleaned(each, depth + 1) for each in value)
+        if not isinstance(value, dict):
+            return value
+        items = ((key, cleaned(each, depth + 1)) for key, each in value.items())
+        return {key: each for key, each in items if not _is_unwanted(str(key), each, is_private=is_private)}
+
+    return dict(cleaned(document, 0))
+
+
 def _checked(files: object, *, is_private: bool) -> dict[str, bytes]:
     if not isinstance(files, dict) or not all(name in FILE_NAMES and type(files[name]) is bytes for name in files):
         raise ValueError("there is a file that does not belong to a model")
-    if missing := sorted(_REQUIRED - files.keys()):
-        raise ValueError(f"{missing[0]} is missing")
-    for name in files.keys() & _SETTINGS:
+    if "config.json" not in files:
+        raise ValueError("config.json is missing")
+    if not files.keys() & VOCABULARY_FILES:
+        raise ValueError("the tokenizer is missing")
+    for name in files.keys() & SETTINGS_FILES:
         document = _parsed(name, files[name])
-        kept = {key: value for key, value in document.items() if not _is_unwanted(key, value, is_private=is_private)}
-        if len(kept) < len(document):
+        if (kept := without_code(document, is_private=is_private)) != document:
             files[name] = json_file(kept)
     return files
 
 
 def _is_unwanted(key: str, value: object, *, is_private: bool) -> bool:
-    may_be_path = bool(_PATH_KEY.search(key)) or (is_private and key.endswith("name_or_path"))
-    return key in _CODE_KEYS or (may_be_path and "/" in str(value))
+    if "implementation" in key:
+        return value not in _TORCH_IMPLEMENTATIONS
+    may_be_path = is_private if key in _ORIGIN_KEYS else bool(_PATH_KEY.search(key))
+    return key in _CODE_KEYS or (may_be_path and any(slash in str(value) for slash in "/\\"))
 
 
 def _parsed(name: str, data: bytes) -> dict[str, Any]:

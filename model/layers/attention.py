@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from model.layers.attention_mask import AttentionMask
 from model.layers.linear import Linear
 from model.layers.norm import RMSNorm
 from model.layers.rotary import RotaryTables, rotate
@@ -58,7 +59,9 @@ class Attention(nn.Module):
         self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
         self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
 
-    def forward(self, hidden: Tensor, tables: RotaryTables, cache: KeyValueCache | None) -> Tensor:
+    def forward(
+        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
+    ) -> Tensor:
         """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
         batch, tokens, _ = hidden.shape
         q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
@@ -73,28 +76,24 @@ class Attention(nn.Module):
         if cache is not None:
             keys, values = cache.extend(self._layer, keys, values)
         if cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
-            mixed = _BlockedAttention.apply(queries, keys, values)  # type: ignore[no-untyped-call]
+            mixed = _BlockedAttention.apply(queries, keys, values, mask)  # type: ignore[no-untyped-call]
         else:
-            mixed = _torch_attention(queries, keys, values)
+            mixed = _torch_attention(queries, keys, values, mask)
         out: Tensor = self.o_proj(mixed.transpose(1, 2).reshape(batch, tokens, -1))
         return out
 
 
-def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor, mask: AttentionMask | None) -> Tensor:
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, past + T, D], with torch's kernels."""
-    tokens = queries.shape[2]
-    past = keys.shape[2] - queries.shape[2]
-    mask = None
-    if past and tokens > 1:  # a new token attends to all cached tokens, to earlier new ones and to itself
-        mask = torch.ones(tokens, past + tokens, dtype=torch.bool, device=queries.device).tril(past)
-    if not queries.is_cpu and queries.dtype != torch.bfloat16:
-        # Only FlashAttention takes shared keys. It has no fp32, and GPUs that need fp16 lack it. With torch's slow
-        # kernel, memory would grow with T².
+    if not queries.is_cpu and (queries.dtype != torch.bfloat16 or mask is not None):
+        # Only FlashAttention takes shared keys. It has no fp32 and takes no mask, and GPUs that need fp16 lack it.
+        # With torch's slow kernel, each layer's memory would grow with T².
         keys, values = (each.repeat_interleave(queries.shape[1] // each.shape[1], dim=1) for each in (keys, values))
-    is_causal = past == 0 and tokens > 1
+    bias = None if mask is None else mask.bias
+    is_causal = mask is None and queries.shape[2] > 1
     shares_keys = keys.shape[1] < queries.shape[1]
     return F.scaled_dot_product_attention(
-        queries, keys, values, attn_mask=mask, is_causal=is_causal, enable_gqa=shares_keys
+        queries, keys, values, attn_mask=bias, is_causal=is_causal, enable_gqa=shares_keys
     )
 
 
@@ -102,45 +101,51 @@ class _BlockedAttention(torch.autograd.Function):
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, T, D], for one block of queries at a time.
 
     On CPUs this is faster than torch's kernel. Each block skips the keys after its last query, which the causal
-    mask would discard. The attention weights are kept for the backward pass instead of being recomputed. The G = H / K
-    query heads that share their keys are treated as one matrix with G rows per position.
+    mask would discard, and those before its first conversation or its sliding window. The attention weights are kept for
+    the backward pass instead of being recomputed. The G = H / K query heads that share their keys are treated as one
+    matrix with G rows per position.
     """
 
     @staticmethod
-    def forward(ctx: Any, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+    def forward(ctx: Any, queries: Tensor, keys: Tensor, values: Tensor, mask: AttentionMask | None) -> Tensor:
         ctx.group = group = queries.shape[1] // keys.shape[1]
         ctx.scale = queries.shape[-1] ** -0.5
         rows = _as_rows(queries * ctx.scale, group)
         values = values.contiguous()
         # Subtracting the mean key does not change the softmax. It keeps the scores small enough for bfloat16.
         keys = (keys - keys.mean(dim=2, keepdim=True)).contiguous()
-        mask = rows.new_full((ATTENTION_BLOCK, ATTENTION_BLOCK), -math.inf).triu_(1).repeat_interleave(group, dim=0)
+        causal = rows.new_full((ATTENTION_BLOCK, ATTENTION_BLOCK), -math.inf).triu_(1).repeat_interleave(group, dim=0)
         mixed = []
         kept = []
+        ctx.spans = []
         for number, block in enumerate(torch.split(rows, ATTENTION_BLOCK * group, dim=2)):
             start = number * ATTENTION_BLOCK
             size = block.shape[2] // group
-            scores = block @ keys[:, :, : start + size].mT
-            scores[..., start:] += mask[: size * group, :size]
+            span = slice(0 if mask is None else mask.first_keys[number], start + size)
+            scores = block @ keys[:, :, span].mT
+            if mask is None:
+                scores[..., start:] += causal[: size * group, :size]
+            else:
+                torch.unflatten(scores, 2, (size, group)).add_(mask.bias[:, :, start : start + size, None, span])
+            ctx.spans.append(span)
             kept.append(scores.softmax(dim=-1))
-            mixed.append(kept[-1] @ values[:, :, : start + size])
+            mixed.append(kept[-1] @ values[:, :, span])
         ctx.save_for_backward(rows, keys, values, *kept)
         return _as_heads(torch.cat(mixed, dim=2), group)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor, None]:
         rows, keys, values, *kept = ctx.saved_tensors
         blocks = (each.split(ATTENTION_BLOCK * ctx.group, dim=2) for each in (rows, _as_rows(grads[0], ctx.group)))
         of_rows = []
         of_keys = torch.zeros_like(keys)
         of_values = torch.zeros_like(values)
-        for weights, block, of_mixed in zip(kept, *blocks, strict=True):
-            end = weights.shape[-1]
-            of_values[:, :, :end] += weights.mT @ of_mixed
-            of_scores = torch.ops.aten._softmax_backward_data(of_mixed @ values[:, :, :end].mT, weights, -1, rows.dtype)
-            of_keys[:, :, :end] += of_scores.mT @ block
-            of_rows.append(of_scores @ keys[:, :, :end])
-        return _as_heads(torch.cat(of_rows, dim=2) * ctx.scale, ctx.group), of_keys, of_values
+        for weights, span, block, of_mixed in zip(kept, ctx.spans, *blocks, strict=True):
+            of_values[:, :, span] += weights.mT @ of_mixed
+            of_scores = torch.ops.aten._softmax_backward_data(of_mixed @ values[:, :, span].mT, weights, -1, rows.dtype)
+            of_keys[:, :, span] += of_scores.mT @ block
+            of_rows.append(of_scores @ keys[:, :, span])
+        return _as_heads(torch.cat(of_rows, dim=2) * ctx.scale, ctx.group), of_keys, of_values, None
 
 
 def _as_rows(heads: Tensor, group: int) -> Tensor:

@@ -24,17 +24,28 @@ from model.memory import chunk_positions
 
 _CHUNK_ROWS = 1024
 """Rows of a 16-bit weight or gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
+_GENERATION_ROWS = 8192
 _FP16_SHRINK = 256.0
 """The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
 
 
-def head_loss(hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler | None = None) -> Tensor:
+def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
+    """The logits [V] of one position's `hidden` [W], in fp32 and in main memory. See `head_loss` for the arguments."""
+    # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
+    logits = torch.cat([torch.mv(rows.float(), hidden.float()) for rows in torch.split(weight, _GENERATION_ROWS)]).cpu()
+    return cap * torch.tanh(logits / cap) if cap else logits
+
+
+def head_loss(
+    hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler | None = None, *, cap: float = 0.0
+) -> Tensor:
     """Mean cross entropy of `hidden @ weight.T` against the targets.
 
     Args:
         hidden: [N, W].
         weight: [V, W], fp32 or 16 bits.
         targets: int64 [N]. Negative ones do not count, and at least one must not be negative.
+        cap: if it is not 0, each logit x becomes cap · tanh(x / cap), as in Gemma.
 
     Returns:
         fp32 scalar.
@@ -45,7 +56,7 @@ def head_loss(hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCo
     if targets.is_cpu and not bool((is_counted := targets >= 0).all()):
         hidden = hidden[is_counted]
         targets = targets[is_counted]
-    loss: Tensor = _ChunkedLoss.apply(hidden, weight, targets, compiler or LayerCompiler())  # type: ignore[no-untyped-call]
+    loss: Tensor = _ChunkedLoss.apply(hidden, weight, targets, compiler or LayerCompiler(), cap)  # type: ignore[no-untyped-call]
     return loss
 
 
@@ -53,7 +64,9 @@ class _ChunkedLoss(torch.autograd.Function):
     """Loss and gradients, computed chunk by chunk in the forward pass. The backward pass only scales the gradients."""
 
     @staticmethod
-    def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler) -> Tensor:
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler, cap: float
+    ) -> Tensor:
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
@@ -67,7 +80,10 @@ class _ChunkedLoss(torch.autograd.Function):
                 rows = hidden[chunk].to(dtype)
                 # The last chunk may have another length each time, so compiling it for a CPU would not pay.
                 compute = _loss_and_gradient if hidden.is_cpu and len(rows) == size else _plain_loss_and_gradient
-                loss, grad_logits = compiler.call(compute, _logits(rows, pieces), targets[chunk, None])
+                if cap:
+                    loss, grad_logits = compiler.call(_capped, _logits(rows, pieces), targets[chunk, None], cap)
+                else:
+                    loss, grad_logits = compiler.call(compute, _logits(rows, pieces), targets[chunk, None])
                 total += loss
                 if grad_hidden is not None:
                     grad_hidden[chunk] = _times_pieces(grad_logits, pieces)
@@ -83,7 +99,7 @@ class _ChunkedLoss(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         # In place, because the gradient of the weight is large.
         scale = grads[0] / ctx.num_positions
-        return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None
+        return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None, None
 
 
 def _times_pieces(grad_logits: Tensor, pieces: Sequence[Tensor]) -> Tensor:
@@ -128,3 +144,10 @@ def _plain_loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, T
     loss = ((above_target - probabilities.amax(dim=-1, keepdim=True).log()) * is_counted).sum()
     of_targets = (probabilities.gather(1, targets) - 1.0).to(logits.dtype)
     return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets).mul_(is_counted)
+
+
+def _capped(logits: Tensor, targets: Tensor, cap: float) -> tuple[Tensor, Tensor]:
+    """Like `_plain_loss_and_gradient`, for the logits cap · tanh(logits / cap)."""
+    squashed = torch.tanh(logits.float() / cap)
+    loss, gradient = _plain_loss_and_gradient(cap * squashed, targets)
+    return loss, logits.copy_(gradient.mul_(squashed.square_().neg_().add_(1.0)))

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+import numpy as np
 from rich import progress as bars
 from rich.console import Console
 
@@ -54,7 +55,7 @@ def progress_bar() -> Iterator[Progress]:
 
 def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobStore) -> list[str]:
     """For each source what was read, repaired and skipped, and a sample. An empty line follows each source."""
-    tokenizer = Tokenizer(store.read(manifest.tokenizer_blob), end_of_text=manifest.tokenizer.end_of_text)
+    tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
     lines = []
     for result, source in zip(results, manifest.data.sources, strict=True):
         details = [*result.read.lines(), *result.counts.lines()]
@@ -78,9 +79,11 @@ def _repetition(epochs: float) -> str:
 
 
 def marked_sample(tokens: Tokens, tokenizer: Tokenizer) -> str:
-    """The text of a stored document, with `[[` and `]]` around each trained part. It is shortened and safe to print."""
+    """A stored text or the first sample of a conversation, with trained parts in `[[ ]]`. It is short and safe to print."""
     parts = []
-    for is_trained, run in itertools.groupby(tokens[tokens != boundary(tokens.dtype)].tolist(), lambda each: each >= 0):
+    samples = np.split(tokens, np.flatnonzero(tokens == boundary(tokens.dtype)))
+    first = samples[1][1:] if len(samples) > 1 else tokens
+    for is_trained, run in itertools.groupby(first.tolist(), lambda each: each >= 0):
         text = tokenizer.decode([max(each, ~each) for each in run], with_special=True)
         if len(text) > _MAX_PART_CHARS:
             text = f"{text[: _MAX_PART_CHARS * 3 // 4]} … {text[-_MAX_PART_CHARS // 4 :]}"

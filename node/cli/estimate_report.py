@@ -52,7 +52,7 @@ def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
 
 def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
     tokens = f"{'at most ' * (manifest.pipeline.stages > 1)}{count(result.tokens)} in all"
-    if not manifest.initial_state.files:
+    if not manifest.is_fine_tuning:
         tokens += f"; about {count(result.suitable_tokens)} suit a model of this size"
     speedup = f"unknown: {result.speedup_basis}"
     budget = "one peer's budget"
@@ -82,7 +82,7 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     if result.is_uplink_bound:
         remedy = "use fewer stages" if manifest.pipeline.codec == "q4" else "use --set pipeline.codec=q4"
         warnings.append(f"the stages wait for the uplink; {remedy}")
-    if not manifest.initial_state.files and result.tokens < FAR_TOO_LITTLE * result.suitable_tokens:
+    if not manifest.is_fine_tuning and result.tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         warnings.append("the budget is far too small for this model; use a smaller one, or more peers or days")
     if is_too_short(manifest, budget):
         needed = duration(MIN_PERIODS * manifest.period_s)
@@ -103,7 +103,7 @@ def short_estimate_lines(manifest: Manifest, *, source_epochs: float = 1.0) -> l
         f"{budget.num_peers} small CPUs may train {trained}; see `llm-node estimate --help`",
     ]
     tokens = manifest.data.train_tokens
-    if not manifest.initial_state.files and 0 < tokens < FAR_TOO_LITTLE * result.suitable_tokens:
+    if not manifest.is_fine_tuning and 0 < tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         suitable = count(result.suitable_tokens)
         lines.append(f"Far too little data: {count(tokens)} tokens, but {suitable} suit this model; add more --data")
     warnings = repetition_warning(manifest, budget, source_epochs=source_epochs), shortness_warning(manifest, budget)

@@ -63,6 +63,7 @@ class ClusterLearner(WholeLearner):
             num_threads=torch.get_num_threads(),
             precision=recipe.precision,
             stored_dtypes={name: weight.dtype for name, weight in weights.items()},
+            buffers=dict(model.named_buffers()),
             savings=recipe.savings,
             is_sharded=recipe.is_sharded,
             compiles_layers=recipe.compiles_layers,

@@ -3,12 +3,11 @@
 import math
 from dataclasses import dataclass
 
-from model.lora import FROZEN_WEIGHT_BYTES
+from model.language_model import ModelPart
 from model.optim import state_bytes
-from model.transformer import Stage
 from node.machine.devices import has_own_memory
 from node.training.initial_model import model_shapes
-from node.training.memory_estimate import MemoryEstimate
+from node.training.memory_estimate import MemoryEstimate, frozen_bytes
 from node.training.savings import NO_SAVINGS, Savings
 from node.training.step_size import largest_step_sequences
 
@@ -59,12 +58,12 @@ class ClusterEstimate(MemoryEstimate):
     def _converts_weights(self, savings: Savings) -> bool:
         return not self.is_sharded and super()._converts_weights(savings)  # FSDP2 gathers them in the right dtype
 
-    def _gathered_bytes(self, model: Stage) -> float:
+    def _gathered_bytes(self, model: ModelPart) -> float:
         """The layers in use need their weights, their gradient, and the buffer in which the ranks sum that."""
         num_all = sum(parameter.numel() for parameter in model.parameters())
-        num_in_layer = sum(parameter.numel() for parameter in model.model.layers["0"].parameters())
-        num_gathered = min(num_all, num_all - (len(model.model.layers) - _GATHERED_LAYERS) * num_in_layer)
+        num_in_layer = sum(parameter.numel() for parameter in model.layers[-1].parameters())
+        num_gathered = min(num_all, num_all - (len(model.layers) - _GATHERED_LAYERS) * num_in_layer)
         return (2 * self.precision.dtype.itemsize + 4) * num_gathered
 
-    def _frozen_bytes(self, model: Stage) -> float:
-        return FROZEN_WEIGHT_BYTES[16] * sum(each.numel() for each in model.parameters() if not each.requires_grad)
+    def _frozen_bytes(self, model: ModelPart) -> float:
+        return frozen_bytes(model, bits=16, is_cpu=True)  # rank 0 loads them into main memory

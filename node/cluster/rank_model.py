@@ -7,16 +7,16 @@ only rank 0 has.
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import cast
 
 import torch
 from torch import Tensor
 from torch import distributed as dist
 
+from model.data.batch_format import is_packed, known_packing
 from model.data.batches import num_targets
 from model.layers.precision import Precision
 from model.moments import State
-from model.transformer import Transformer, enable_activation_checkpointing
+from model.transformer import enable_activation_checkpointing
 from node.training.initial_model import model_shapes
 from node.training.mixed_precision import MixedPrecision
 from node.training.savings import Savings
@@ -32,6 +32,7 @@ class RankPlan:
 
     Args:
         stored_dtypes: the dtype of each parameter. Frozen ones may have 16 bits.
+        buffers: the values of the model's buffers.
     """
 
     manifest: Manifest
@@ -39,6 +40,7 @@ class RankPlan:
     num_threads: int
     precision: Precision
     stored_dtypes: Mapping[str, torch.dtype]
+    buffers: Mapping[str, Tensor]
     savings: Savings
     is_sharded: bool
     compiles_layers: bool
@@ -51,15 +53,14 @@ class RankModel(ABC):
         self._plan = plan
         self._device = device
         self._group = group
-        self._model = cast(Transformer, model_shapes(plan.manifest, None))
+        self._model = model_shapes(plan.manifest, None)
         for name, parameter in self._model.named_parameters():
             parameter.data = parameter.data.to(plan.stored_dtypes[name])
         if plan.savings.checkpointing:
             enable_activation_checkpointing(self._model)
-        tables = dict(self._model.named_buffers())
         self._mean_loss = self._allocate()
         for name, buffer in self._model.named_buffers():
-            buffer.copy_(tables[name])
+            buffer.copy_(plan.buffers[name])
         self._mixed = MixedPrecision(self._model, plan.precision, compiles=plan.compiles_layers)
         self.reset_optimizer()
 
@@ -87,8 +88,13 @@ class RankModel(ABC):
     def _own_loss(self, sequences: Tensor) -> Tensor:
         """The summed loss of this rank's sequences. A rank without any must still take part, so it computes one that
         does not count."""
-        own = sequences.tensor_split(self._group.size())[self._group.rank()]
-        return self._mean_loss((own if len(own) else sequences[:1]).to(self._device)) * num_targets(own)
+        losses = []
+        for batch in self._model.passes(sequences):  # here, because all ranks must make the same number of passes
+            own = batch.tensor_split(self._group.size())[self._group.rank()]
+            computed = own if len(own) else batch[:1]
+            with known_packing(packed=is_packed(computed)):
+                losses.append(self._mean_loss(computed.to(self._device)) * num_targets(own))
+        return torch.stack(losses).sum()
 
     def _sum(self, value: Tensor) -> float:
         total = value.detach().clone()

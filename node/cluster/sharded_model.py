@@ -13,8 +13,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
+from model.language_model import LanguageModel
 from model.optim import parameter_groups
-from model.transformer import Transformer
 from node.cluster.optimizer import ShardedOptimizer
 from node.cluster.rank_model import GroupSettings, OptimizerState, RankModel
 from node.cluster.rows import gather_rows, scatter_rows
@@ -24,7 +24,7 @@ from protocol.errors import UserError
 class _LossModule(nn.Module):
     """FSDP2 gathers weights around `forward`, but the model uses its embedding and head outside of its own."""
 
-    def __init__(self, model: Transformer) -> None:
+    def __init__(self, model: LanguageModel) -> None:
         super().__init__()
         self.model = model
 
@@ -41,7 +41,7 @@ class ShardedModel(RankModel):
         # With autocast alone, autograd would keep a 16-bit copy of all weights on each rank.
         dtype = None if self._plan.precision.dtype == torch.float32 else self._plan.precision.dtype
         policy = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32, cast_forward_inputs=False)
-        for module in (*self._model.model.layers.values(), self._loss):
+        for module in (*self._model.layers, self._loss):
             sharded = fully_shard(module, mesh=mesh, mp_policy=policy)
             # Sum the gradients. Their mean would be wrong, because the ranks have different numbers of trained tokens.
             sharded.set_gradient_divide_factor(1.0)

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 from model.presets import PRESETS
+from model.wrapped.trial import check_spec
 from node.cluster.memory import ClusterEstimate
 from node.doctor.finding import Finding
 from node.limits.sensors import Sensors
@@ -73,6 +74,11 @@ def _largest_preset(device: str, fits: Callable[[MemoryEstimate], bool]) -> str:
 
 def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: bool) -> Finding:
     """Whether the model fits on the `devices`. Like `join`, this prefers all GPUs together, and then one GPU."""
+    if manifest.transformers:
+        try:
+            check_spec(manifest.transformers)
+        except UserError as error:
+            return Finding.of_problem("model", "failure", error)
     options = (PeerOptions(device=device, precision="auto") for device in sorted(devices, key=is_cpu))
     estimates = [each.estimate_memory(manifest) for each in options]
     estimates = estimates or [PeerOptions().estimate_memory(manifest)]

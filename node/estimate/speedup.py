@@ -48,7 +48,7 @@ def measured_speedup(
     if num_peers == 1 or not manifest.num_partners:
         return Speedup(1.0, "each peer trains alone")
     from_scratch = MUON if manifest.inner.optimizer == "muon" else ADAMW
-    measured = FINE_TUNING if manifest.initial_state.files else from_scratch
+    measured = FINE_TUNING if manifest.is_fine_tuning else from_scratch
     step = choose_step_size(manifest, tokens_per_s=tokens_per_s, num_rounds=duration_s / manifest.sync.round_s)
     step_s = step.sequences * manifest.inner.sequence_tokens / tokens_per_s
     num_periods = duration_s / manifest.period_s

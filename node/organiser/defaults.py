@@ -4,11 +4,13 @@ import math
 from typing import Any
 
 from model.presets import PRESETS
-from protocol.manifest import InnerSpec, Manifest, ModelSpec
+from protocol.manifest import InnerSpec, Manifest, ModelSpec, TransformersSpec
 
 LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
 DEFAULT_LEARNING_RATE = 3e-4
 """From scratch, for one peer and the smallest step. docs/decisions.md says where each rate in this file comes from."""
+CONTINUED_TRAINING_FACTOR = 1 / 3
+"""Factor of the learning rate, if a run continues from the export of one of our runs from scratch."""
 FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
 """The best rate for all weights of SmolLM2-135M, which has this width. Wider models get one in proportion to 1 / width."""
 ADAPTER_FACTORS = {"adamw": 10.0, "muon": 30.0}
@@ -29,15 +31,22 @@ def snapshot_rounds(draft: Manifest) -> int:
     return min(max(4, math.ceil(4 * sending_s / draft.sync.round_s)), 100_000)
 
 
-def inner_spec(model: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool) -> InnerSpec:
-    """The training settings that suit the model, with the organiser's changes."""
+def inner_spec(
+    model: ModelSpec | TransformersSpec, changes: dict[str, Any], *, is_pretrained: bool, is_own: bool = False
+) -> InnerSpec:
+    """The training settings that suit the model, with the organiser's changes.
+
+    Args:
+        is_own: the weights come from one of our runs from scratch. Unless adapters are trained, pre-training goes on.
+    """
     preset = nearest_preset(model.num_parameters)
     has_adapters = bool(changes.get("lora_rank"))
+    is_fine_tuning = is_pretrained and (has_adapters or not is_own)
     # All weights of a published model learn as much with AdamW, in less time.
-    default = "adamw" if is_pretrained and not has_adapters else "muon"
+    default = "adamw" if is_fine_tuning and not has_adapters else "muon"
     optimizer = "adamw" if changes.get("optimizer", default) == "adamw" else "muon"
-    rate = LEARNING_RATES.get(preset, DEFAULT_LEARNING_RATE)
-    if is_pretrained:
+    rate = LEARNING_RATES.get(preset, DEFAULT_LEARNING_RATE) * (CONTINUED_TRAINING_FACTOR if is_own else 1.0)
+    if is_fine_tuning:
         rate = FINE_TUNING_RATE * MEASURED_WIDTH / max(model.hidden_size, MEASURED_WIDTH)
         rate *= ADAPTER_FACTORS[optimizer] if has_adapters else 1.0
     settings: dict[str, Any] = {
@@ -48,9 +57,23 @@ def inner_spec(model: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool
         "sequence_tokens": min(model.max_sequence_tokens, 1024),
     } | changes
     if isinstance(settings["sequence_tokens"], int):
-        step_tokens = FINE_TUNING_STEP_TOKENS if is_pretrained else STEP_TOKENS.get(preset, MOST_STEP_TOKENS)
+        step_tokens = FINE_TUNING_STEP_TOKENS if is_fine_tuning else STEP_TOKENS.get(preset, MOST_STEP_TOKENS)
         settings.setdefault("step_sequences", max(1, step_tokens // max(settings["sequence_tokens"], 1)))
     return InnerSpec(**settings)
+
+
+def with_chosen_context(model: ModelSpec, overrides: dict[str, Any]) -> tuple[ModelSpec, dict[str, Any]]:
+    """Shape and settings for a run that continues from one of our own exports.
+
+    Such a model was trained on sequences as long as its context, so that is the default length. Setting either length raises both,
+    because rotary positions need no new weights.
+    """
+    overrides = dict(overrides)
+    context = overrides.pop("model.max_sequence_tokens", model.max_sequence_tokens)
+    length = overrides.setdefault("inner.sequence_tokens", context)
+    if isinstance(length, int) and isinstance(context, int):  # other values are refused with their usual errors
+        context = max(context, length)
+    return ModelSpec(**model.model_dump() | {"max_sequence_tokens": context}), overrides
 
 
 def nearest_preset(num_parameters: float) -> str:

@@ -5,20 +5,22 @@ may be larger than the machine's memory. A GPU with enough free memory computes 
 """
 
 import mmap
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 
 import torch
 
+from model.data.batch_format import packed_positions
 from model.data.batches import heldout_batches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
-from model.transformer import Stage, Transformer
+from model.language_model import LanguageModel
+from model.transformer import Stage
 from node.machine.device_choice import run_inference
 from node.machine.memory import free_memory_bytes
 from node.script.custom_weights import decode_snapshot
 from node.state.archive import decode_stage
-from node.training.initial_model import initial_model, model_shapes
+from node.training.initial_model import initial_model, model_shapes, untrained_parts
 from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId
@@ -53,28 +55,37 @@ def whole_model_loss(
     batches = torch.split(torch.cat([*sequences]), max(1, _BATCH_TOKENS // length))
 
     def measure(device: torch.device) -> float:
+        if len(parts) == 1:
+            model = whole_model(manifest, store, parts).to(device)
+            return LossSum.total(LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in batches).mean
         first = _stage(manifest, store, 0, parts[0]).to(device)
-        hidden = [first(first.embed(batch[:, :-1].to(device))) for batch in batches]
+        inputs = [batch[:, :-1].to(device) for batch in batches]
+        hidden = _run(first, map(first.embed, inputs), inputs)
         for number, part in enumerate(parts[1:], start=1):
-            hidden = list(map(_stage(manifest, store, number, part).to(device), hidden))
+            hidden = _run(_stage(manifest, store, number, part).to(device), hidden, inputs)
         means = [first.final_loss(each, batch[:, 1:].to(device)) for each, batch in zip(hidden, batches, strict=True)]
         return LossSum.total(map(LossSum.of_batch, means, batches)).mean
 
     return run_inference(measure, weight_bytes=(2 if manifest.inner.lora_rank else 4) * num_loaded)
 
 
-def whole_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> Transformer:
+def whole_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> LanguageModel:
     """All stages as one model, which must fit into memory. Raises CheckpointError like `whole_model_loss`."""
-    model = initial_model(manifest, None, store) if manifest.inner.lora_rank else model_shapes(manifest, None)
-    assert isinstance(model, Transformer)
+    model = untrained_parts(manifest, store)
     for number, part in enumerate(parts):
         model.load_state_dict(_weights(manifest, store, number, part), strict=False, assign=True)
     return model
 
 
+def _run(stage: Stage, hidden: Iterable[torch.Tensor], inputs: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """The hidden states of each batch after a stage. `inputs` are the tokens of the batches."""
+    return [stage(each, positions=packed_positions(tokens)) for each, tokens in zip(hidden, inputs, strict=True)]
+
+
 def _stage(manifest: Manifest, store: BlobStore, number: int, part: SnapshotRef) -> Stage:
     weights = _weights(manifest, store, number, part)
     stage = initial_model(manifest, number, store) if manifest.inner.lora_rank else model_shapes(manifest, number)
+    assert isinstance(stage, Stage)
     stage.load_state_dict(weights, strict=False, assign=True)
     return stage
 

@@ -10,7 +10,8 @@ node/organiser/defaults.py.
 """
 
 import os
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,12 +19,24 @@ from pydantic import ValidationError
 
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
+from model.data.end_tokens import for_frozen_head, with_end_of_turn
 from model.data.reading.sources import parse_sources
-from model.formats.huggingface import download, read_chat_template, read_config, read_tokenizer, read_weights
+from model.formats.hub_download import download, plain_name
+from model.formats.huggingface import (
+    is_our_decoder,
+    is_own_model,
+    read_chat_template,
+    read_config,
+    read_tokenizer,
+    read_weights,
+)
+from model.formats.model_folder import check_folder
+from model.formats.output_head import read_head
 from model.initial_weights import initial_sha256
 from model.presets import PRESETS
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from node.organiser.defaults import inner_spec, snapshot_rounds
+from model.wrapped.importing import published_files, random_files, read_spec
+from node.organiser.defaults import inner_spec, snapshot_rounds, with_chosen_context
 from node.organiser.published_model import with_description
 from node.organiser.run_data import Progress, RunData
 from node.organiser.run_length import FINE_TUNING_EPOCHS, RunLength
@@ -37,8 +50,10 @@ from protocol.manifest import (
     Manifest,
     ModelSpec,
     PipelineSpec,
+    PublishedSpec,
     SyncSpec,
     TokenizerSpec,
+    TransformersSpec,
 )
 
 NO_HASH = "0" * 64
@@ -49,7 +64,7 @@ class RunRequest:
     """The organiser's choices. Everything else has a default, which the manifest file shows and explains.
 
     Attributes:
-        model: a preset, the folder of a published model, or its name on the Hugging Face Hub.
+        model: a preset, the folder of a published model, or its name or address on the Hugging Face Hub.
         from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
         heldout: the source of the held-out text of a `local` run.
@@ -90,22 +105,32 @@ def make_run(
         UserError: unknown or unusable model, unusable data, or settings that contradict each other.
     """
     data = data or run_data(request)
+    request = replace(request, model=plain_name(request.model))
     folder = None
     try:
         if request.model not in PRESETS:
             folder = _model_folder(request.model, with_weights=False)
-        config = PRESETS[request.model] if folder is None else read_config(folder)
-        draft = _draft(request, config, is_pretrained=folder is not None and not request.from_scratch)
+        config = PRESETS[request.model] if folder is None else _published_spec(folder)
+        draft = _draft(request, config, weights=None if request.from_scratch else folder)
         request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
         encoder = _encoder(draft, Tokenizer(tokenizer_json, end_of_text=end_of_text), chat_template)
         data.check(encoder)
-        if draft.initial_state.files:  # first, because preparing the data can take hours
+        if draft.is_fine_tuning:  # first, because preparing the data can take hours
             draft = _with_published_weights(draft, request.model, store, private)
+        elif draft.transformers:
+            draft = _with_files(draft, random_files(draft.transformers, request.seed), store)
+        if draft.inner.lora_rank and (head := read_head(_model_folder(request.model, with_weights=True))) is not None:
+            encoder, data.notes = for_frozen_head(encoder, head)
+            del head
         stored = data.store(draft, encoder, store, private=private)
-        if any(result.counts.num_conversations for result in data.results):
-            chat_template = encoder.chat_template
-        spec = TokenizerSpec(blob=store.put(tokenizer_json), end_of_text=end_of_text, chat_template=chat_template)
+        has_chat = chat_template or any(result.counts.num_conversations for result in data.results)
+        spec = TokenizerSpec(
+            blob=store.put(tokenizer_json),
+            end_of_text=encoder.tokenizer.end_of_text,
+            end_of_turn=encoder.tokenizer.end_of_turn if has_chat else "",
+            chat_template=encoder.chat_template if has_chat else "",
+        )
         draft = Manifest.model_validate(
             draft.model_copy(update={"optional_tokenizer": spec, "optional_data": stored}).model_dump()
         )
@@ -123,13 +148,14 @@ def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, 
     Raises:
         UserError: unknown or unusable model, or settings that contradict each other.
     """
+    model = plain_name(model)
     name = f"preset-{model}" if model in PRESETS else "planned"
     organiser = Identity.generate(bytes(32)).peer_id
     request = RunRequest(name=name, organiser=organiser, model=model, data=["stdlib"], overrides=overrides)
     folder = None if model in PRESETS else _model_folder(model, with_weights=False)
     try:
-        config = PRESETS[model] if folder is None else read_config(folder)
-        draft = _draft(request, config, is_pretrained=folder is not None and not from_scratch)
+        config = PRESETS[model] if folder is None else _published_spec(folder)
+        draft = _draft(request, config, weights=None if from_scratch else folder)
     except DataError as error:
         raise _with_model_name(error, model, folder) from None
     except ValidationError as error:
@@ -137,9 +163,13 @@ def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, 
     return draft.model_copy(update={"optional_data": draft.data.model_copy(update={"train_tokens": 10**12})})
 
 
+def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:
+    return read_config(folder) if is_our_decoder(folder) else read_spec(folder)
+
+
 def _length(request: RunRequest, draft: Manifest) -> RunLength:
     is_set = request.length or {"sync.total_rounds", "sync.total_tokens"} & set(request.overrides or {})
-    if is_set or not draft.initial_state.files or draft.data.kind == "local":
+    if is_set or not draft.is_fine_tuning or draft.data.kind == "local":
         return request.length
     return RunLength(epochs=FINE_TUNING_EPOCHS)
 
@@ -148,21 +178,42 @@ def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[byt
     """tokenizer.json, the token that ends a text, and the chat template: of the published model in `folder`, or new ones."""
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
-    return *read_tokenizer(folder), read_chat_template(folder)
+    return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
 
 
 def _with_published_weights(draft: Manifest, model: str, store: BlobStore, private: Path | None) -> Manifest:
     folder = _model_folder(model, with_weights=True)
-    parts = read_weights(folder, draft.model, in_16_bits=draft.inner.lora_rank > 0)  # enough for frozen weights
-    state = InitialStateSpec(seed=draft.initial_state.seed, files=[str(store.put(part)) for part in parts])
-    state = with_description(state, model=model, folder=folder, store=store, private=private)
+    in_16_bits = draft.inner.lora_rank > 0  # enough for frozen weights
+    if draft.transformers:
+        draft = _with_files(draft, published_files(folder, draft.transformers, in_16_bits=in_16_bits), store)
+    else:
+        draft = _with_files(draft, read_weights(folder, draft.decoder, in_16_bits=in_16_bits), store)
+    context_tokens = 0 if draft.transformers else draft.model.max_sequence_tokens
+    state = with_description(
+        draft.initial_state, model=model, folder=folder, context_tokens=context_tokens, store=store, private=private
+    )
     return draft.model_copy(update={"initial_state": state})
+
+
+def _with_files(draft: Manifest, files: Iterable[bytes], store: BlobStore) -> Manifest:
+    """Store the files with the initial weights."""
+    blobs = [store.put(file) for file in files]
+    stored_bytes = sum(store.path(blob).stat().st_size for blob in blobs)
+    return draft.model_copy(
+        update={
+            "initial_state": InitialStateSpec(seed=draft.initial_state.seed, files=[*map(str, blobs)]),
+            "transformers": draft.transformers and draft.transformers.model_copy(update={"stored_bytes": stored_bytes}),
+        }
+    )
 
 
 def _model_folder(name: str, *, with_weights: bool) -> Path:
     """The folder of a published model, which is downloaded if `name` is no folder."""
     if os.path.isdir(name):  # `Path(name).is_dir()` would take an empty name for the current folder
+        check_folder(Path(name), with_weights=with_weights)
         return Path(name)
+    if os.path.isfile(name):
+        raise UserError(f"{name} is a file; name a folder that has a model's config.json and weights in safetensors")
     if "/" not in name or name.startswith((".", "/", "~")):
         raise UserError(
             f"no model {name!r}; choose one of {', '.join(PRESETS)}, a folder, or a name on the Hugging Face Hub"
@@ -170,17 +221,26 @@ def _model_folder(name: str, *, with_weights: bool) -> Path:
     return download(name, with_weights=with_weights)
 
 
-def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Manifest:
-    """The manifest with placeholders for its hashes. Wrong settings are found here, before the slow steps begin."""
+def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights: Path | None) -> Manifest:
+    """The manifest with placeholders for its hashes. Wrong settings are found here, before the slow steps begin.
+
+    Args:
+        weights: the folder with the weights that the run starts from; None for random weights.
+    """
     overrides = dict(request.overrides or {})
+    is_pretrained = weights is not None
+    is_own = weights is not None and is_own_model(weights)
+    if is_own and isinstance(config, ModelSpec):
+        config, overrides = with_chosen_context(config, overrides)
     kind: Literal["files", "stdlib", "local"] = "files"
     if request.data in (["stdlib"], ["local"]):
         kind = "local" if "local" in request.data else "stdlib"
     index = None if kind == "local" else NO_HASH
     has_context = "model.max_sequence_tokens" in overrides
     model = _model_spec(config, take_section(overrides, "model"), is_pretrained=is_pretrained)
-    inner = inner_spec(model, take_section(overrides, "inner"), is_pretrained=is_pretrained)
-    if not is_pretrained and not has_context:  # exported models must not claim a longer context than they have learnt
+    inner = inner_spec(model, take_section(overrides, "inner"), is_pretrained=is_pretrained, is_own=is_own)
+    # Exported models must not claim a longer context than they have learnt.
+    if not is_pretrained and not has_context and isinstance(model, ModelSpec):
         model = model.model_copy(update={"max_sequence_tokens": inner.sequence_tokens})
     # A published model has not learnt to do without some of its layers.
     pipeline = PipelineSpec(**({"skip_ratio": 0.0} if is_pretrained else {}) | take_section(overrides, "pipeline"))
@@ -189,7 +249,8 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
         name=request.name,
         organiser=request.organiser,
         is_open=request.is_open,
-        model=model,
+        model=model if isinstance(model, ModelSpec) else None,
+        transformers=model if isinstance(model, TransformersSpec) else None,
         tokenizer=TokenizerSpec(blob=NO_HASH),
         data=DataSpec(
             kind=kind,
@@ -202,9 +263,7 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
         inner=inner,
         sync=SyncSpec(**sync),
         pipeline=pipeline,
-        initial_state=InitialStateSpec(seed=request.seed, files=[NO_HASH] * (1 + model.num_layers))
-        if is_pretrained
-        else InitialStateSpec(seed=request.seed, sha256=NO_HASH),
+        initial_state=_planned_state(model, seed=request.seed, is_pretrained=is_pretrained),
     )
     if overrides:
         raise UserError(
@@ -213,7 +272,24 @@ def _draft(request: RunRequest, config: ModelSpec, *, is_pretrained: bool) -> Ma
     return draft.model_copy(update={"sync": SyncSpec(**{"snapshot_rounds": snapshot_rounds(draft)} | sync)})
 
 
-def _model_spec(config: ModelSpec, changes: dict[str, Any], *, is_pretrained: bool) -> ModelSpec:
+def _planned_state(model: ModelSpec | TransformersSpec, *, seed: int, is_pretrained: bool) -> InitialStateSpec:
+    if not is_pretrained and isinstance(model, ModelSpec):
+        return InitialStateSpec(seed=seed, sha256=NO_HASH)
+    num_files = 1 + model.num_layers if isinstance(model, ModelSpec) else 3
+    published = PublishedSpec(dtype="bfloat16", blob=NO_HASH) if is_pretrained else None
+    return InitialStateSpec(seed=seed, files=[NO_HASH] * num_files, published=published)
+
+
+def _model_spec(
+    config: ModelSpec | TransformersSpec, changes: dict[str, Any], *, is_pretrained: bool
+) -> ModelSpec | TransformersSpec:
+    if isinstance(config, TransformersSpec):
+        if changes:
+            raise UserError(
+                f"model.{next(iter(changes))} cannot be set for a {config.family} model; change config.json in a copy of its "
+                "folder, and use that with --from-scratch"
+            )
+        return config
     if is_pretrained and changes:
         raise UserError(
             f"model.{next(iter(changes))} cannot be changed, because the weights are given; leave it out, or start "
@@ -225,7 +301,7 @@ def _model_spec(config: ModelSpec, changes: dict[str, Any], *, is_pretrained: bo
 def with_initial_state(manifest: Manifest) -> Manifest:
     """A copy of the manifest with the hash of its random initial weights, which follow from its model and seed."""
     seed = manifest.initial_state.seed
-    state = InitialStateSpec(seed=seed, sha256=initial_sha256(manifest.model, seed))
+    state = InitialStateSpec(seed=seed, sha256=initial_sha256(manifest.decoder, seed))
     return manifest.model_copy(update={"initial_state": state})
 
 
@@ -256,10 +332,11 @@ def _encoder(draft: Manifest, tokenizer: Tokenizer, chat_template: str) -> Encod
         )
     end_of_text = tokenizer.decode([tokenizer.eot_id], with_special=True)
     return Encoder(
-        tokenizer=tokenizer,
+        tokenizer=with_end_of_turn(tokenizer, chat_template) if chat_template else tokenizer,
         vocab_size=draft.model.vocab_size,
         chat_template=chat_template or simple_template(begin_of_text=tokenizer.begin_of_text, end_of_text=end_of_text),
         only_answers=draft.data.train_on == "answers",
+        sequence_tokens=draft.inner.sequence_tokens,
     )
 
 

@@ -13,13 +13,14 @@ from protocol.manifest import InitialStateSpec, PublishedSpec
 
 
 def with_description(
-    state: InitialStateSpec, *, model: str, folder: Path, store: BlobStore, private: Path | None
+    state: InitialStateSpec, *, model: str, folder: Path, context_tokens: int, store: BlobStore, private: Path | None
 ) -> InitialStateSpec:
     """A copy of `state` that describes the model, whose small files are stored as a blob.
 
     Args:
         model: what the organiser gave as `--model`.
         folder: has the model's files.
+        context_tokens: the run's context, which may be longer than the model's was.
         private: if the model is a folder, its path is noted here. The manifest is public, so it does not get the path.
 
     Raises:
@@ -30,7 +31,7 @@ def with_description(
         name="" if is_local else model,
         dtype=read_dtype(folder),
         licence=read_licence(folder),
-        blob=store.put(PublishedFiles.read(folder, is_private=is_local).pack()),
+        blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
     )
     state = state.model_copy(update={"published": published})
     if is_local and private is not None:

@@ -78,6 +78,8 @@ class RunData:
         self._progress = progress
         self.results: list[SourceResult] = []
         """One for each source, after `store`."""
+        self.notes: list[str] = []
+        """Lines for the report that concern all sources."""
 
     def check(self, encoder: Encoder) -> None:
         """Find unusable sources before the slow steps.
@@ -110,7 +112,7 @@ class RunData:
         width = token_dtype(draft.model.vocab_size).itemsize
         with temporary_token_file(width) as file:
             for source in self._sources:
-                self._tokenise(source, encoder, file, draft.inner.sequence_tokens)
+                self._tokenise(source, encoder, file)
             held = [
                 self._hold_out(draft, file, number, public=public, has_private=private is not None)
                 for number, public in enumerate(self._heldout_sizes(draft))
@@ -139,11 +141,11 @@ class RunData:
     def _texts(self, source: Source, max_chars: float) -> Iterator[str]:
         return map(_plain_text, self._read(source, ReadReport(), "Sampling", max_chars))
 
-    def _tokenise(self, source: Source, encoder: Encoder, file: TokenFile, sequence_tokens: int) -> None:
+    def _tokenise(self, source: Source, encoder: Encoder, file: TokenFile) -> None:
         number = len(self.results)
         is_name_taken = any(result.name == source.name for result in self.results)
         name = f"{source.name[:120]} ({number + 1})" if is_name_taken else source.name
-        result = SourceResult(name=name, counts=TokenCounts(sequence_tokens))
+        result = SourceResult(name=name, counts=TokenCounts())
         for document in encoder.encode(self._read(source, result.read, "Tokenising"), result.read, name=name):
             result.counts.add(document, is_duplicate=not file.add(document, number))
             if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
@@ -167,6 +169,7 @@ class RunData:
             raise UserError(
                 f"the data has only {sum(tokens):,} tokens (duplicates count once), but {needed:,} are needed to hold out "
                 f"{wanted:,} for testing; add about {size(num_bytes * (needed / sum(tokens) - 1))} of text{lower}"
+                + "".join(f" | {each.read.skipped_lines()[0]}" for each in self.results if each.read.num_skipped)
             )
         return sizes
 
@@ -242,7 +245,7 @@ def _has_sequence(draft: Manifest, data: bytes) -> bool:
 def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore) -> dict[str, object]:
     """Store the shards and their index; returns their fields of `DataSpec`.
 
-    A shard can consist of parts of very long questions. It is left out, because a peer could not train on it.
+    A shard that does not give a sequence is left out, because a peer could not train on it.
     """
     width = token_dtype(draft.model.vocab_size).itemsize
     shards = make_shards(file, num_tokens=num_tokens, shard_tokens=SHARD_TOKENS)

@@ -16,8 +16,8 @@ from bootstrap.document import MAX_PROMPTS, MAX_SAMPLE_CHARS, Sample
 from model.data.chat_template import ChatTemplate
 from model.data.shards import decode_tokens
 from model.generate import generate
+from model.language_model import LanguageModel
 from model.tokenizer import Tokenizer
-from model.transformer import Transformer
 from node.machine.device_choice import copy_to, run_inference
 from node.machine.memory import free_memory_bytes
 from node.organiser.model_check import whole_model
@@ -48,7 +48,7 @@ def write_samples(manifest: Manifest, store: BlobStore, parts: Sequence[Snapshot
     """
     if _BYTES_PER_PARAMETER * manifest.model.num_parameters > free_memory_bytes():
         return []
-    tokenizer = Tokenizer(store.read(manifest.tokenizer_blob), end_of_text=manifest.tokenizer.end_of_text)
+    tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
     model = whole_model(manifest, store, parts).float().eval()
     prompts = _prompts(manifest, store, tokenizer)
 
@@ -92,7 +92,7 @@ def _common_first_words(manifest: Manifest, store: BlobStore, tokenizer: Tokeniz
     return [*words, ""][:MAX_PROMPTS]
 
 
-def _continuation(model: Transformer, tokenizer: Tokenizer, prompt: list[int], *, seed: int) -> str:
+def _continuation(model: LanguageModel, tokenizer: Tokenizer, prompt: list[int], *, seed: int) -> str:
     deadline_s = time.monotonic() + PROMPT_S
     tokens = list(prompt)
     for token in generate(model, prompt, max_tokens=MAX_TOKENS, temperature=0.7, top_p=0.9, seed=seed):

@@ -34,7 +34,7 @@ from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources
 from node.swarm.status_service import StatusService
-from node.training.initial_model import fetch_initial_files
+from node.training.initial_model import fetch_initial_files, model_shapes
 from protocol.blobs import BlobStore
 from protocol.checkup import Checkups
 from protocol.control import Control
@@ -292,7 +292,7 @@ def read_manifest(path: Path) -> Manifest:
 def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
     """Warn if volunteers will leave the organiser's last run and train a new model from the beginning."""
     runs = home.runs()
-    if not runs or manifest.initial_state.files or manifest.run_id in [folder.name for folder in runs]:
+    if not runs or manifest.is_fine_tuning or manifest.run_id in [folder.name for folder in runs]:
         return
     with contextlib.suppress(UserError):  # the last run may be of an older version
         last = kept_manifest(runs[-1]).manifest
@@ -315,6 +315,8 @@ def _check_complete(manifest: Manifest, store: BlobStore) -> None:
             f"blob {missing[0][:12]}… of this run is not in {store.root}; use the same --home as for "
             "`llm-node init`, or copy its blobs folder here"
         )
+    if manifest.transformers:
+        model_shapes(manifest, None)  # this checks the manifest, and takes seconds only once
     if manifest.initial_state.sha256 is not None and manifest.model.num_parameters <= CHECKED_PARAMETERS:
         expected = with_initial_state(manifest).initial_state.sha256
         if expected != manifest.initial_state.sha256:

@@ -1,4 +1,4 @@
-"""A peer that trains our decoder: its data, its memory, and the choice between a device, a cluster and a stage."""
+"""A peer that trains a language model: its data, its memory, and the choice between a device, a cluster and a stage."""
 
 import asyncio
 import math

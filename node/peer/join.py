@@ -1,5 +1,6 @@
 """`llm-node join`: connects to the network, enters the run (find_run.py), and starts a peer."""
 
+import asyncio
 import contextlib
 import json
 import time
@@ -22,6 +23,7 @@ from node.peer.pausing import wait_for_quota
 from node.peer.peer import Peer
 from node.peer.summary import Summary
 from node.swarm.service import Resources
+from node.training.initial_model import model_shapes
 from node.training.privacy import check_noise
 from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
@@ -75,6 +77,8 @@ async def join(
             events.emit(Listening(addresses=await transport.addresses()))  # others can join through any peer
             if peer_options.noise:
                 check_noise(signed.manifest, peer_options.noise)
+            if signed.manifest.transformers and not peer_options.script:
+                await asyncio.to_thread(model_shapes, signed.manifest, None)  # the first call takes seconds
             options = peer_options if peer_options.script else choose_devices(signed.manifest, peer_options)
             store = BlobStore(home.blobs)
             store.remove_leftovers()

@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass
 from typing import Self
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,6 +20,7 @@ from kernels.rotated import (
     restore_largest,
     rotated_bytes,
 )
+from model.data.batch_format import START, packed_positions
 from protocol.errors import ProtocolError
 from protocol.manifest import Manifest
 
@@ -102,11 +104,39 @@ class RotatedFormat(PayloadFormat):
         return restore_largest(payload[self._rotated_bytes :], rows, self._num_largest) if self._num_largest else rows
 
 
+class ActivationFormat(PayloadFormat):
+    """Values in another format, followed by one bit per token that says whether a conversation begins there.
+
+    Any bits are valid, and their number is fixed. So a sender cannot make the receiver fail or allocate more.
+    """
+
+    def __init__(self, values: PayloadFormat) -> None:
+        self._values = values
+        self._num_tokens = values.shape[0] * values.shape[1]
+        super().__init__(values.shape, values.num_bytes + math.ceil(self._num_tokens / 8))
+
+    def encode(self, tensor: Tensor, positions: Tensor | None = None) -> memoryview:
+        """Encode hidden states, with the `packed_positions` of their tokens in main memory."""
+        starts = np.zeros(self._num_tokens, dtype=bool) if positions is None else positions.numpy() == 0
+        return memoryview(bytearray().join((self._values.encode(tensor), np.packbits(starts, bitorder="little").data)))
+
+    def decode(self, data: memoryview | bytes | bytearray) -> Tensor:
+        if len(data) != self.num_bytes:
+            raise ProtocolError("payload of a wrong size")
+        return self._values.decode(memoryview(data)[: self._values.num_bytes])
+
+    def decode_positions(self, data: memoryview | bytes | bytearray) -> Tensor | None:
+        """The `packed_positions` in a payload that `decode` has accepted."""
+        bits = np.frombuffer(data, dtype=np.uint8, offset=self._values.num_bytes)
+        starts = np.unpackbits(bits, count=self._num_tokens, bitorder="little").reshape(self.shape[:2])
+        return packed_positions(torch.from_numpy(np.where(starts, ~START, 0)))
+
+
 @dataclass(frozen=True, slots=True)
 class ActivationCodec:
     """The formats in which a micro-batch travels forward and back."""
 
-    activations: PayloadFormat
+    activations: ActivationFormat
     gradients: PayloadFormat
 
     @classmethod
@@ -114,9 +144,9 @@ class ActivationCodec:
         """The codec for a value of `pipeline.codec`."""
         if name == "q4":
             activations = RotatedFormat(shape, bits=ACTIVATION_BITS, largest_share=LARGEST_SHARE)
-            return cls(activations, RotatedFormat(shape, bits=GRADIENT_BITS))
+            return cls(ActivationFormat(activations), RotatedFormat(shape, bits=GRADIENT_BITS))
         assert name == "bf16"
-        return cls(FloatFormat(shape, torch.bfloat16), FloatFormat(shape, torch.bfloat16))
+        return cls(ActivationFormat(FloatFormat(shape, torch.bfloat16)), FloatFormat(shape, torch.bfloat16))
 
     @classmethod
     def of_run(cls, manifest: Manifest) -> Self:

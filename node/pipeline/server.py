@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from model.data.batch_format import packed_positions
 from node.events.log import EventLog
 from node.machine.compute import Compute, out_of_memory_cause
 from node.pipeline.codec import PayloadFormat
@@ -150,7 +151,8 @@ class StageServer:
         held = self.microbatches.take(task.key, Held(path=task.path, finished=finished))
         try:
             async with asyncio.TaskGroup() as tasks:
-                visit = tasks.create_task(self._visit_forward(task, tokens, loop.create_future()))
+                positions = packed_positions(tokens[:, :-1])
+                visit = tasks.create_task(self._visit_forward(task, tokens, positions, loop.create_future()))
                 await asyncio.wait((visit, finished), return_when=asyncio.FIRST_COMPLETED)
                 if finished.done():
                     visit.cancel()  # the micro-batch has come back, or is lost
@@ -233,10 +235,11 @@ class StageServer:
         held = self.microbatches.take(task.key, Held(path=task.path))
         is_done = False
         try:
-            inputs = await self._receive(stream, task, read_at_s)
+            inputs, payload = await self._receive(stream, task, read_at_s)
+            positions = self._codec.activations.decode_positions(payload)
             taken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             async with asyncio.TaskGroup() as tasks:
-                visit = tasks.create_task(self._visit_forward(task, inputs, taken))
+                visit = tasks.create_task(self._visit_forward(task, inputs, positions, taken))
                 while not taken.done():
                     await asyncio.wait((taken,), timeout=self._terms.hop_timeout_s / 2)
                     if not taken.done() and held.sent is not None:
@@ -250,11 +253,14 @@ class StageServer:
             if not is_done:
                 self.microbatches.forget(task, held)
 
-    async def _visit_forward(self, task: Task, inputs: Tensor, taken: asyncio.Future[bool]) -> bool:
+    async def _visit_forward(
+        self, task: Task, inputs: Tensor, positions: Tensor | None, taken: asyncio.Future[bool]
+    ) -> bool:
         """Compute a forward pass and send the result on; returns whether that succeeded.
 
         Args:
             inputs: hidden states [B, T, W]; at the origin token ids [B, T + 1].
+            positions: see `Visit`.
             taken: receives whether another peer has accepted the micro-batch, as soon as that is known.
         """
         async with self._scheduler.turn(takes_slot=True):
@@ -264,7 +270,7 @@ class StageServer:
                 taken.set_result(False)
                 return False
             held.has_slot = True
-            held.visit, payload = await self._timed(FORWARD, self._run_forward, inputs)
+            held.visit, payload = await self._timed(FORWARD, self._run_forward, inputs, positions)
             held.sent = payload
         if self.microbatches.get(task) is not held:
             taken.set_result(False)
@@ -274,7 +280,7 @@ class StageServer:
         )
 
     async def _loss(self, stream: Stream, task: Task, read_at_s: float) -> None:
-        hidden = await self._receive(stream, task, read_at_s)
+        hidden, _ = await self._receive(stream, task, read_at_s)
         held = self.microbatches.get(task)
         if held is None or held.phase != "out":  # lost, or already received from another peer
             await write_message(stream, Reply(ok=False, reason="unknown"))
@@ -296,7 +302,7 @@ class StageServer:
         assert held is not None, "Microbatches.refusal accepts no gradient without its micro-batch"
         held.phase = "back"
         try:
-            gradient = await self._receive(stream, task, read_at_s)
+            gradient, _ = await self._receive(stream, task, read_at_s)
         except BaseException:
             if held.finished is None:
                 self.microbatches.forget(task, held)
@@ -307,13 +313,14 @@ class StageServer:
     async def _again(self, stream: Stream, task: Task, read_at_s: float) -> None:
         held = self.microbatches.take(task.key, Held(path=task.path, phase="back"))
         try:
-            gradient = await self._receive(stream, task, read_at_s)
-            inputs = await self._decode(self._codec.activations, await self._forwarder.fetch_input(task))
+            gradient, _ = await self._receive(stream, task, read_at_s)
+            payload = await self._forwarder.fetch_input(task)
+            inputs = await self._decode(self._codec.activations, payload)
         except BaseException:
             self.microbatches.forget(task, held)
             raise
         if self.microbatches.get(task) is held:
-            held.visit = self._worker.admit(inputs)
+            held.visit = self._worker.admit(inputs, self._codec.activations.decode_positions(payload))
             await self._visit_backward(task, gradient, stream)
 
     async def _visit_backward(self, task: Task, gradient: Tensor, holder: Stream) -> None:
@@ -362,8 +369,8 @@ class StageServer:
         await self._forwarder.report_loss(task)
         return False
 
-    async def _receive(self, stream: Stream, task: Task, read_at_s: float) -> Tensor:
-        """Accept a task and read its payload.
+    async def _receive(self, stream: Stream, task: Task, read_at_s: float) -> tuple[Tensor, memoryview]:
+        """Accept a task and read its payload. Returns the decoded values, and the payload.
 
         Args:
             read_at_s: loop time at which the task was read. The payload follows at once, so its arrival shows how fast
@@ -378,7 +385,7 @@ class StageServer:
         if not has_waited:
             self.links.note_transfer(stream.peer, format.num_bytes, loop.time() - read_at_s)
         try:
-            return await self._decode(format, payload)
+            return await self._decode(format, payload), payload
         except ProtocolError:
             with contextlib.suppress(TransportError):
                 await write_message(stream, Reply(ok=False, reason="bad-payload"))
@@ -401,8 +408,9 @@ class StageServer:
         self.pass_s[kind] = (1.0 - LATEST_WEIGHT) * self.pass_s.get(kind, seconds) + LATEST_WEIGHT * seconds
         return result
 
-    def _run_forward(self, inputs: Tensor) -> tuple[Visit, memoryview]:
-        return self._worker.admit(inputs), self._codec.activations.encode(self._worker.infer(inputs))
+    def _run_forward(self, inputs: Tensor, positions: Tensor | None) -> tuple[Visit, memoryview]:
+        hidden = self._worker.infer(inputs, positions)
+        return self._worker.admit(inputs, positions), self._codec.activations.encode(hidden, positions)
 
     def _run_loss(self, visit: Visit, hidden: Tensor) -> tuple[float, memoryview]:
         loss, gradient = self._worker.loss(visit, hidden)
@@ -414,7 +422,9 @@ class StageServer:
 
     def _run_evaluation(self, hidden: memoryview) -> memoryview:
         format = self._codec.activations
-        return format.encode(self._worker.run_layers(format.decode(hidden)))
+        inputs = format.decode(hidden)
+        positions = format.decode_positions(hidden)
+        return format.encode(self._worker.run_layers(inputs, positions), positions)
 
 
 async def _read_last_answer(holder: Stream) -> bool:

@@ -107,7 +107,9 @@ class StageLearner(DecoderLearner):
         inner = self.manifest.inner
         inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
         if self.recipe.compiles_layers:
-            self._compile_passes(inputs)
+            self._compile_passes(inputs, None)
+            if self.manifest.may_have_conversations:
+                self._compile_passes(inputs, torch.zeros(inputs.shape[:2], dtype=torch.int64))
         seconds: list[float] = []
         while len(seconds) < 2 or (sum(seconds) < MEASURE_S and len(seconds) < MEASURE_PASSES):
             started_s = time.perf_counter()
@@ -115,10 +117,11 @@ class StageLearner(DecoderLearner):
             seconds.append(time.perf_counter() - started_s)
         return min(seconds)
 
-    def _compile_passes(self, hidden: Tensor) -> None:
+    def _compile_passes(self, hidden: Tensor, positions: Tensor | None) -> None:
         """Run a micro-batch that does not count. Otherwise other peers would wait while its passes are compiled."""
         tokens = torch.zeros(len(hidden), hidden.shape[1] + 1, dtype=torch.int64)
-        visit = self.worker.admit(hidden if self.stage else tokens)
+        visit = self.worker.admit(hidden if self.stage else tokens, positions)
+        self.worker.run_layers(hidden, positions)
         if not self.stage:
             self.worker.loss(visit, hidden)
         self.worker.backward(visit, hidden)

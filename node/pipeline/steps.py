@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from model.data.batch_format import packed_positions
 from model.data.batches import heldout_batches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
@@ -282,8 +283,9 @@ class PipelineSteps:
         try:
             async with asyncio.timeout(self._iteration_timeout_s):
                 for tokens in self._heldout:
-                    hidden = await compute.run(worker.infer, tokens)
-                    payload = await compute.run(self._codec.activations.encode, hidden)
+                    positions = packed_positions(tokens[:, :-1])
+                    hidden = await compute.run(worker.infer, tokens, positions)
+                    payload = await compute.run(self._codec.activations.encode, hidden, positions)
                     for stage in range(1, self._spec.stages):
                         payload, hidden = await self._send_through(stage, payload, failed)
                     losses.append(LossSum.of_batch(await compute.run(worker.evaluate, hidden, tokens), tokens))

@@ -27,6 +27,9 @@ from node.training.recipe import PLAIN_RECIPE, Recipe
 
 _LEAST_GRADIENT = 1e-12
 
+_Part = tuple[Tensor, Tensor | None]
+"""Hidden states of some sequences, and their positions."""
+
 
 @dataclass(slots=True)
 class Visit:
@@ -34,12 +37,14 @@ class Visit:
 
     Args:
         inputs: hidden states [B, T, W]; at stage 0 token ids [B, T + 1]. Each pass copies them to the device.
+        positions: `packed_positions` of its tokens (model/data/batch_format.py); None for plain text.
         num_tokens: B · T.
         gradients: sum of the gradients of each weight from the loss and from the backward pass; None if it has none.
         is_removed: whether the micro-batch has been removed. Then its gradients do not count any more.
     """
 
     inputs: Tensor
+    positions: Tensor | None
     num_tokens: int
     gradients: Sequence[Tensor | None]
     is_removed: bool = False
@@ -67,19 +72,19 @@ class StageWorker:
         for parameter, summed in zip(self._parameters, self._sums, strict=True):
             parameter.grad = summed
 
-    def admit(self, inputs: Tensor) -> Visit:
+    def admit(self, inputs: Tensor, positions: Tensor | None = None) -> Visit:
         """Begin the visit of a micro-batch. Its forward pass, `infer`, may also run on another replica."""
         num_tokens = inputs.shape[0] * (inputs.shape[1] - (self.stage.number == 0))
-        return Visit(inputs, num_tokens, [None] * len(self._parameters))
+        return Visit(inputs, positions, num_tokens, [None] * len(self._parameters))
 
     @torch.no_grad()
-    def infer(self, inputs: Tensor) -> Tensor:
-        """Compute hidden states [B, T, W] from `inputs` (see `Visit`)."""
-        return self.run_layers(self._embedded(inputs))
+    def infer(self, inputs: Tensor, positions: Tensor | None = None) -> Tensor:
+        """Compute hidden states [B, T, W] from `inputs` and `positions` (see `Visit`)."""
+        return self.run_layers(self._embedded(inputs), positions)
 
-    def run_layers(self, hidden: Tensor) -> Tensor:
+    def run_layers(self, hidden: Tensor, positions: Tensor | None = None) -> Tensor:
         """Send hidden states [B, T, W] through this stage's layers, without gradients."""
-        parts = self._parts(hidden)
+        parts = self._with_positions(self._parts(hidden), positions)
         return torch.cat([*self._mixed.without_overflow(lambda: in_threads(torch.no_grad()(self._run), parts))])
 
     def loss(self, visit: Visit, hidden: Tensor) -> tuple[float, Tensor]:
@@ -122,7 +127,8 @@ class StageWorker:
         def run() -> Tensor:
             hidden = self._embedded(visit.inputs)
             parts = [part.detach().requires_grad_() for part in self._parts(hidden)]
-            in_threads(self._run_backward, [*zip(parts, self._parts(scale * gradient), strict=True)])
+            inputs = self._with_positions(parts, visit.positions)
+            in_threads(self._run_backward, [*zip(inputs, self._parts(scale * gradient), strict=True)])
             onward = torch.cat([part.grad for part in parts if part.grad is not None])
             if hidden.requires_grad:  # the embedding is trained
                 (hidden * onward).sum().backward()  # type: ignore[no-untyped-call]
@@ -177,15 +183,20 @@ class StageWorker:
         number = torch.get_num_threads() if is_cpu(self._device) and not self._saves_memory else 1
         return sequences.to(self._device).tensor_split(min(number, len(sequences)))
 
-    def _run(self, hidden: Tensor) -> Tensor:
+    def _with_positions(self, parts: Sequence[Tensor], positions: Tensor | None) -> list[_Part]:
+        split = [None] * len(parts) if positions is None else self._parts(positions)
+        return [*zip(parts, split, strict=True)]
+
+    def _run(self, part: _Part) -> Tensor:
+        hidden, positions = part
         with self._mixed.autocast():
-            after: Tensor = self.stage(hidden)
+            after: Tensor = self.stage(hidden, positions=positions)
         return after
 
-    def _run_backward(self, part: tuple[Tensor, Tensor]) -> None:
-        """Compute the gradients of hidden states and of the weights. `part` is (hidden states, gradient of the outputs)."""
-        hidden, gradient = part
-        self._run(hidden).backward(gradient)  # type: ignore[no-untyped-call]
+    def _run_backward(self, part: tuple[_Part, Tensor]) -> None:
+        """Compute the gradients of hidden states and of the weights. `part` is (inputs, gradient of the outputs)."""
+        inputs, gradient = part
+        self._run(inputs).backward(gradient)  # type: ignore[no-untyped-call]
 
     def _add_gradients(self, visit: Visit, run: Callable[[], Tensor], *, scale: float) -> Tensor:
         """Add the weights' gradients of a backward pass to those of the visit, and return the gradient of its input.

@@ -4,18 +4,30 @@ A run that continues from a published model keeps that model's files, and only t
 files are made from the manifest. Every export has a model card.
 """
 
+import contextlib
+import json
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
-from model.formats.huggingface_export import built_files, export_adapters, export_huggingface, kept_files
-from model.formats.published_files import LICENCE_FILES, MODEL_SETTINGS
-from model.lora import MergedWeights
+from model.formats.chat_files import with_chat_format
+from model.formats.huggingface_export import (
+    built_files,
+    export_adapters,
+    export_huggingface,
+    kept_files,
+    model_settings,
+)
+from model.formats.published_files import LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
+from model.lora import AdaptedLinear, MergedWeights, adapters_of
+from model.wrapped.exporting import adapted_names, export_weights
+from model.wrapped.wrapped_model import WrappedModel
 from node.results.export_folder import CARD_FILE, GGUF_FILE, OLLAMA_FILE, write_folder
 from node.results.export_options import ExportOptions
 from node.results.model_card import model_card
 from node.results.trained_model import TrainedModel
-from protocol.errors import UserError
+from protocol.errors import NoGgufError, UserError
 from protocol.manifest import HUB_NAME, Dtype
 
 
@@ -28,17 +40,20 @@ def export_model(trained: TrainedModel, folder: Path, options: ExportOptions) ->
     manifest = trained.manifest
     if options.adapter and not manifest.inner.lora_rank:
         raise UserError(f"{manifest.name} trains the whole model, not adapters; export without --adapter")
-    if options.base and not manifest.initial_state.files:
+    if options.base and not manifest.is_fine_tuning:
         raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
     base = _base_for_adapters(trained, options) if options.adapter else ""
     dtype = _dtype(trained, options)
 
     def write(new: Path) -> None:
         if options.format == "gguf":
-            _write_for_llama_cpp(new, trained, options)
+            with _naming_the_converter():
+                _write_for_llama_cpp(new, trained, options)
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
-            export_adapters(new, trained.model, base=base, files=files, dtype=dtype)
+            export_adapters(new, _adapters(trained), base=base, files=files, dtype=dtype)
+        elif isinstance(trained.model, WrappedModel):
+            _write_wrapped(new, trained, trained.model, dtype)
         else:
             export_huggingface(new, weights=MergedWeights(trained.model), files=_files(trained, dtype), dtype=dtype)
         card = model_card(trained, options, base=public_base(trained, options), precision=options.quantize or dtype)
@@ -47,6 +62,26 @@ def export_model(trained: TrainedModel, folder: Path, options: ExportOptions) ->
     kind = "adapter" if options.adapter else options.format
     identity = f"{manifest.run_id} {kind} {options.quantize or dtype}"
     return write_folder(folder, write, identity=identity, force=options.force)
+
+
+def _adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
+    if not isinstance(model := trained.model, WrappedModel):
+        return adapters_of(model)
+    assert trained.published_files is not None
+    names = adapted_names(model, trained.published_files.settings("config.json"))
+    return {names[f"{name}.weight"].removesuffix(".weight"): each for name, each in adapters_of(model.network).items()}
+
+
+def _write_wrapped(folder: Path, trained: TrainedModel, model: WrappedModel, dtype: Dtype) -> None:
+    files = _files(trained, dtype)
+    if not trained.manifest.is_fine_tuning:  # other programs choose their code by this name
+        settings = json.loads(files["config.json"]) | {"architectures": [type(model.network).__name__]}
+        files["config.json"] = json_file(settings)
+    export_weights(
+        folder, model, settings=json.loads(files["config.json"]), others=trained.read_other_parts(), dtype=dtype
+    )
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
 
 
 def public_base(trained: TrainedModel, options: ExportOptions) -> str:
@@ -84,22 +119,39 @@ def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
     template = manifest.tokenizer.chat_template
     if published and trained.published_files:
         changed = None if dtype == published.dtype else dtype
-        return kept_files(trained.published_files, new_dtype=changed, chat_template=template)
+        return with_chat_format(kept_files(trained.published_files, new_dtype=changed), trained.tokenizer, template)
     end = manifest.tokenizer.end_of_text
-    return built_files(
+    files = built_files(
         manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype
     )
+    return with_chat_format(files, trained.tokenizer, template)
+
+
+@contextlib.contextmanager
+def _naming_the_converter() -> Iterator[None]:
+    try:
+        yield
+    except NoGgufError as error:
+        raise UserError(
+            f"{error}; run `llm-node export FOLDER`, then llama.cpp's converter: "
+            "`python convert_hf_to_gguf.py FOLDER --outfile model.gguf`"
+        ) from None
 
 
 def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOptions) -> None:
-    from model.formats.gguf_export import write_gguf  # other formats do not need the package gguf
+    from model.formats.gguf_architectures import gguf_architecture  # other formats do not need the package gguf
+    from model.formats.gguf_export import write_gguf
     from model.formats.gguf_tokenizer import GgufTokenizer
     from model.formats.modelfile import modelfile
 
     manifest = trained.manifest
     source = trained.published_files
     template = manifest.tokenizer.chat_template
-    begin_id = source.settings("config.json").get("bos_token_id") if source else None
+    model = trained.model
+    # The configuration of a wrapped model also has the defaults of the settings that the manifest leaves out.
+    settings = model.network.config.to_dict() if isinstance(model, WrappedModel) else model_settings(manifest.model)
+    gguf_architecture(settings)  # an unknown family is a better reason than its tokenizer
+    begin_id = next(iter(token_ids("bos_token_id", source.settings("config.json"))), None) if source else None
     tokenizer = GgufTokenizer(
         trained.tokenizer_json,
         end_of_text=manifest.tokenizer.end_of_text,
@@ -120,8 +172,8 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
             (folder / name).write_bytes(data)
     write_gguf(
         folder / GGUF_FILE,
-        config=manifest.model,
-        weights=MergedWeights(trained.model),
+        settings=settings,
+        weights=MergedWeights(model.network if isinstance(model, WrappedModel) else model),
         tokenizer=tokenizer,
         precision=options.quantize or _dtype(trained, options),
         texts={"general.name": manifest.name, "tokenizer.chat_template": template},

@@ -28,7 +28,7 @@ OLLAMA_FILE = "Modelfile"
 _RECORD = ".llm-node-export.json"
 _TEMPORARY = ".llm-node-partial-"
 _WEIGHTS = "model.safetensors*", "model-*-of-*.safetensors", "pytorch_model*.bin*", "adapter_model.*", GGUF_FILE
-_DESCRIPTIONS = "adapter_config.json", "chat_template.json", "additional_chat_templates", OLLAMA_FILE, CARD_FILE
+_DESCRIPTIONS = "adapter_config.json", "additional_chat_templates", OLLAMA_FILE, CARD_FILE
 _COMMON_NAMES = {CARD_FILE, OLLAMA_FILE, "config.json", "vocab.json", "merges.txt", *LICENCE_FILES}
 """Files with these names also occur in folders that hold no model."""
 

@@ -56,7 +56,7 @@ def _metadata(manifest: Manifest, options: ExportOptions, *, base: str) -> str:
 def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
     model = manifest.model
     origin = "It began with random weights."
-    if manifest.initial_state.files:
+    if manifest.is_fine_tuning:
         source = f"[{base}](https://huggingface.co/{base})" if base else "a model that the organiser provided"
         origin = f"It is a fine-tune of {source}, whose licence applies."
     if manifest.inner.lora_rank:

@@ -5,18 +5,21 @@ after the last averaging. In the home of a bootstrap node, it comes from a check
 (node/state/approved.py).
 """
 
+import functools
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from averaging.flat_parameters import FlatParameters
 from model.formats.published_files import PublishedFiles
 from model.generate import generate
+from model.language_model import LanguageModel
 from model.tokenizer import Tokenizer
 from model.transformer import Transformer, stage_layers
 from node.machine.device_choice import copy_to, stream_inference, usable_device
@@ -24,7 +27,8 @@ from node.machine.devices import is_cpu
 from node.machine.home import Home, base_path_file, load_run
 from node.machine.memory import free_memory_bytes
 from node.results.assemble import assemble, newer_own_checkpoint, weights_in_checkpoint
-from node.training.initial_model import initial_model
+from node.training.initial_model import untrained_parts
+from node.training.wrapped_weights import other_parts
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
@@ -46,12 +50,14 @@ class TrainedModel:
     """A model and its tokenizer."""
 
     manifest: Manifest
-    model: Transformer
+    model: LanguageModel
     tokenizer: Tokenizer
     tokenizer_json: bytes
     round: int
     published_files: PublishedFiles | None = None
     """Configuration and tokenizer files of the published model that the run began with."""
+    read_other_parts: Callable[[], dict[str, Tensor]] = dict
+    """Returns the tensors outside the text part of a model that `transformers` computes."""
     base_folder: Path | None = None
     """Where that model was, if `init` read it from a folder in this home."""
     run_folder: Path | None = None
@@ -125,13 +131,15 @@ class TrainedModel:
         if wrong:
             possible = f"choose from 1 to {num_stages - 1}" if num_stages > 1 else "the model is not split into stages"
             raise UserError(f"cannot skip stage {wrong[0]} of {self.manifest.name}; {possible}")
+        if not isinstance(self.model, Transformer):
+            return
         parts = stage_layers(self.model.config.num_layers, num_stages)
         for layer in {layer for stage in stages for layer in parts[stage]}:
             del self.model.model.layers[str(layer)]
 
 
 class _Loaded(NamedTuple):
-    model: Transformer
+    model: LanguageModel
     round: int
     approved_loss: float | None = None
     own_tokens: int = 0
@@ -153,7 +161,7 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
     else:
         loaded = _load_checkpoint(manifest, folder, store)
     tokenizer_json = store.read(tokenizer_blob)
-    tokenizer = Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text)
+    tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
     state = manifest.initial_state
     return TrainedModel(
         manifest=manifest,
@@ -162,6 +170,7 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
         tokenizer_json=tokenizer_json,
         round=loaded.round,
         published_files=PublishedFiles.unpack(store.read(BlobId(state.published.blob))) if state.published else None,
+        read_other_parts=functools.partial(other_parts, manifest, store),
         base_folder=_noted_path(base_path_file(home.root / "organiser", state)),
         run_folder=folder,
         approved_loss=loaded.approved_loss,
@@ -192,17 +201,15 @@ def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: in
         _check_memory(manifest, 4 * manifest.model.num_parameters)
     weights, approved = assemble(manifest, folder, store, round=round)
     model = _empty_model(manifest, store)
-    model.load_state_dict(weights, strict=not manifest.inner.lora_rank, assign=True)
+    model.load_state_dict(weights, strict=False, assign=True)
     return _Loaded(model, approved.round, approved_loss=approved.loss)
 
 
-def _empty_model(manifest: Manifest, store: BlobStore) -> Transformer:
+def _empty_model(manifest: Manifest, store: BlobStore) -> LanguageModel:
     """The run's model without memory for the weights that were trained."""
     if manifest.inner.lora_rank:
         _check_memory(manifest, 2 * manifest.model.num_parameters)
-        return initial_model(manifest, None, store)
-    with torch.device("meta"):
-        return Transformer(manifest.model)
+    return untrained_parts(manifest, store)
 
 
 def _check_memory(manifest: Manifest, needed_bytes: int) -> None:

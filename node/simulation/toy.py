@@ -26,7 +26,7 @@ from model.layers.attention import KeyValueCache
 from model.optim import InnerOptimizer
 from model.transformer import Stage
 from node.machine.compute import Compute
-from node.pipeline.codec import ActivationCodec, PayloadFormat
+from node.pipeline.codec import ActivationCodec, ActivationFormat, PayloadFormat
 from node.pipeline.stage_learner import StageLearner
 from node.rounds.learner import Learner, StepStats
 from node.simulation.scenario import Scenario
@@ -103,7 +103,7 @@ class ToyStage(Stage):
     def embed(self, tokens: Tensor) -> Tensor:
         return torch.zeros(*tokens.shape, 0)
 
-    def forward(self, hidden: Tensor, cache: KeyValueCache | None = None) -> Tensor:
+    def forward(self, hidden: Tensor, cache: KeyValueCache | None = None, *, positions: Tensor | None = None) -> Tensor:
         self._spend(1.0)
         result = hidden + self.theta[:0].sum()
         if result.requires_grad:
@@ -179,19 +179,22 @@ class ToyCompute(Compute):
         return result
 
 
-class _ToyFormat(PayloadFormat):
+class _ToyFormat(ActivationFormat):
     """Creates payloads that have the real size but no content."""
 
     def __init__(self, real: PayloadFormat) -> None:
-        super().__init__(real.shape, real.num_bytes)
+        PayloadFormat.__init__(self, real.shape, real.num_bytes)
         self._hidden = torch.zeros(*real.shape[:2], 0)
         self._payload = memoryview(_stub(self.num_bytes))
 
-    def encode(self, tensor: Tensor) -> memoryview:
+    def encode(self, tensor: Tensor, positions: Tensor | None = None) -> memoryview:
         return self._payload
 
     def decode(self, data: memoryview | bytes | bytearray) -> Tensor:
         return self._hidden
+
+    def decode_positions(self, data: memoryview | bytes | bytearray) -> None:
+        return None
 
 
 _stub = functools.cache(StubPayload)  # all peers share the memory of a payload

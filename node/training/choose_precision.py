@@ -16,7 +16,7 @@ from model.layers.precision import DTYPES, FP32, Precision
 from node.machine.devices import has_bf16, is_cpu
 from node.training.layer_trial import ComputeMode, LayerTrial, TrialResult
 from protocol.errors import UserError
-from protocol.manifest import ModelSpec
+from protocol.manifest import ModelSpec, TransformersSpec
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ must multiply this much faster."""
 
 @functools.cache
 def choose_precision(
-    shape: ModelSpec, device: torch.device, *, wanted: str, compiles: bool, sequence_tokens: int
+    shape: ModelSpec | TransformersSpec, device: torch.device, *, wanted: str, compiles: bool, sequence_tokens: int
 ) -> ComputeMode:
     """The fastest mode whose results are right. It is measured once per process.
 

@@ -1,4 +1,4 @@
-"""What all learners of our decoder have in common: the inner optimizer, its learning rate, and the source of the text."""
+"""What all learners of language models have in common: the inner optimizer, its learning rate, and the source of the text."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from averaging.flat_parameters import FlatParameters
+from model.language_model import ModelPart
 from model.optim import CLIP_NORM, InnerOptimizer, build_optimizer, set_learning_rate, set_weight_decay
-from model.transformer import Stage
 from node.events.rounds import CompilingDone, TrainingStarted
 from node.rounds.learner import Learner
 from node.training.batches import BatchSource
@@ -23,7 +23,7 @@ from protocol.manifest import Manifest
 
 
 class DecoderLearner(Learner):
-    """Trains our decoder, or a stage of it.
+    """Trains a language model, or a stage of our decoder.
 
     Args:
         model: with its initial weights, on the device for training.
@@ -33,7 +33,7 @@ class DecoderLearner(Learner):
 
     flat: FlatParameters
 
-    def __init__(self, manifest: Manifest, model: Stage, *, recipe: Recipe, source: BatchSource | None) -> None:
+    def __init__(self, manifest: Manifest, model: ModelPart, *, recipe: Recipe, source: BatchSource | None) -> None:
         self.recipe = recipe
         self._module = model
         self._source = source

@@ -44,6 +44,8 @@ def first_download_bytes(manifest: Manifest) -> float:
     if manifest.initial_state.published:  # its own tokenizer files
         data += _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size
     published = 2 * model.num_parameters if manifest.initial_state.files else 0
+    if manifest.transformers:
+        published = manifest.transformers.stored_bytes
     return data + (published + 4 * manifest.num_trained) / manifest.pipeline.stages
 
 
@@ -56,6 +58,8 @@ def max_disk_bytes(manifest: Manifest) -> float:
         data += MAX_PUBLISHED_FILES_BYTES
     files = manifest.initial_state.files
     published = 4 * manifest.num_parameters + len(files) * FILE_HEADER_BYTES if files else 0
+    if manifest.transformers:
+        published = manifest.transformers.stored_bytes + len(files) * FILE_HEADER_BYTES
     # A new checkpoint is written before the oldest one is deleted.
     checkpoints = (_NUM_CHECKPOINTS + 1) * _MAX_CHECKPOINT_BYTES * manifest.num_trained
     return data + published + _MAX_SNAPSHOTS * manifest.max_snapshot_bytes + checkpoints + _OTHER_FILES_BYTES

@@ -20,8 +20,10 @@ from torch import Tensor
 
 from averaging.flat_parameters import FlatParameters
 from kernels.threads import in_threads
+from model.data.batch_format import is_packed, known_packing
 from model.data.batches import num_targets
-from model.transformer import Transformer, enable_activation_checkpointing
+from model.language_model import LanguageModel
+from model.transformer import enable_activation_checkpointing
 from node.machine.devices import empty_cache, is_cpu, synchronize
 from node.training.mixed_precision import MixedPrecision
 from protocol.errors import OutOfMemoryError, is_out_of_memory
@@ -39,6 +41,7 @@ game."""
 class _BatchPart(NamedTuple):
     sequences: Tensor
     num_targets: int
+    is_packed: bool
 
 
 class Gradients:
@@ -53,7 +56,7 @@ class Gradients:
     """
 
     def __init__(
-        self, model: Transformer, flat: FlatParameters, *, mixed: MixedPrecision, micro_batch_size: int
+        self, model: LanguageModel, flat: FlatParameters, *, mixed: MixedPrecision, micro_batch_size: int
     ) -> None:
         self.micro_batch_size = micro_batch_size
         self._max_micro_batch_size = micro_batch_size
@@ -111,7 +114,8 @@ class Gradients:
         num_threads = self.micro_batch_size // self.part_sequences
         size = min(self.part_sequences, math.ceil(len(sequences) / num_threads))  # so that no thread is idle
         counts = [num_targets(part) for part in torch.split(sequences, size)]
-        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts)]
+        packed = map(is_packed, torch.split(sequences, size))
+        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, packed)]
         most = num_threads if self._part_s < LONGEST_PART_S else 1
         losses = []
         while parts:
@@ -151,7 +155,7 @@ class Gradients:
             return None
         started.add(threading.get_ident())
         started_s = time.perf_counter()
-        with self._mixed.autocast():
+        with self._mixed.autocast(), known_packing(packed=part.is_packed):
             loss = self._model.loss(part.sequences) * part.num_targets
         (loss * self._mixed.loss_scale).backward()  # type: ignore[no-untyped-call]
         self._part_s = (time.perf_counter() - started_s) * torch.get_num_threads()

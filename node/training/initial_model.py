@@ -11,11 +11,14 @@ import torch
 
 from model.formats.weights import decode_weights, file_number
 from model.initial_weights import initialise, weights_sha256
+from model.language_model import LanguageModel, ModelPart
 from model.lora import add_adapters
 from model.transformer import Stage, Transformer, enable_activation_checkpointing
+from model.wrapped.wrapped_model import WrappedModel
 from node.events.weights import FetchingPublishedModel
 from node.swarm.service import Service
 from node.training.recipe import PLAIN_RECIPE, Recipe
+from node.training.wrapped_weights import load_buffers, load_parameters
 from protocol.blob_transfer import fetch_blob
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
@@ -26,49 +29,78 @@ FILE_HEADER_BYTES = 1 << 16
 """Room for the header in a file of a published model. Such a file has at most one layer."""
 
 
-def model_shapes(manifest: Manifest, stage: int | None) -> Stage:
+@overload
+def model_shapes(manifest: Manifest, stage: None) -> LanguageModel: ...
+
+
+@overload
+def model_shapes(manifest: Manifest, stage: int | None) -> ModelPart: ...
+
+
+def model_shapes(manifest: Manifest, stage: int | None) -> ModelPart:
     """The whole model (`stage` None) or one stage, without memory for its weights."""
-    with torch.device("meta"):
-        model = _new_model(manifest, stage)
-        if manifest.inner.lora_rank:
-            add_adapters(model, manifest.inner.lora_rank)
+    model = _on_meta_device(manifest, stage)
+    if manifest.inner.lora_rank:
+        add_adapters(model, manifest.inner.lora_rank)
     return model
 
 
-def _new_model(manifest: Manifest, stage: int | None) -> Stage:
-    return Transformer(manifest.model) if stage is None else Stage(manifest.model, stage, manifest.pipeline.stages)
+def _on_meta_device(manifest: Manifest, stage: int | None) -> ModelPart:
+    if manifest.transformers:
+        return WrappedModel(manifest.transformers)
+    with torch.device("meta"):
+        return _new_decoder(manifest, stage)
+
+
+def _new_decoder(manifest: Manifest, stage: int | None) -> Stage:
+    config = manifest.decoder
+    return Transformer(config) if stage is None else Stage(config, stage, manifest.pipeline.stages)
+
+
+def untrained_parts(manifest: Manifest, store: BlobStore) -> LanguageModel:
+    """The whole model with its frozen weights and its buffers. Load the trained weights into it with `assign=True`."""
+    if manifest.inner.lora_rank:
+        return initial_model(manifest, None, store)
+    model = model_shapes(manifest, None)
+    if isinstance(model, WrappedModel):
+        load_buffers(model, manifest, store)
+    return model
 
 
 async def fetch_initial_files(manifest: Manifest, service: Service, stage: int | None) -> None:
-    """Download the files that `initial_model` needs and that are not here yet. Each may have at most 4 bytes for each
-    parameter that belongs in it.
+    """Download the files that `initial_model` needs and that are not here yet. Their size is limited by the manifest.
 
     Raises:
         TransportError: no peer provides them at the moment.
     """
     if not (files := manifest.initial_state.files):
         return
-    num_parameters = Counter[int]()
-    with torch.device("meta"):
-        for name, parameter in _new_model(manifest, stage).named_parameters():
-            num_parameters[file_number(name)] += parameter.numel()
-    missing = [number for number in sorted(num_parameters) if not service.store.has(BlobId(files[number]))]
+    max_bytes = Counter[int]()
+    if manifest.transformers:
+        max_bytes.update(dict.fromkeys(range(len(files)), manifest.transformers.stored_bytes))
+    else:
+        for name, parameter in _on_meta_device(manifest, stage).named_parameters():
+            max_bytes[file_number(name)] += 4 * parameter.numel()
+    missing = [number for number in sorted(max_bytes) if not service.store.has(BlobId(files[number]))]
     if missing:
         service.events.emit(FetchingPublishedModel(files=len(missing)))
     for number in missing:
+        # The files of a wrapped model share one limit.
+        here = [BlobId(each) for each in files if manifest.transformers and service.store.has(BlobId(each))]
+        used_bytes = sum(service.store.path(each).stat().st_size for each in here)
         await fetch_blob(
             BlobId(files[number]),
             transport=service.transport,
             store=service.store,
             donors=service.donors,
-            max_bytes=4 * num_parameters[number] + FILE_HEADER_BYTES,
+            max_bytes=max(max_bytes[number] - used_bytes, 0) + FILE_HEADER_BYTES,
         )
 
 
 @overload
 def initial_model(
     manifest: Manifest, stage: None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
-) -> Transformer: ...
+) -> LanguageModel: ...
 
 
 @overload
@@ -79,7 +111,7 @@ def initial_model(
 
 def initial_model(
     manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
-) -> Stage:
+) -> ModelPart:
     """The whole model (`stage` None) or one stage, with the weights and adapters with which the run starts.
 
     Args:
@@ -94,11 +126,14 @@ def initial_model(
     rank = manifest.inner.lora_rank
     if state.files:
         assert store is not None
-        with torch.device("meta"):  # memory is allocated only for the weights that are read
-            model = _new_model(manifest, stage).requires_grad_(not rank)
-        _read_weights(model, manifest, store, recipe)
+        model = _on_meta_device(manifest, stage).requires_grad_(not rank)  # only the weights that are read get memory
+        if isinstance(model, WrappedModel):
+            load_buffers(model, manifest, store)
+            load_parameters(model, manifest, store, recipe)
+        else:
+            _read_weights(model, manifest, store, recipe)
     else:
-        model = _new_model(manifest, stage)
+        model = _new_decoder(manifest, stage)
     if rank or not state.files:
         initialise(model, state.seed)
     if stage is None and state.sha256 and weights_sha256(dict(model.named_parameters())) != state.sha256:

@@ -27,7 +27,7 @@ from node.machine.devices import is_cpu, synchronize
 from node.training.mixed_precision import MixedPrecision
 from protocol.errors import is_out_of_memory
 from protocol.helpers.safe_text import escaped
-from protocol.manifest import ModelSpec
+from protocol.manifest import ModelSpec, TransformersSpec
 
 _LARGEST = PRESETS["1b"]
 """Larger layers would show nothing new."""
@@ -73,9 +73,12 @@ class LayerTrial:
         sequence_tokens: the length of the run's sequences.
     """
 
-    def __init__(self, shape: ModelSpec, device: torch.device, *, sequence_tokens: int) -> None:
+    def __init__(self, shape: ModelSpec | TransformersSpec, device: torch.device, *, sequence_tokens: int) -> None:
         self.device = device
         length = min(max(sequence_tokens, _MIN_SEQUENCE_TOKENS), _MAX_SEQUENCE_TOKENS)
+        if isinstance(shape, TransformersSpec):  # the kernels are the same, so one of our layers is tried instead
+            width = shape.hidden_size
+            shape = min(PRESETS.values(), key=lambda preset: abs(preset.hidden_size - width))
         shape = shape if shape.hidden_size <= _LARGEST.hidden_size else _LARGEST
         self.shape = shape.model_copy(
             update={"num_layers": 1, "vocab_size": _VOCABULARY, "max_sequence_tokens": length}

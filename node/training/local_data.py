@@ -26,6 +26,7 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
         vocab_size=manifest.model.vocab_size,
         chat_template=manifest.tokenizer.chat_template,
         only_answers=manifest.data.train_on == "answers",
+        sequence_tokens=manifest.inner.sequence_tokens,
     )
 
 
@@ -35,10 +36,10 @@ def read_local_data(path: Path, manifest: Manifest, tokenizer_json: bytes, *, te
     Raises:
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
     """
-    encoder = run_encoder(manifest, Tokenizer(tokenizer_json, end_of_text=manifest.tokenizer.end_of_text))
+    encoder = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
     source = Source(str(path.absolute()))
     report = ReadReport()
-    counts = TokenCounts(manifest.inner.sequence_tokens)
+    counts = TokenCounts()
     documents: dict[bytes, Tokens] = {}
     for document in encoder.encode(read_source(source, report, text_field=text_field), report, name=source.name):
         if len(document.tokens) > MAX_TOKENS_PER_BYTE * document.num_bytes + _MAX_ADDED_TOKENS:
@@ -51,6 +52,6 @@ def read_local_data(path: Path, manifest: Manifest, tokenizer_json: bytes, *, te
     if counts.num_tokens <= manifest.inner.sequence_tokens:
         raise DataError(
             f"{path} has only {counts.num_tokens:,} tokens, but more than {manifest.inner.sequence_tokens:,} are needed; "
-            "add text"
+            + " | ".join(["add text", *report.skipped_lines()[:2]])
         )
     return np.concatenate(list(documents.values())), "; ".join([*report.lines(), *counts.lines()])

@@ -6,13 +6,15 @@ from typing import NamedTuple
 
 import torch
 
+from model.language_model import LanguageModel, ModelPart
 from model.layers.precision import FP32, Precision
-from model.lora import FROZEN_WEIGHT_BYTES, is_adapted
-from model.memory import attention_bytes, chunk_positions, layer_activation_bytes
+from model.lora import FROZEN_WEIGHT_BYTES, AdaptedLinear
+from model.memory import attention_bytes, chunk_positions, layer_activation_bytes, mask_bytes, repeated_key_bytes
 from model.moments import PIECE_VALUES
 from model.muon import in_batches
 from model.optim import MAX_PARALLEL_BATCHES, parameter_groups, state_bytes
-from model.transformer import Stage, Transformer, trained_parameters
+from model.transformer import trained_parameters
+from model.wrapped.wrapped_model import WrappedModel
 from node.machine.devices import has_own_memory, is_cpu
 from node.machine.memory import free_on
 from node.training.initial_model import model_shapes
@@ -43,6 +45,10 @@ _COPY_BYTES = 4
 there is also a copy of our own."""
 _LOGIT_BYTES = {4: 4, 2: 6}
 """Bytes per logit of a chunk, in 32 and in 16 bits. The softmax always needs 32."""
+_SHARE_IN_16_BITS = 0.75
+"""A wrapped model is measured in fp32. In 16 bits, its norms still keep their inputs in fp32."""
+_WITH_PADDING = 4 / 3
+"""See `one_per_row` in model/data/batch_format.py."""
 _CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
 """In main memory, free pieces that are too small to be used add this much to a training step."""
 
@@ -103,57 +109,68 @@ class MemoryEstimate:
             total += 4 * config.vocab_size * config.hidden_size * spec.microbatches
         return total + 4 * num_trained + self._step_bytes(part, spec.microbatch_sequences, savings)
 
-    def _model_bytes(self, part: Stage, savings: Savings) -> float:
+    def _model_bytes(self, part: ModelPart, savings: Savings) -> float:
         """The weights, their gradient and the optimizer's state."""
         inner = self.manifest.inner
         weight_bytes = 2 if savings.small_weights and not inner.lora_rank else 4
         total: float = _num_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
         total += state_bytes(part, inner.optimizer, bits=savings.state_bits)
-        frozen_bits = savings.frozen_bits(int8=self.precision.int8)
-        for name, parameter in part.named_parameters():
-            if not parameter.requires_grad:
-                total += parameter.numel() * FROZEN_WEIGHT_BYTES[frozen_bits if is_adapted(name) else 16]
+        total += frozen_bytes(part, bits=savings.frozen_bits(int8=self.precision.int8), is_cpu=is_cpu(self.device))
         return total + (_COMPRESSION_BYTES if inner.lora_rank and savings.small_weights else 0)
 
-    def _step_bytes(self, part: Stage, micro_batch_size: int, savings: Savings) -> float:
+    def _step_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
-        is_whole = isinstance(part, Transformer)
+        is_whole = isinstance(part, LanguageModel)
         num_parts = min(micro_batch_size, self._num_threads) if is_whole or not savings.checkpointing else 1
         layers = self._activation_bytes(part, micro_batch_size, savings) + num_parts * self._copy_bytes(part, savings)
         head = self._head_bytes(micro_batch_size * self.manifest.inner.sequence_tokens // num_parts, savings)
-        # Stage 0 computes the loss in a pass of its own.
-        gradient = layers + num_parts * head if is_whole else layers if part.number else max(layers, head)
+        gradient = layers + num_parts * head
+        if not isinstance(part, LanguageModel):  # stage 0 computes the loss in a pass of its own
+            gradient = layers if part.number else max(layers, head)
         return max(gradient, self._optimizer_bytes(part, savings))
 
-    def _activation_bytes(self, part: Stage, micro_batch_size: int, savings: Savings) -> float:
+    def _activation_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
         """What the layers keep for the backward pass, and the gradients of one layer's activations."""
-        config = self.manifest.model
-        length = self.manifest.inner.sequence_tokens
-        value_bytes = self.precision.dtype.itemsize
         on_cpu = is_cpu(self.device)
-        # In main memory, the short-lived arrays of int8 take as much as its smaller activations save.
-        int8 = self.precision.int8 and not on_cpu
-        layer = length * layer_activation_bytes(config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)
-        layer += attention_bytes(
-            config, length, is_cpu=on_cpu, is_fused=self.has_fused_attention, value_bytes=value_bytes
-        )
-        hidden = 4 * length * config.hidden_size
-        num_layers = len(part.model.layers)
-        kept = 3 * hidden + (layer + num_layers * hidden if savings.checkpointing else num_layers * layer)
+        layer, all_layers = self._saved_bytes(part)
+        hidden = 4 * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
+        kept = 3 * hidden + (layer + len(part.layers) * hidden if savings.checkpointing else all_layers)
         if on_cpu:
             return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else _CPU_PEAK)
         return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
 
-    def _copy_bytes(self, part: Stage, savings: Savings) -> float:
+    def _saved_bytes(self, part: ModelPart) -> tuple[float, float]:
+        """What the largest layer keeps of one sequence for the backward pass, and what all layers keep."""
+        length = self.manifest.inner.sequence_tokens
+        value_bytes = self.precision.dtype.itemsize
+        if isinstance(part, WrappedModel):
+            share = 1.0 if value_bytes == 4 else _SHARE_IN_16_BITS
+            share *= 1.0 if part.findings.keeps_apart else _WITH_PADDING
+            measured = part.findings
+            return share * measured.largest_layer.of_sequence(length), share * measured.all_layers.of_sequence(length)
+        on_cpu = is_cpu(self.device)
+        # In main memory, the short-lived arrays of int8 take as much as its smaller activations save.
+        int8 = self.precision.int8 and not on_cpu
+        layer = length * layer_activation_bytes(part.config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)
+        layer += attention_bytes(
+            part.config, length, is_cpu=on_cpu, is_fused=self.has_fused_attention, value_bytes=value_bytes
+        )
+        if not (self.manifest.may_have_conversations or 0 < part.config.sliding_window < length):
+            return layer, len(part.layers) * layer
+        layer += 0 if on_cpu else length * repeated_key_bytes(part.config, value_bytes=value_bytes)
+        mask = mask_bytes(length, value_bytes=value_bytes)  # all layers share it
+        return layer + mask, len(part.layers) * layer + mask
+
+    def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
         """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
-        config = self.manifest.model
-        num_in_layers = _num_trained(part.model.layers)
+        num_in_layers = sum(map(_num_trained, part.layers))
         if savings.checkpointing:  # the gradient of a whole layer is computed before it is added
-            return (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.model.layers)
+            return (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.layers)
         per_weight = 2 * self._converts_weights(savings)
         if self.precision.int8:
             per_weight = 0 if is_cpu(self.device) else 1  # compiled layers keep their rounded weights
-        return 4 * config.hidden_size * config.intermediate_size + per_weight * num_in_layers
+        largest = max(parameter.numel() for layer in part.layers for parameter in layer.parameters())
+        return 4 * largest + per_weight * num_in_layers
 
     def _head_bytes(self, num_tokens: int, savings: Savings) -> float:
         config = self.manifest.model
@@ -168,7 +185,7 @@ class MemoryEstimate:
         """Whether the trained weights are copied to 16 bits for the matrix products."""
         return self.precision.dtype != torch.float32 and not savings.small_weights
 
-    def _optimizer_bytes(self, part: Stage, savings: Savings) -> float:
+    def _optimizer_bytes(self, part: ModelPart, savings: Savings) -> float:
         largest = 0
         for group in parameter_groups(part, self.manifest.inner.optimizer, weight_decay=0.0):
             if group.get("uses_muon"):
@@ -285,6 +302,19 @@ class MemoryEstimate:
         if not has_own_memory(self.device):
             free_bytes = (free_bytes + needed(1)) / 2
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
+
+
+def frozen_bytes(part: ModelPart, *, bits: int, is_cpu: bool) -> float:
+    """The size of the weights that are not trained, if those of the linear layers have this many bits."""
+    adapted = {module.weight for module in part.modules() if isinstance(module, AdaptedLinear)}
+    total = 0.0
+    for name, parameter in part.named_parameters():
+        if parameter in adapted:
+            total += FROZEN_WEIGHT_BYTES[bits] * parameter.numel()
+        elif not parameter.requires_grad:
+            has_16_bits = not isinstance(part, WrappedModel) or part.keeps_16_bits(name, is_cpu=is_cpu)
+            total += (2 if has_16_bits else 4) * parameter.numel()
+    return total
 
 
 def _num_trained(module: torch.nn.Module) -> int:

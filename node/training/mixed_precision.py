@@ -16,9 +16,9 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from model.language_model import ModelPart
 from model.layers.linear import set_int8
 from model.layers.precision import Precision
-from model.transformer import Stage
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class MixedPrecision:
         loss_scale: multiply the summed loss by this before the backward pass; 1 except in fp16.
     """
 
-    def __init__(self, model: Stage, precision: Precision, *, compiles: bool = False) -> None:
+    def __init__(self, model: ModelPart, precision: Precision, *, compiles: bool = False) -> None:
         self._model = model
         self._device = next(model.parameters()).device
         self.precision = precision

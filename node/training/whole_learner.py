@@ -17,7 +17,7 @@ from torch import Tensor
 from model.data.batches import Windows, heldout_batches, heldout_by_source
 from model.data.shards import Tokens
 from model.evaluate import LossSum
-from model.transformer import Transformer
+from model.language_model import LanguageModel
 from node.rounds.learner import HeldoutLoss, StepStats
 from node.training.batches import BatchSource
 from node.training.decoder_learner import DecoderLearner
@@ -40,7 +40,7 @@ class WholeLearner(DecoderLearner):
     """
 
     def __init__(
-        self, manifest: Manifest, model: Transformer, *, heldout: Tokens, recipe: Recipe, source: BatchSource | None
+        self, manifest: Manifest, model: LanguageModel, *, heldout: Tokens, recipe: Recipe, source: BatchSource | None
     ) -> None:
         super().__init__(manifest, model, recipe=recipe, source=source)
         self.heldout_tokens = manifest.data.heldout_tokens

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from averaging.flat_parameters import FlatParameters
+from model.data.batch_format import START
 from model.layers.precision import Precision
 from model.optim import CLIP_NORM, build_optimizer
 from model.transformer import Transformer, enable_activation_checkpointing
@@ -68,13 +69,17 @@ class StepSetting:
     card: CardModel = RTX_4090
     precision: Precision = BF16
     settings: dict[str, Any] = field(default_factory=dict)
+    has_conversations: bool = False
 
 
+LONG = {"inner.sequence_tokens": 4096, "model.max_sequence_tokens": 4096}
 ROWS = {
     "100m": StepSetting("100m"),
     "1b": StepSetting("1b"),
     "1b_int8": StepSetting("1b", precision=Precision(torch.bfloat16, int8=True)),
     "1b_adamw": StepSetting("1b", settings={"inner.optimizer": "adamw"}),
+    "1b_4096": StepSetting("1b", settings=LONG),
+    "1b_4096_conversations": StepSetting("1b", settings=LONG, has_conversations=True),
     "3b": StepSetting("3b"),
     "100m_rtx3060": StepSetting("100m", RTX_3060),
     "1b_rtx3060": StepSetting("1b", RTX_3060),
@@ -122,7 +127,9 @@ def _weighted_operations(activity: Activity) -> float:
     tensors = [*_tensors(activity.arguments)]
     if "attention" in activity.name:
         sequences, heads, length, width = tensors[0].shape
-        return 2 * sequences * heads * length**2 * width * (2.5 if "backward" in activity.name else 1) / ATTENTION_SHARE
+        is_causal = any(each is True for each in activity.arguments)  # otherwise no keys are skipped
+        operations = (2 if is_causal else 4) * sequences * heads * length**2 * width
+        return operations * (2.5 if "backward" in activity.name else 1) / ATTENTION_SHARE
     if activity.name.removesuffix("_") not in ("mm", "addmm", "bmm", "baddbmm", "_int_mm"):
         return 0.0
     left, right = tensors[-2:]
@@ -131,7 +138,7 @@ def _weighted_operations(activity: Activity) -> float:
 
 def _empty_model(manifest: Manifest, savings: Savings, device: torch.device) -> Transformer:
     with torch.device("meta"):
-        model = Transformer(manifest.model)
+        model = Transformer(manifest.decoder)
     if savings.checkpointing:
         enable_activation_checkpointing(model)
     for parameter in model.parameters() if savings.small_weights else ():
@@ -146,6 +153,11 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     device = torch.device(KIND, 0)
     manifest = planned_run(row.preset, overrides=row.settings)
     inner = manifest.inner
+    sequences = torch.zeros(inner.step_sequences, inner.sequence_tokens + 1, dtype=torch.int64)
+    if row.has_conversations:
+        tokenizer = manifest.tokenizer.model_copy(update={"chat_template": "{{ messages }}"})
+        manifest = manifest.model_copy(update={"optional_tokenizer": tokenizer})
+        sequences[:, ::500] = ~START
     recorder.meter.foreign_bytes = ALL_BYTES - int(row.card.free_gib * 2**30)
     is_fused = has_fused_attention(device, row.precision.dtype)
     estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
@@ -163,7 +175,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     recorder.observers[:] = [clock.observe]
     meter = recorder.meter
     meter.num_launches = meter.num_syncs = meter.peak_bytes = 0
-    gradients.compute(torch.zeros(inner.step_sequences, inner.sequence_tokens + 1, dtype=torch.int64))
+    gradients.compute(sequences)
     torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
     optimizer.step()
     operations = FLOPS_PER_WEIGHT * manifest.num_trained * inner.step_sequences * inner.sequence_tokens

@@ -268,7 +268,7 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
     manifest = Manifest.from_toml((folder / "run.toml").read_text())
     step_tokens = manifest.inner.step_sequences * manifest.inner.sequence_tokens
     with contextlib.ExitStack() as stack:
-        best, rival = fastest_plain(manifest.model, manifest.inner)
+        best, rival = fastest_plain(manifest.decoder, manifest.inner)
         stack.callback(rival.close)
         joined = stack.enter_context(contextlib.closing(Join(folder)))
         loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder, joined.precision))), "plain": rival}

@@ -8,12 +8,17 @@ import torch
 
 from averaging.slice import RemoteUpdate
 from model.formats.checkpoint import load_newest, save_checkpoint
+from model.memory import mask_bytes
 from node.machine.compute import release_freed_memory
+from node.machine.device_choice import copy_to
 from node.training.device_learner import DeviceLearner
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, stage_learner_on
 from tests.gpu.scenarios import in_own_process, on
 from tests.gpu.standin.card import Card
+from tests.model.data.packed import as_batch, conversations
+from tests.model.shapes import small_config, small_model
+from tests.model.wrapped.families import run_of, trials_in_this_process
 from tests.node.peer.test_published_models import run_from
 from tests.node.pipeline.records import peer_id
 from tests.node.pipeline.stages import microbatches, staged_manifest
@@ -126,6 +131,28 @@ def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: s
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
 
 
+@on(Card())
+@pytest.mark.parametrize(
+    ("family", "rank", "precision", "saves_memory"),
+    [("gemma4_text", 0, "bf16", True), ("qwen3_5", 4, "fp16", False), ("qwen3_moe", 4, "int8", False)],
+)
+@in_own_process
+def test_a_wrapped_model_has_the_loss_of_the_cpu(
+    gpu: Gpu, tmp_path: Path, family: str, rank: int, precision: str, saves_memory: bool
+) -> None:
+    with trials_in_this_process():
+        run = run_of(tmp_path, family, inner__lora_rank=rank)
+    on_cpu, on_gpu = (
+        learner_on(each, run, precision=precision, saves_memory=saves_memory) for each in (CPU, gpu.device)
+    )
+    untrained = loss_of(on_gpu)
+    train_a_round_together([on_cpu, on_gpu], run, round=1)
+    assert loss_of(on_gpu) < untrained
+    assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
+    copied = copy_to(on_cpu.model, gpu.device)
+    torch.testing.assert_close(copied.reader(3)([5, 6, 7]), on_cpu.model.reader(3)([5, 6, 7]), atol=1e-2, rtol=0)
+
+
 def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
     """The loss of the third step. As in a swarm, tensors travel between the stages through main memory."""
     learners = [stage_learner_on(device, staged_manifest(2), stage=stage, precision=precision) for stage in range(2)]
@@ -156,12 +183,13 @@ def test_stages_have_the_loss_of_the_cpu(gpu: Gpu) -> None:
 @on(Card(), real=False)
 @in_own_process
 def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Run) -> None:
-    """Once to copy the sequences, and once to read the loss. Tokens that are not trained change nothing."""
+    """Once to copy the sequences, and once to read the loss. Conversations and tokens that are not trained change nothing."""
     run = changed(run, inner__optimizer="muon")
     learner = learner_on(gpu.device, run, precision="bf16")
     learner.gradients.micro_batch_size = learner.gradients._max_micro_batch_size = 2
     sequences = batches_of(run[0].manifest, run[1]).next(8)
     sequences[:, 3:9] = ~sequences[:, 3:9]
+    sequences[2:4] = as_batch(conversations(9, 8, 7, 6), 16)
     before = gpu.meter.num_syncs
     (stats,) = learner.train(sequences)
     assert gpu.meter.num_syncs - before == 2
@@ -169,3 +197,22 @@ def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Ru
     assert stats is not None
     assert expected is not None
     assert stats.loss == pytest.approx(expected.loss, rel=0.001)
+
+
+@on(Card())
+@in_own_process
+def test_all_layers_share_one_mask_for_conversations(gpu: Gpu) -> None:
+    length = 1001  # not aligned
+    model = small_model(small_config(context=length).model_copy(update={"num_layers": 6})).to(gpu.device)
+
+    def kept_bytes(batch: torch.Tensor) -> int:
+        before = torch.accelerator.memory_allocated()
+        with torch.autocast(gpu.device.type, dtype=torch.bfloat16):
+            loss = model.loss(batch.to(gpu.device))
+        assert loss.requires_grad
+        return torch.accelerator.memory_allocated() - before
+
+    plain = torch.zeros(1, length + 1, dtype=torch.int64)
+    kept_bytes(plain)  # libraries allocate their workspaces
+    added = kept_bytes(as_batch(conversations(500, 400), length)) - kept_bytes(plain)
+    assert 1.0 < added / mask_bytes(length, value_bytes=2) < 1.5

@@ -12,6 +12,12 @@ from model.transformer import Stage, Transformer
 from protocol.manifest import ModelSpec
 
 
+def our_decoder(model: object) -> Transformer:
+    """A run's model, for tests that use what only our decoder has."""
+    assert isinstance(model, Transformer)
+    return model
+
+
 def spelled(number: int) -> str:
     """A different word for each number. Digits are always tokens of their own, so a tokenizer learns nothing from them."""
     return str(number).translate(str.maketrans("0123456789", "bcdfgklmnp"))

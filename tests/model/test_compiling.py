@@ -14,6 +14,7 @@ from model.layers.linear import set_int8
 from model.lora import add_adapters
 from model.presets import PRESETS
 from model.transformer import Transformer, enable_activation_checkpointing, trained_parameters
+from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import random_tokens, small_model
 
 
@@ -59,6 +60,17 @@ def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPat
     model.compiler.is_on = True
     assert (gradient(model) - plain).norm() < 0.02 * plain.norm()
     assert (model.compiler.failure, len(graphs)) == ("", num_graphs)
+
+
+def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_backend(monkeypatch, "aot_eager")
+    monkeypatch.setattr("model.layers.attention.MAX_BLOCKED_TOKENS", 0)  # as on a GPU
+    model = model_in("plain", num_layers=2)
+    batch = as_batch(conversations(9, 8, 7, 6), 16)
+    plain = torch.autograd.grad(model.loss(batch), [*model.parameters()])
+    model.compiler.is_on = True
+    torch.testing.assert_close(torch.autograd.grad(model.loss(batch), [*model.parameters()]), plain)
+    assert not model.compiler.failure
 
 
 def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:

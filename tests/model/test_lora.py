@@ -9,9 +9,13 @@ from model.formats.huggingface import read_config
 from model.formats.huggingface_export import export_adapters
 from model.initial_weights import initialise
 from model.layers.linear import set_int8
-from model.lora import MergedWeights, add_adapters, is_adapted
+from model.lora import MergedWeights, adapters_of, add_adapters
 from model.transformer import Transformer
 from tests.model.formats.reference_models import TOKENS, difference, loaded, published
+
+
+def is_adapted(name: str) -> bool:
+    return name.endswith("_proj.weight")
 
 
 def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
@@ -32,7 +36,7 @@ def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
     changed = {name for name, parameter in ours.named_parameters() if not torch.equal(parameter, before[name])}
     assert changed == {name for name in before if name.endswith("lora_B")}
 
-    export_adapters(tmp_path / "adapters", ours, base=str(tmp_path), files={})
+    export_adapters(tmp_path / "adapters", adapters_of(ours), base=str(tmp_path), files={})
     adapted = peft.PeftModel.from_pretrained(theirs, tmp_path / "adapters")
     assert difference(ours, adapted) < 1e-4
     merged = Transformer(config)

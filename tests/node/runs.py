@@ -34,6 +34,8 @@ TINY: dict[str, Any] = {
     "sync.round_s": 3.0,
     "sync.snapshot_rounds": 2,
 }
+FOR_CHATS: dict[str, Any] = {"inner.sequence_tokens": 64}
+"""Sequences into which the conversations of `write_conversations` fit."""
 
 
 def write_corpus(folder: Path) -> Path:

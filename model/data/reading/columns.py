@@ -3,7 +3,8 @@
 from collections import Counter
 from typing import Any
 
-from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns, is_message_list
+from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns
+from model.data.reading.messages import is_message_list
 from model.data.reading.report import UnusableFileError, quoted
 
 Row = tuple[int, Any]

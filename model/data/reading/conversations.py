@@ -1,31 +1,48 @@
-"""Recognises conversations in records: OpenAI messages, ShareGPT, Alpaca, and prompt with completion.
+"""Recognises conversations in records: OpenAI messages, ShareGPT, Alpaca, prompt with completion, and preferences.
 
 A record that cannot be converted completely is skipped. With a turn left out, the model would learn an answer to a
 question that it has not seen.
 """
 
+from collections.abc import Iterator
 from typing import Any
 
-from model.data.documents import Conversation, SourcePlace
-from model.data.reading.messages import ROLE_KEYS, from_json, is_trained, to_message, to_tools
-from model.data.reading.report import UnusableRecordError
+from model.data.documents import REASONING_KEYS, Conversation, SourcePlace
+from model.data.reading.labels import LABEL_KEYS, Labels, has_partial_weight
+from model.data.reading.messages import (
+    as_message_list,
+    from_json,
+    is_message_list,
+    may_be_text,
+    reasoning_of,
+    to_message,
+    to_tools,
+    unread_fields,
+)
+from model.data.reading.preferences import PREFERENCE_COLUMNS, preference_columns, prompt_and_chosen
+from model.data.reading.report import ReadReport, UnusableRecordError, quoted
 
 _LIST_COLUMNS = ("messages", "conversations", "conversation")
 _PAIRS = (("instruction", "output"), ("instruction", "response"), ("prompt", "completion"), ("prompt", "response"))
 _LOOSE_PAIRS = (("question", "answer"), ("question", "response"), ("query", "response"), ("input", "output"))
 """These names occur in other tables too, so a column `text` wins over them."""
-CONVERSATION_COLUMNS = frozenset({*_LIST_COLUMNS, *(question for question, _ in _PAIRS + _LOOSE_PAIRS)})
-
-
-def is_message_list(value: Any) -> bool:
-    """Whether a value looks like a list of messages."""
-    return isinstance(value, list) and any(isinstance(item, dict) and item.keys() & ROLE_KEYS for item in value[:1])
+CONVERSATION_COLUMNS = frozenset(
+    {*_LIST_COLUMNS, *PREFERENCE_COLUMNS, *(question for question, _ in _PAIRS + _LOOSE_PAIRS)}
+)
+MEDIA_COLUMNS = frozenset({"image", "images", "audio", "audios", "video", "videos"})
+_SIDE_COLUMNS = frozenset({"system", "system_prompt", "tools", "functions"})
+_QUESTION_COLUMNS = frozenset({"input", "context", "history", *REASONING_KEYS})
 
 
 def conversation_columns(record: dict[str, Any]) -> tuple[str, ...]:
-    """The column with the messages, or the columns with question and answer. Empty if the record is no conversation."""
+    """The column with the messages, or the columns with question and answer, or with a chosen and a rejected answer.
+
+    Empty if the record is no conversation.
+    """
     if CONVERSATION_COLUMNS.isdisjoint(record):
         return ()
+    if pair := preference_columns(record):
+        return pair
     for column in _LIST_COLUMNS:
         value = record.get(column)
         if isinstance(value, list) or (isinstance(value, str) and value.lstrip().startswith("[")):
@@ -36,39 +53,105 @@ def conversation_columns(record: dict[str, Any]) -> tuple[str, ...]:
     return ()
 
 
-def to_conversation(record: dict[str, Any], columns: tuple[str, ...], place: SourcePlace) -> Conversation:
+def unread_columns(record: dict[str, Any]) -> set[str]:
+    """The columns of a conversation's record that have text which is not used."""
+    if not (columns := conversation_columns(record)):
+        return set()
+    read = {*columns, *_SIDE_COLUMNS, *LABEL_KEYS}
+    if columns[0] in PREFERENCE_COLUMNS:
+        read |= CONVERSATION_COLUMNS
+    elif len(columns) == 2 and not as_message_list(record[columns[0]]):
+        read |= _QUESTION_COLUMNS
+    return {column for column in record.keys() - read if may_be_text(record[column])}
+
+
+def labelled_parts(record: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """A record and its messages, which may each have a label."""
+    yield record
+    for column in conversation_columns(record):
+        yield from (turn for turn in as_message_list(record[column]) or () if isinstance(turn, dict))
+
+
+def last_answer(record: dict[str, Any]) -> Any:
+    """The content of the answer's column, or of the last message. None if the record is no conversation."""
+    if not (columns := conversation_columns(record)):
+        return None
+    value = record[columns[-1]]
+    last = (as_message_list(value) or [None])[-1]
+    return last.get("content", last.get("value")) if isinstance(last, dict) else value
+
+
+def to_conversation(
+    record: dict[str, Any], columns: tuple[str, ...], place: SourcePlace, *, labels: Labels, report: ReadReport
+) -> Conversation:
     """The conversation in the given columns, with the record's system prompt and tools.
 
+    Args:
+        report: is told about answers that are not trained, or not completely.
+
     Raises:
-        UnusableRecordError: a part of it cannot be converted.
+        UnusableRecordError: the record is marked as bad, or a part of it cannot be converted.
     """
-    context: list[Any] = []  # earlier answers inside a prompt are not trained on
-    if len(columns) == 1:
-        turns = from_json(record[columns[0]], "the messages")
-    else:
-        context = as_message_list(record[columns[0]]) or []
-        turns = [] if context else _history(record) + _question(record, columns[0])
-        turns += as_message_list(record[columns[1]]) or [{"role": "assistant", "content": record[columns[1]]}]
+    if reason := labels.why_bad(record):
+        raise UnusableRecordError(reason)
+    if media := sorted(column for column in MEDIA_COLUMNS.intersection(record) if record[column]):
+        raise UnusableRecordError(
+            f"only text can be trained on; remove {quoted(media[0])} if the answer does not need it"
+        )
+    context, turns = _context_and_turns(record, columns)
     if not isinstance(turns, list) or not turns:
         raise UnusableRecordError("the conversation has no messages")
     messages = [to_message(turn) for turn in context + turns]
-    is_answer = [False] * len(context) + list(map(is_trained, turns, messages[len(context) :]))
-    system = record.get("system") or record.get("system_prompt")
-    if system and messages[0]["role"] != "system":
-        messages.insert(0, to_message({"role": "system", "content": system}))
-        is_answer.insert(0, False)
-    answers = tuple(index for index, flag in enumerate(is_answer) if flag)
-    return Conversation(messages, to_tools(record.get("tools") or record.get("functions")), answers, place)
+    tools = to_tools(record.get("tools") or record.get("functions"))
+    if system := record.get("system") or record.get("system_prompt"):
+        first = to_message({"role": "system", "content": system})
+        if messages[0]["role"] != "system":
+            messages.insert(0, first)
+        elif messages[0]["content"] != first["content"]:
+            report.repair("of two system prompts, the one among the messages is used; remove the other", place)
+    answers = tuple(
+        number
+        for number, turn in enumerate(turns, len(messages) - len(turns))
+        if messages[number]["role"] == "assistant" and _is_trained(turn, messages[number], place, labels, report)
+    )
+    if columns == preference_columns(record):
+        report.omit_answer("rejected in favour of another; only chosen answers are trained", place)
+    return Conversation(messages, tools, answers, place)
 
 
-def as_message_list(value: Any) -> list[Any] | None:
-    """The messages in a list or in a JSON string. None if the value is something else."""
-    if isinstance(value, str) and value.startswith("[") and value[1:40].lstrip().startswith("{"):
-        try:
-            value = from_json(value, "the messages")
-        except UnusableRecordError:
-            return None
-    return value if is_message_list(value) else None
+def _context_and_turns(record: dict[str, Any], columns: tuple[str, ...]) -> tuple[list[Any], Any]:
+    """The messages of a prompt, whose answers are not trained, and the messages after them."""
+    if len(columns) == 1:
+        return [], from_json(record[columns[0]], "the messages")
+    if columns[0] in PREFERENCE_COLUMNS:
+        prompt, turns = prompt_and_chosen(record, columns)
+    else:
+        prompt = as_message_list(record[columns[0]]) or columns[0]
+        turns = as_message_list(record[columns[1]]) or [_answer(record, record[columns[1]])]
+    return ([], _history(record) + _question(record, prompt) + turns) if isinstance(prompt, str) else (prompt, turns)
+
+
+def _answer(record: dict[str, Any], content: Any) -> dict[str, Any]:
+    if isinstance(content, list) and sum(isinstance(part, str) for part in content) > 1:
+        raise UnusableRecordError("the answer is a list of several texts; give one answer in each record")
+    return {"role": "assistant", "content": content, "reasoning_content": reasoning_of(record)}
+
+
+def _is_trained(
+    turn: dict[str, Any], message: dict[str, Any], place: SourcePlace, labels: Labels, report: ReadReport
+) -> bool:
+    """Whether the answer that was made from `turn` is trained. Reports what is lost of it."""
+    is_empty = not (message["content"].strip() or "tool_calls" in message)
+    if reason := labels.why_bad(turn) or ("it has no text; fill it in or remove it" if is_empty else ""):
+        report.omit_answer(reason, place)
+        return False
+    if unread := [key for key in unread_fields(turn) if key not in LABEL_KEYS]:
+        report.change_answer(
+            f"its field {quoted(unread[0])} is not read; move it to content or reasoning_content", place
+        )
+    if has_partial_weight(turn):
+        report.change_answer("its weight counts as 1; use only 0 and 1", place)
+    return True
 
 
 def _question(record: dict[str, Any], column: str) -> list[Any]:

@@ -36,6 +36,8 @@ def csv_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Itera
                 continue
             if not columns:
                 columns = [column.lstrip("\ufeff").strip() for column in fields]
+                if len(set(filter(None, columns))) < len(list(filter(None, columns))):
+                    report.note("of columns with the same name, only the last is read; rename the others", name)
                 continue
             if len(fields) == len(columns):
                 yield first_line, dict(zip(columns, fields, strict=True))

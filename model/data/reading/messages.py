@@ -6,6 +6,7 @@ All functions raise `UnusableRecordError` for a value that they cannot convert.
 import json
 from typing import Any
 
+from model.data.documents import REASONING_KEYS
 from model.data.reading.report import UnusableRecordError, quoted
 
 ROLE_KEYS = ("role", "from")
@@ -16,7 +17,8 @@ _ROLES = {
     **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "function_call", "tool_call"), "assistant"),
     **dict.fromkeys(("tool", "observation", "function", "function_response", "tool_response", "ipython"), "tool"),
 }
-_KEPT_KEYS = ("name", "tool_call_id", "reasoning_content", "thinking")
+_KEPT_KEYS = ("name", "tool_call_id")
+_READ_KEYS = frozenset({*ROLE_KEYS, *_CONTENT_KEYS, *_KEPT_KEYS, "tool_calls", "function_call"})
 _TEXT_PARTS = ("text", "input_text", "output_text")
 
 
@@ -26,6 +28,21 @@ def from_json(value: Any, what: str) -> Any:
         return json.loads(value, strict=False) if isinstance(value, str) else value
     except ValueError:
         raise UnusableRecordError(f"invalid JSON in {what}") from None
+
+
+def is_message_list(value: Any) -> bool:
+    """Whether a value looks like a list of messages."""
+    return isinstance(value, list) and any(isinstance(item, dict) and item.keys() & ROLE_KEYS for item in value[:1])
+
+
+def as_message_list(value: Any) -> list[Any] | None:
+    """The messages in a list or in a JSON string. None if the value is something else."""
+    if isinstance(value, str) and value.startswith("[") and value[1:40].lstrip().startswith("{"):
+        try:
+            value = from_json(value, "the messages")
+        except UnusableRecordError:
+            return None
+    return value if is_message_list(value) else None
 
 
 def to_message(turn: Any) -> dict[str, Any]:
@@ -47,14 +64,27 @@ def to_message(turn: Any) -> dict[str, Any]:
     message: dict[str, Any] = {"role": _ROLES[kind], "content": _text(content, is_result=_ROLES[kind] == "tool")}
     if calls:
         message["tool_calls"] = [_tool_call(call) for call in calls]
+    if reasoning := reasoning_of(turn):
+        message["reasoning_content"] = reasoning
     return message | {key: turn[key] for key in _KEPT_KEYS if turn.get(key) and isinstance(turn[key], str)}
 
 
-def is_trained(turn: dict[str, Any], message: dict[str, Any]) -> bool:
-    """Whether the message that was made from `turn` is an answer to train on. An empty answer is not."""
-    is_excluded = any(str(turn.get(key)).lower() in ("0", "0.0", "false") for key in ("weight", "train", "loss"))
-    is_empty = not (message["content"].strip() or "tool_calls" in message)
-    return message["role"] == "assistant" and not is_excluded and not is_empty
+def reasoning_of(fields: dict[str, Any]) -> str:
+    """The reasoning in a message or record; empty if it has none."""
+    return next((value for key in REASONING_KEYS if isinstance(value := fields.get(key), str) and value.strip()), "")
+
+
+def unread_fields(turn: dict[str, Any]) -> list[str]:
+    """The fields of a message that may hold a part of it, and that `to_message` does not read."""
+    reasoning = reasoning_of(turn)
+    return [key for key, value in turn.items() if key not in _READ_KEYS and may_be_text(value) and value != reasoning]
+
+
+def may_be_text(value: Any) -> bool:
+    """Whether a value has several words, unlike a number, a name or an id."""
+    if isinstance(value, list | dict):
+        return any(map(may_be_text, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str) and (value.count(" ") > 1 or (not value.isascii() and len(value) > 8))
 
 
 def to_tools(value: Any) -> list[dict[str, Any]] | None:

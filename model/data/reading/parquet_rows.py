@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from model.data.reading.columns import Row
+from model.data.reading.conversations import CONVERSATION_COLUMNS, MEDIA_COLUMNS
+from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableFileError
 from protocol.errors import DataError
 from protocol.helpers.install_hints import require_package
@@ -35,9 +37,14 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Ite
         num_rows = table.metadata.num_rows
         num_bytes = sum(table.metadata.row_group(group).total_byte_size for group in range(table.num_row_groups))
         batch_size = max(1, min(_MAX_BATCH_ROWS, _BATCH_BYTES * num_rows // max(1, num_bytes)))
-        # Other columns hold images, sounds and dates. They are slow to convert, and cannot be the text.
+        # Other columns hold images, sounds and dates. They are slow to convert, and cannot be the text. But a conversation
+        # with an image must be recognised, and a chosen answer can be a struct.
         unused = (pyarrow.types.is_struct, pyarrow.types.is_temporal)
         columns = [column.name for column in table.schema_arrow if not any(test(column.type) for test in unused)]
+        if not CONVERSATION_COLUMNS.isdisjoint(table.schema_arrow.names):
+            columns += sorted(
+                (MEDIA_COLUMNS | PREFERENCE_COLUMNS).intersection(table.schema_arrow.names) - set(columns)
+            )
         number = 0
         for group in range(table.num_row_groups):
             for batch in table.iter_batches(batch_size, [group], columns, use_threads=False):

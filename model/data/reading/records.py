@@ -1,6 +1,7 @@
 """Turns the records of a file or data set into documents, and counts them."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from typing import Any
@@ -9,10 +10,14 @@ from model.data.documents import Conversation, Document, SourcePlace
 from model.data.reading.columns import Row, find_text_column
 from model.data.reading.conversations import (
     CONVERSATION_COLUMNS,
-    as_message_list,
     conversation_columns,
+    labelled_parts,
+    last_answer,
     to_conversation,
+    unread_columns,
 )
+from model.data.reading.labels import LABEL_KEYS, Labels, class_columns
+from model.data.reading.messages import as_message_list
 from model.data.reading.report import ReadReport, UnusableRecordError, quoted
 from model.data.reading.text import REPLACED, clean, cut
 
@@ -35,10 +40,14 @@ def read_records(
     column = find_text_column([record for _, record in sample], text_field=text_field, is_named=is_named)
     if column != "text" and not text_field:
         report.note(f"the text is the column {quoted(column)}; --text-field chooses another", name)
+    records = [record for _, record in sample if isinstance(record, dict)]
+    _note_ignored_columns(records, name, report, is_chosen=bool(text_field))
+    labels = _labels(records, name, report)
     for line, record in chain(sample, rows):
         place = SourcePlace(name, line)
         try:
-            documents = _cleaned(_document(record, column, place, is_chosen=bool(text_field)), place, report)
+            document = _document(record, column, place, is_chosen=bool(text_field), labels=labels, report=report)
+            documents = _cleaned(document, place, report)
         except UnusableRecordError as error:
             report.skip(str(error), place)
         except RecursionError:
@@ -46,6 +55,25 @@ def read_records(
         else:
             report.num_records += 1
             yield from documents
+
+
+def _labels(records: list[dict[str, Any]], name: str, report: ReadReport) -> Labels:
+    classes = class_columns([(record, last_answer(record)) for record in records if conversation_columns(record)])
+    for column in classes:
+        report.note(f"{quoted(column)} seems to name a class, so it excludes no answer; remove bad ones first", name)
+    return Labels((part for record in records for part in labelled_parts(record)), classes=classes)
+
+
+def _note_ignored_columns(records: list[dict[str, Any]], name: str, report: ReadReport, *, is_chosen: bool) -> None:
+    with suppress(RecursionError):  # such a record is reported when it is read
+        if not is_chosen and (unread := sorted(set().union(*map(unread_columns, records)))):
+            names = ", ".join(map(quoted, unread[:5]))
+            report.note(f"these columns are not read: {names}; move what the model needs into the conversation", name)
+    texts = [
+        each for each in records if not conversation_columns(each) and not any(map(as_message_list, each.values()))
+    ]
+    if labels := sorted({column for record in texts for column in LABEL_KEYS.intersection(record)}):
+        report.note(f"all texts are trained, whatever their {quoted(labels[0])} is; remove unwanted ones first", name)
 
 
 def _sample(rows: Iterator[Row]) -> list[Row]:
@@ -61,9 +89,12 @@ def _sample(rows: Iterator[Row]) -> list[Row]:
 
 
 def _has_capitalised_columns(sample: list[Row]) -> bool:
-    """Spreadsheets have columns like "Question" and "Answer"."""
+    """Spreadsheets have columns like "Question", "Answer" and "Label"."""
     columns = {column for _, record in sample if isinstance(record, dict) for column in record}
-    return any(column.lower() in CONVERSATION_COLUMNS - columns for column in columns)
+    has_conversations = any(column.lower() in CONVERSATION_COLUMNS for column in columns)
+    return has_conversations and any(
+        column.lower() in (CONVERSATION_COLUMNS | LABEL_KEYS) - columns for column in columns
+    )
 
 
 def _in_lower_case(row: Row) -> Row:
@@ -71,14 +102,16 @@ def _in_lower_case(row: Row) -> Row:
     return (line, {column.lower(): value for column, value in record.items()}) if isinstance(record, dict) else row
 
 
-def _document(record: Any, column: str, place: SourcePlace, *, is_chosen: bool) -> Document:
+def _document(
+    record: Any, column: str, place: SourcePlace, *, is_chosen: bool, labels: Labels, report: ReadReport
+) -> Document:
     if not isinstance(record, dict):
         record = {column: record}
     if not is_chosen and (columns := conversation_columns(record)):
-        return to_conversation(record, columns, place)
+        return to_conversation(record, columns, place, labels=labels, report=report)
     value = record.get(column)
     if as_message_list(value):
-        return to_conversation(record, (column,), place)
+        return to_conversation(record, (column,), place, labels=labels, report=report)
     if not isinstance(value, str):
         raise UnusableRecordError(f"neither a conversation nor a text in the column {quoted(column)}")
     if not value or value.isspace():

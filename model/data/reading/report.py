@@ -60,10 +60,10 @@ class _Tally:
         entries = [entry for variants in self._kinds.values() for entry in variants.items()]
         return sorted(entries, key=lambda entry: -entry[1].number)
 
-    def lines(self, verb: str) -> list[str]:
+    def lines(self, verb: str, noun: str = "") -> list[str]:
         lines = []
         for reason, found in self.entries():
-            amount = _counted(found.number, "record" if found.first.line else "file")
+            amount = _counted(found.number, noun or ("record" if found.first.line else "file"))
             place = "first: " * (found.number > 1) + escaped(str(found.first))
             lines.append(f"{verb} {amount} ({place}): {escaped(reason, _MAX_REASON_CHARS)}")
         return lines
@@ -88,6 +88,8 @@ class ReadReport:
     total_bytes: int | None = None
     _skipped: _Tally = field(default_factory=_Tally, repr=False)
     _repaired: _Tally = field(default_factory=_Tally, repr=False)
+    _omitted_answers: _Tally = field(default_factory=_Tally, repr=False)
+    _changed_answers: _Tally = field(default_factory=_Tally, repr=False)
     _notes: _Tally = field(default_factory=_Tally, repr=False)
 
     @property
@@ -107,13 +109,21 @@ class ReadReport:
         """Counts a record that is used in a changed form."""
         self._repaired.add(reason, place)
 
+    def omit_answer(self, reason: str, place: SourcePlace) -> None:
+        """Counts an answer that is not trained, in a record that is not skipped for this reason."""
+        self._omitted_answers.add(reason, place)
+
+    def change_answer(self, reason: str, place: SourcePlace) -> None:
+        """Counts an answer that is trained, but not completely or not as it was given."""
+        self._changed_answers.add(reason, place)
+
     def note(self, choice: str, file: str) -> None:
         """Records a choice that the user should check, such as the text column."""
         self._notes.add(choice, SourcePlace(file))
 
     def skipped_lines(self) -> list[str]:
-        """One line for each reason to skip, the most frequent first."""
-        return self._skipped.lines("skipped")
+        """One line for each reason to skip a record, the most frequent first, and then for each reason to omit an answer."""
+        return [*self._skipped.lines("skipped"), *self._omitted_answers.lines("left out", "answer")]
 
     def lines(self) -> list[str]:
         """A summary, and then one line for each choice and reason. They are safe to print."""
@@ -121,4 +131,7 @@ class ReadReport:
         files = f" from {_counted(self.num_files, 'file')}" if self.num_files else ""
         summary = f"Read {_counted(self.num_records, 'record')} ({size}){files}"
         summary += f"; repaired {self.num_repaired:,}, skipped {self.num_skipped:,}"
-        return [summary, *self._notes.lines("in"), *self._repaired.lines("repaired"), *self.skipped_lines()]
+        if self._omitted_answers.total or self._changed_answers.total:
+            summary += f"; answers left out {self._omitted_answers.total:,}, changed {self._changed_answers.total:,}"
+        changes = [*self._repaired.lines("repaired"), *self._changed_answers.lines("changed", "answer")]
+        return [summary, *self._notes.lines("in"), *changes, *self.skipped_lines()]

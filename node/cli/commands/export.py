@@ -58,6 +58,7 @@ def export(
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
+    from model.formats.hub_download import plain_name
     from node.machine.home import Home, load_run
     from node.results.custom_export import WEIGHTS_FILE, export_custom
     from node.results.export import export_model, public_base
@@ -65,6 +66,7 @@ def export(
     from node.results.trained_model import load_trained
     from protocol.blobs import BlobStore
 
+    base = plain_name(base)
     options = ExportOptions(format=format, dtype=dtype, quantize=quantize, adapter=adapter, base=base, force=force)
     place = Home.at(home)
     manifest, run_folder = load_run(place, run)

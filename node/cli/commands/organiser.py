@@ -54,8 +54,8 @@ def init(
         str,
         typer.Option(
             "--model",
-            help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published model of the "
-            "family Llama, Mistral, Qwen 2 or Qwen 3: its folder, or its name on the Hugging Face Hub.",
+            help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published causal "
+            "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub.",
         ),
     ] = "10m",
     weights: Annotated[
@@ -199,6 +199,7 @@ def init(
         *run_lines(made),
         f"Optimizer {made.inner.optimizer}, learning rate {made.inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
         "",
+        *sources.notes,
         *data_lines(made, sources.results, store),
         *short_estimate_lines(made, source_epochs=max(1.0, *(result.epochs for result in sources.results))),
     ]

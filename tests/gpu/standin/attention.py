@@ -22,6 +22,9 @@ def attention(card: Card, query: Tensor, key: Tensor, value: Tensor, *args: Any,
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=query.dtype).masked_fill_(~mask, -torch.inf)
     may_fuse = TORCH_C._get_flash_sdp_enabled() or TORCH_C._get_mem_efficient_sdp_enabled()
+    if mask is not None:  # only the memory-efficient kernel takes one
+        may_fuse = TORCH_C._get_mem_efficient_sdp_enabled() and query.shape[-3] == key.shape[-3]
+        mask = mask.clone() if any(stride % 8 for stride in mask.stride()[:-1]) else mask  # torch aligns its rows
     output: Tensor
     if card.has_fused_attention and may_fuse and query.ndim == 4:
         fused = ATEN._scaled_dot_product_flash_attention_for_cpu

@@ -13,6 +13,10 @@ from tests.gpu.standin.rms_norm import rms_norm, rms_norm_backward
 ONLY_ON_GPUS: dict[str, Callable[..., Any]] = {
     "_fused_rms_norm": rms_norm,
     "_fused_rms_norm_backward": rms_norm_backward,
+    "convolution_overrideable": torch.ops.aten.convolution,
+    "convolution_backward_overrideable": lambda grad, input, weight, *settings: torch.ops.aten.convolution_backward(
+        grad, input, weight, weight.shape[:1], *settings
+    ),
 }
 """CUDA has kernels for these operations, and the CPU has none."""
 _PRODUCTS = ("mm", "bmm", "addmm", "addmm_", "baddbmm", "baddbmm_", "addbmm", "mv", "addmv", "dot")
@@ -28,6 +32,8 @@ def kernel_for(operation: Any, card: Card) -> Callable[..., Any]:
     name = operation._opname
     if name == "_int_mm":
         return functools.partial(_int8_product, card)
+    if name == "histc":  # a CPU has it only for floats
+        return lambda input, *args, **kwargs: operation(input.float(), *args, **kwargs).to(input.dtype)
     if name in _PRODUCTS:
         return functools.partial(_product, card, operation)
     if name in ONLY_ON_GPUS:

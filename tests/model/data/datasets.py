@@ -18,15 +18,21 @@ class Dataset(NamedTuple):
 
 
 def build_dataset(
-    documents: Iterable[Document], tokenizer: Tokenizer, *, shard_tokens: int, heldout_tokens: int, template: str = ""
+    documents: Iterable[Document],
+    tokenizer: Tokenizer,
+    *,
+    shard_tokens: int,
+    heldout_tokens: int,
+    template: str = "",
+    piece_tokens: int = 0,
 ) -> Dataset:
-    """Documents are not cut into pieces."""
+    """Without `piece_tokens`, texts are not cut into pieces."""
     encoder = Encoder(tokenizer=tokenizer, vocab_size=tokenizer.vocab_size, chat_template=template)
     with temporary_token_file(token_dtype(tokenizer.vocab_size).itemsize) as file:
         for document in encoder.encode(documents, ReadReport(), name="test"):
             file.add(document, 0)
         heldout = hold_out(file, 0, heldout_tokens, max_tokens=2 * heldout_tokens)
         num_tokens = sum(document.num_tokens for document in training_documents(file, 0, heldout))
-        add_training_pieces(file, 0, heldout=heldout, num_tokens=num_tokens, piece_tokens=num_tokens)
+        add_training_pieces(file, 0, heldout=heldout, num_tokens=num_tokens, piece_tokens=piece_tokens or num_tokens)
         shards = list(make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens))
         return Dataset(shards, b"".join(map(file.read, heldout)))

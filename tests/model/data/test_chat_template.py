@@ -70,14 +70,14 @@ def test_a_system_prompt_and_markers_fit_into_short_and_long_conversations() -> 
     with closing(ChatTemplate(prompt + CHAT_ML)) as template:
         for texts in ([""], ["yes"] * 3000, ["naïve 🙂\n\ud83d" * 200_000]):
             expected = prompt + "".join(f"<|im_start|>user\n{text}<|im_end|>\n" for text in texts)
-            assert template.render(chat(*texts)) == (expected.replace("\ud83d", "?"), [])
+            assert template.render(chat(*texts).messages) == expected.replace("\ud83d", "?")
 
 
 def test_a_refused_conversation_does_not_affect_the_next_one() -> None:
     with closing(ChatTemplate("{{ messages[0].content or raise_exception('empty') }}")) as template:
-        assert [template.render(each) for each in (chat(""), chat(), chat("good"))] == [None, None, ("good", [])]
+        assert [template.render(each.messages) for each in (chat(""), chat(), chat("good"))] == [None, None, "good"]
     with closing(ChatTemplate("{% broken")) as template:
-        assert template.render(chat("good")) is None
+        assert template.render(chat("good").messages) is None
 
 
 def test_the_process_ends_when_reading_stops_early() -> None:

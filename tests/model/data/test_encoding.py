@@ -1,37 +1,31 @@
 """Which tokens of a conversation are trained, with chat templates of the kinds that published models have."""
 
-import itertools
 import json
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
-import tokenizers
-from tokenizers.processors import TemplateProcessing
 
 from model.data.documents import Conversation, SourcePlace
 from model.data.encoding import Encoder
+from model.data.packing import pack
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.formats.huggingface import read_chat_template, read_tokenizer
 from model.tokenizer import Tokenizer
 from protocol.errors import DataError
-from tests.model.data.chats import SIMPLE, TOKENIZER, TOKENIZER_JSON, conversation
+from tests.model.data.chats import (
+    CHAT_ML,
+    SIMPLE,
+    TOKENIZER,
+    chat_tokenizer,
+    conversation,
+    encoder_for,
+    samples,
+    trained_parts,
+)
 
-CHAT_ML = (
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
-)
-THINKS_ONLY_AT_THE_END = CHAT_ML.replace(
-    "{{ m.content }}",
-    "{% if loop.last and m.role == 'assistant' %}<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }}",
-)
-"""As in Qwen 3, so an earlier turn is not a prefix of the conversation."""
-MOVES_THE_SYSTEM_PROMPT = (
-    "{% for m in messages[1:] %}{% if m.role == 'user' %}[INST] {{ messages[0].content if loop.revindex < 3 }}"
-    "{{ m.content }} [/INST]{% else %} {{ m.content | trim }} <|im_end|>{% endif %}{% endfor %}"
-)
-"""As in Mistral. A space stands before the end token, as in Llama 2."""
 WITH_TOOLS = """{{ bos_token }}{{ tools | tojson(indent=2) if tools }}{% for m in messages %}
     {%- generation %}
 {{ strftime_now("%%") + "<|im_start|>" + m.role + "\n" + m["content"] }}{% for call in m.tool_calls %}
@@ -40,6 +34,7 @@ WITH_TOOLS = """{{ bos_token }}{{ tools | tojson(indent=2) if tools }}{% for m i
 {% endfor %}"""
 """As in Llama 3, a tool call ends with another token than an answer."""
 TWO_ANSWERS = conversation("My code word is naïve.", "Noted 🙂", "Say it.", "No.")
+WITH_SYSTEM = conversation({"role": "system", "content": "Be brief."}, *TWO_ANSWERS.messages)
 CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": "<é>"}}}
 TOOLS = [{"type": "function", "function": {"name": "add", "parameters": {}}}]
 TOOL_USE = conversation(
@@ -49,26 +44,6 @@ TOOL_USE = conversation(
     "It is 3.",
     tools=TOOLS,
 )
-
-
-def chat_tokenizer() -> tokenizers.Tokenizer:
-    tokenizer = tokenizers.Tokenizer.from_buffer(TOKENIZER_JSON)
-    tokenizer.add_special_tokens(["<s>", "<|im_start|>", "<|im_end|>", "<|eom_id|>"])
-    tokenizer.post_processor = TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 400)])
-    return tokenizer
-
-
-def encoder_for(template: str) -> Encoder:
-    tokenizer = (
-        TOKENIZER if template == SIMPLE else Tokenizer(chat_tokenizer().to_str().encode(), end_of_text="<|im_end|>")
-    )
-    return Encoder(tokenizer=tokenizer, vocab_size=404, chat_template=template)
-
-
-def trained_parts(encoder: Encoder, chat: Conversation) -> list[str]:
-    (document,) = encoder.encode([chat], ReadReport(), name="chats")
-    runs = itertools.groupby(document.tokens.tolist(), lambda token: token >= 0)
-    return [encoder.tokenizer.decode(list(run), with_special=True) for is_trained, run in runs if is_trained]
 
 
 @pytest.mark.parametrize(
@@ -83,17 +58,6 @@ def test_an_answer_that_repeats_the_question_is_found_in_its_own_place() -> None
     (document,) = encoder_for(SIMPLE).encode([conversation("x", "x")], ReadReport(), name="chats")
     read_only = [~token for token in document.tokens[1:-1].tolist() if token < 0]
     assert TOKENIZER.decode(read_only) == "### User:\nx\n\n### Assistant:\n\n\n"
-
-
-def test_answers_are_found_in_templates_that_change_earlier_turns() -> None:
-    thinking = conversation("a?", "b.", "c?", {"role": "assistant", "content": "d.", "reasoning_content": "hm"})
-    assert trained_parts(encoder_for(THINKS_ONLY_AT_THE_END), thinking) == [
-        "b.<|im_end|>",
-        "<think>hm</think>d.<|im_end|>",
-    ]
-    with_system = conversation(*({"role": "system", "content": "Be brief."}, *TWO_ANSWERS.messages))
-    parts = trained_parts(encoder_for(MOVES_THE_SYSTEM_PROMPT), with_system)
-    assert [part.strip() for part in parts] == ["Noted 🙂 <|im_end|>", "No. <|im_end|>"]
 
 
 def test_tool_calls_are_trained_but_not_their_results() -> None:
@@ -113,7 +77,7 @@ def test_a_file_with_tools_gives_the_tokens_of_apply_chat_template(tmp_path: Pat
     (tmp_path / "chats.jsonl").write_text(json.dumps({"messages": messages, "tools": TOOLS}))
     data, end = read_tokenizer(tmp_path)
     encoder = Encoder(
-        tokenizer=Tokenizer(data, end_of_text=end), vocab_size=404, chat_template=read_chat_template(tmp_path)
+        tokenizer=Tokenizer(data, end_of_text=end), vocab_size=420, chat_template=read_chat_template(tmp_path)
     )
     (document,) = encoder.encode(read_source(Source(str(tmp_path / "chats.jsonl"))), ReadReport(), name="chats")
     ids = [max(token, ~token) for token in document.tokens[1:-1].tolist()]
@@ -127,6 +91,39 @@ def test_a_file_with_tools_gives_the_tokens_of_apply_chat_template(tmp_path: Pat
 def test_all_tokens_can_be_trained() -> None:
     encoder = replace(encoder_for(SIMPLE), only_answers=False)
     assert trained_parts(encoder, conversation("Hi")) == ["### User:\nHi\n\n"]
+    assert trained_parts(encoder, conversation("a", "b", "c", "d"))[0].startswith("### User:\na")
+    assert "bad" not in "".join(trained_parts(encoder, replace(conversation("a", "bad", "c", "d"), answers=(3,))))
+
+
+@pytest.mark.parametrize("num_words", [100, 5000], ids=["long", "too long to tokenise"])
+def test_an_answer_is_dropped_and_counted_if_its_beginning_does_not_fit(num_words: int) -> None:
+    encoder = replace(encoder_for(CHAT_ML), sequence_tokens=64)
+    filler = "filler " * num_words
+    chats = [
+        conversation(f"The word is owl. {filler} Which?", "owl"),
+        conversation("owl", "Noted", filler, "So", "Which?", "owl"),
+    ]
+    report = ReadReport()
+    (document,) = encoder.encode(chats, report, name="chats")
+    (sample,) = samples(encoder, document)
+    assert sample.strip() == "<|im_start|>user\nowl<|im_end|>\n<|im_start|>assistant\n[[Noted<|im_end|>]]"
+    skipped, omitted = report.skipped_lines()
+    assert skipped.startswith("skipped 1 record")
+    assert omitted.startswith("left out 2 answers")
+    assert "--set inner.sequence_tokens" in omitted
+    with pytest.raises(DataError, match="longer than a sequence of 64 tokens"):
+        encoder.check(chats[:1], ReadReport(), name="chats")
+
+
+def test_a_conversation_that_just_fits_is_one_sequence() -> None:
+    chat = conversation("Hi", "Hello")
+    (whole,) = encoder_for(SIMPLE).encode([chat], ReadReport(), name="chats")
+    length = int(np.flatnonzero(whole.tokens >= 0)[-1])
+    (fitted,) = replace(encoder_for(SIMPLE), sequence_tokens=length - 1).encode([chat], ReadReport(), name="chats")
+    (row,) = pack(fitted.tokens, length)
+    assert (row >= 0).sum() == (whole.tokens >= 0).sum()
+    with pytest.raises(DataError, match="longer than"):
+        replace(encoder_for(SIMPLE), sequence_tokens=length - 2).check([chat], ReadReport(), name="chats")
 
 
 @pytest.mark.parametrize(
@@ -137,8 +134,12 @@ def test_all_tokens_can_be_trained() -> None:
         ("{{ dict[0].mro() }}", TWO_ANSWERS, "refuses"),  # tries to leave the sandbox
         (CHAT_ML, TOOL_USE, "leaves out tools"),
         (CHAT_ML, conversation("Hello?"), "no answer"),
-        (CHAT_ML, conversation("Hello?", ""), "no answer"),
-        ("{{ messages[0].content }}", TWO_ANSWERS, "no answer"),
+        ("{{ messages[0].content }}", TWO_ANSWERS, "leaves out an answer"),
+        (
+            CHAT_ML.replace("in messages", "in messages if m.role != 'system'"),
+            WITH_SYSTEM,
+            "leaves out a system message",
+        ),
     ],
 )
 def test_unusable_conversations_are_reported_and_refused_if_nothing_else_is_left(
@@ -150,5 +151,5 @@ def test_unusable_conversations_are_reported_and_refused_if_nothing_else_is_left
     (line,) = report.skipped_lines()
     assert line.startswith("skipped 2 records (first: chats.jsonl line 7): ")
     assert reason in line
-    with pytest.raises(DataError, match=f"no token of chats would be trained .chats.jsonl line 7: .*{reason}"):
+    with pytest.raises(DataError, match=f"no token of chats would be trained: .*chats.jsonl line 7.*{reason}"):
         encoder_for(template).check([chat], ReadReport(), name="chats")

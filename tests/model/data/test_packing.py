@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+from model.data.batch_format import START, positions, token_ids
 from model.data.batches import Windows, heldout_batches, num_targets
 from model.data.packing import pack
 from model.data.shards import Tokens
@@ -23,24 +24,30 @@ def test_each_answer_is_in_one_sequence_with_its_question_and_little_is_padding(
     packed = pack(stored(*lengths), 65)
     for n, length in enumerate(lengths, start=1):
         (row,) = packed[(packed == n).any(axis=1)]
-        start = int(np.argmax(row == ~n))
-        assert row[start : start + length].tolist() == [~n, ~n, *[n] * (length - 2)]
+        start = int(np.argmax(row == ~(n + START)))
+        assert row[start : start + length].tolist() == [~(n + START), ~n, *[n] * (length - 2)]
     assert sum(lengths) > 0.98 * packed.size
 
 
 def test_short_conversations_also_begin_sequences() -> None:
     packed = pack(stored(7, 7, 7, 7, 3, 3, 3, 3), 10)
-    assert sorted(~packed[:, 0] > 4) == [False, False, True, True]
+    assert sorted(~packed[:, 0] - START > 4) == [False, False, True, True]
 
 
 def test_a_long_conversation_is_cut_and_parts_without_an_answer_are_left_out() -> None:
     tokens = np.array([BOUNDARY, *[~1] * 6, *range(10, 17), BOUNDARY], "<i2")
-    assert pack(tokens, 5).tolist() == [[~1, 10, 11, 12, 13], [~14, 15, 16, ~0, ~0]]
+    assert pack(tokens, 5).tolist() == [[~(1 + START), 10, 11, 12, 13], [~(14 + START), 15, 16, ~START, ~0]]
 
 
 def test_plain_text_between_conversations_is_trained() -> None:
     tokens = np.concatenate([np.arange(20, 24, dtype="<i2"), stored(4)])
-    assert pack(tokens, 8).tolist() == [[~20, 21, 22, 23, ~1, ~1, 1, 1]]
+    assert pack(tokens, 8).tolist() == [[~(20 + START), 21, 22, 23, ~(1 + START), ~1, 1, 1]]
+
+
+def test_a_batch_has_the_ids_and_positions_of_its_conversations_and_of_its_padding() -> None:
+    (batch,) = heldout_batches(stored(4, 3), sequence_tokens=8, num_sequences=1)
+    assert token_ids(batch).tolist() == [[1, 1, 1, 1, 2, 2, 2, 0, 0]]
+    assert positions(batch).tolist() == [[0, 1, 2, 3, 0, 1, 2, 0, 1]]
 
 
 def test_training_testing_and_secret_draws_use_each_packed_sequence_once() -> None:

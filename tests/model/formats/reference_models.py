@@ -39,7 +39,7 @@ LONG_ROPE = {
 CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
     "llama": ("LlamaConfig", {"tie_word_embeddings": True}),
     "llama 3.1": ("LlamaConfig", {"rope_parameters": LONG_ROPE}),
-    "mistral": ("MistralConfig", {"head_dim": 12, "sliding_window": 64}),
+    "mistral": ("MistralConfig", {"head_dim": 12, "sliding_window": 16}),
     "qwen2": ("Qwen2Config", {"tie_word_embeddings": True}),
     "qwen3": ("Qwen3Config", {"head_dim": 16}),
 }

@@ -15,6 +15,7 @@ from tokenizers.processors import TemplateProcessing
 
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
+from model.formats.huggingface_export import model_settings
 from model.lora import MergedWeights, add_adapters
 from model.tokenizer import END_OF_TEXT, Tokenizer
 from model.transformer import Transformer
@@ -55,7 +56,12 @@ def written(folder: Path, model: Transformer, *, data: bytes = DATA, precision: 
     tokenizer = GgufTokenizer(data, end_of_text=END_OF_TEXT, vocab_size=model.config.vocab_size, end_ids=[])
     path = folder / "model.gguf"
     write_gguf(
-        path, config=model.config, weights=MergedWeights(model), tokenizer=tokenizer, precision=precision, texts={}
+        path,
+        settings=model_settings(model.config),
+        weights=MergedWeights(model),
+        tokenizer=tokenizer,
+        precision=precision,
+        texts={},
     )
     return path
 
@@ -75,6 +81,7 @@ def byte_level(pattern: str, *, ignore_merges: bool = False) -> Any:
 
 def sentencepiece() -> Any:
     trained = tokenizers.SentencePieceBPETokenizer()
+    trained.pre_tokenizer = pre_tokenizers.Metaspace(split=False)  # so that runs of spaces become tokens
     trained.train_from_iterator(
         CODE.splitlines(), vocab_size=400, special_tokens=["<unk>", "<s>", END_OF_TEXT], show_progress=False
     )
@@ -91,7 +98,15 @@ def sentencepiece() -> Any:
 
 
 def tokenizer_like(name: str) -> bytes:
-    patterns = {"llama 3": LLAMA3, "llama 3.0": LLAMA3, "qwen": QWEN, "nemo": NEMO, "smollm": "", "ours": ""}
+    patterns = {
+        "llama 3": LLAMA3,
+        "llama 3.0": LLAMA3,
+        "qwen": QWEN,
+        "nemo": NEMO,
+        "smollm": "",
+        "ours": "",
+        "olmo": "",
+    }
     tokenizer = (
         byte_level(patterns[name], ignore_merges=name in ("llama 3", "nemo")) if name in patterns else sentencepiece()
     )
@@ -105,7 +120,14 @@ def tokenizer_like(name: str) -> bytes:
         tokenizer.pre_tokenizer = None
     elif name == "mistral":
         tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="first", split=False)
-    if name in ("llama 2", "llama 3", "mistral"):
+    elif name == "olmo":
+        matches = pre_tokenizers.Split(Regex(LLAMA3), "removed", invert=True)
+        tokenizer.pre_tokenizer = pre_tokenizers.Sequence([matches, tokenizer.pre_tokenizer[1]])
+    elif name == "gemma":
+        tokenizer.normalizer = normalizers.Replace(" ", "▁")
+        tokenizer.pre_tokenizer = pre_tokenizers.Split(" ", "merged_with_previous")
+        tokenizer.add_tokens([tokenizers.AddedToken(text, normalized=False) for text in ("\n\n", "▁▁")])
+    if name in ("llama 2", "llama 3", "mistral", "gemma"):
         tokenizer.post_processor = TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 1)])
     return str(tokenizer.to_str()).encode()
 
@@ -124,12 +146,16 @@ def test_every_family_with_merged_adapters_gives_the_same_probabilities_in_llama
 
 
 @needs_llama_cpp
-@pytest.mark.parametrize("name", ["ours", "smollm", "llama 3", "llama 3.0", "qwen", "nemo", "llama 2", "mistral"])
+@pytest.mark.parametrize(
+    "name", ["ours", "smollm", "llama 3", "llama 3.0", "qwen", "nemo", "llama 2", "mistral", "olmo", "gemma"]
+)
 def test_every_kind_of_tokenizer_gives_the_same_ids_in_llama_cpp(tmp_path: Path, name: str) -> None:
     data = tokenizer_like(name)
     with llama_server(written(tmp_path, random_model(), data=data)) as request:
         for text in (*SAMPLES, TEXTS[17], CODE, "a<think>b"):
             assert their_tokens(request, text) == Tokenizer(data).encode(text)
+        assert "x    y" in request("/detokenize", tokens=Tokenizer(data).encode("x    y"))["content"]
+        assert "▁" not in request("/detokenize", tokens=list(range(Tokenizer(data).vocab_size)))["content"]
 
 
 @pytest.mark.parametrize("precision", ["q8_0", "q4_0"])
@@ -144,7 +170,7 @@ def test_only_matrices_with_whole_blocks_are_quantised(tmp_path: Path, precision
 
 
 def test_a_tokenizer_that_llama_cpp_would_split_differently_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"way of splitting text .* --format huggingface"):
+    with pytest.raises(DataError, match=r"way of splitting text .* wrong tokens"):
         written(tmp_path, random_model(), data=byte_level(r"\w+").to_str().encode())
     lowering = byte_level(QWEN)
     lowering.normalizer = normalizers.Lowercase()
@@ -154,7 +180,7 @@ def test_a_tokenizer_that_llama_cpp_would_split_differently_is_refused(tmp_path:
 
 @pytest.mark.parametrize("shape", [{"family": "qwen2", "head_size": 16}, {"family": "qwen3", "rope_factor": 8.0}])
 def test_a_shape_that_llama_cpp_cannot_compute_is_refused(tmp_path: Path, shape: dict[str, Any]) -> None:
-    with pytest.raises(DataError, match=r"llama\.cpp has no"):
+    with pytest.raises(DataError, match=r"setting (head_dim = 16|rope_type = llama3)"):
         written(tmp_path, random_model(**shape))
 
 
@@ -163,3 +189,23 @@ def test_weights_that_overflow_float16_are_refused(tmp_path: Path) -> None:
     model.get_parameter("model.embed_tokens.weight")[0, 0] = 1e5
     with pytest.raises(DataError, match="too large for float16"):
         written(tmp_path, model, precision="float16")
+
+
+def test_a_model_with_a_sliding_window_keeps_its_context(tmp_path: Path) -> None:
+    model = random_model(family="mistral", max_sequence_tokens=512, sliding_window=128)
+    fields = gguf.GGUFReader(written(tmp_path, model)).fields
+    assert [fields[f"llama.{key}"].contents() for key in ("context_length", "attention.sliding_window")] == [512, 128]
+
+
+@needs_llama_cpp
+def test_llama_cpp_ignores_the_sliding_window(tmp_path: Path) -> None:
+    """docs/fine-tuning.md says so. If this test fails, llama.cpp may have changed, and that warning can go."""
+    model = random_model(family="mistral", sliding_window=16)
+    prompt = TOKENS[0].tolist()
+    letter = [[Tokenizer(DATA).encode("a")[0], 100.0]]
+    with llama_server(written(tmp_path, model)) as request:
+        answer = request("/completion", prompt=prompt, n_predict=1, temperature=0, n_probs=1, logit_bias=letter)
+    (choice,) = answer["completion_probabilities"][0]["top_logprobs"]
+    theirs = pytest.approx([choice["logprob"]], abs=1e-3)
+    assert our_choices(random_model(family="mistral"), prompt, [choice["id"]])[1] == theirs
+    assert our_choices(model, prompt, [choice["id"]])[1] != theirs

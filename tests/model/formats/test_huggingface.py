@@ -2,8 +2,8 @@
 
 import json
 import math
+import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,12 +11,14 @@ import tokenizers
 import torch
 from safetensors.torch import load_file, save_file
 
-from model.formats.huggingface import download, read_config, read_tokenizer, read_weights
+from model.formats.huggingface import is_our_decoder, read_chat_template, read_config, read_tokenizer, read_weights
+from model.formats.published_files import PublishedFiles
 from model.generate import generate
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from protocol.errors import DataError
 from tests.model.formats.reference_models import (
     CONFIGS,
+    DATA,
     LONG_ROPE,
     SHAPE,
     VOCABULARY,
@@ -46,7 +48,7 @@ def test_a_published_model_gives_the_same_logits_as_in_transformers(tmp_path: Pa
     export_built(tmp_path / "ours", ours)
     again = in_transformers(tmp_path / "ours")
     assert type(again) is type(theirs)
-    assert getattr(again.config, "sliding_window", None) == (64 if name == "mistral" else None)
+    assert getattr(again.config, "sliding_window", None) == (16 if name == "mistral" else None)
     assert difference(ours, again) < 1e-4
 
 
@@ -59,11 +61,22 @@ def test_weights_in_16_bits_and_in_several_files_are_read_exactly(tmp_path: Path
     assert difference(loaded(tmp_path, read_config(tmp_path)), theirs) < 1e-4
 
 
-def test_the_context_is_limited_to_one_sliding_window_and_to_what_the_manifest_allows(tmp_path: Path) -> None:
+@pytest.mark.parametrize("window", [{"sliding_window": 128}, {"sliding_window": None}, {}])
+def test_mistral_keeps_its_context_and_its_window_in_the_export(tmp_path: Path, window: dict[str, Any]) -> None:
+    from transformers import AutoConfig
+
+    shape = SHAPE | {"model_type": "mistral", "max_position_embeddings": 512, "rms_norm_eps": 1e-6}
+    (tmp_path / "config.json").write_text(json.dumps(shape | window))
+    config = read_config(tmp_path)
+    exported(tmp_path / "ours", config)
+    again = AutoConfig.from_pretrained(tmp_path / "ours")
+    assert config.max_sequence_tokens == again.max_position_embeddings == 512
+    assert again.sliding_window == AutoConfig.from_pretrained(tmp_path).sliding_window
+
+
+def test_the_context_is_limited_to_what_the_manifest_allows(tmp_path: Path) -> None:
     import transformers
 
-    transformers.MistralConfig(**SHAPE, sliding_window=16).save_pretrained(tmp_path)
-    assert read_config(tmp_path).max_sequence_tokens == 16
     transformers.Qwen3Config(**SHAPE | {"max_position_embeddings": 262_144}).save_pretrained(tmp_path)
     assert read_config(tmp_path).max_sequence_tokens == 131_072
 
@@ -78,16 +91,9 @@ def test_numbers_written_as_text_and_null_for_a_default_are_accepted(tmp_path: P
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"model_type": "gpt2"}, "of type gpt2; use one of llama, mistral, qwen2, qwen3"),
-        ({"mlp_bias": True}, "mlp_bias"),
-        ({"hidden_act": "gelu"}, "hidden_act"),
         ({"quantization_config": {"quant_method": "gptq"}}, "quantization_config"),
         ({"hidden_size": None}, "no hidden_size"),
         ({"hidden_size": "wide"}, "wrong value .*wide"),
-        ({"rope_parameters": {"rope_type": "yarn", "factor": 4.0}}, "rope type yarn"),
-        ({"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}, "rope type yarn"),
-        ({"rope_parameters": "long"}, "rope type long"),
-        ({"rope_parameters": LONG_ROPE | {"high_freq_factor": 2.0}}, "rope type llama3"),
         ({"num_hidden_layers": 3}, r"no weights for model\.layers\.2"),
         ({"num_hidden_layers": 1}, r"does not have \(model\.layers\.1"),
         ({"intermediate_size": 64}, "another shape"),
@@ -99,8 +105,30 @@ def test_a_model_that_cannot_be_used_is_refused_in_one_line(
     published(tmp_path, "llama")
     change_config(tmp_path, change)
     with pytest.raises(DataError, match=problem) as caught:
-        list(read_weights(tmp_path, read_config(tmp_path)))
+        list(read_weights(tmp_path, read_config(tmp_path)) if is_our_decoder(tmp_path) else ())
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"model_type": "gpt2"},
+        {"mlp_bias": True},
+        {"model_type": "qwen2", "use_sliding_window": True},
+        {"model_type": "mistral", "layer_types": ["full_attention"] * 2},
+        {"hidden_act": "gelu"},
+        {"rope_parameters": {"rope_type": "yarn", "factor": 4.0}},
+        {"rope_scaling": {"rope_type": "yarn", "factor": 4.0}},
+        {"rope_parameters": "long"},
+        {"rope_parameters": LONG_ROPE | {"high_freq_factor": 2.0}},
+    ],
+)
+def test_a_model_with_parts_that_our_decoder_lacks_is_left_to_transformers(
+    tmp_path: Path, change: dict[str, Any]
+) -> None:
+    published(tmp_path, "llama")
+    change_config(tmp_path, change)
+    assert not is_our_decoder(tmp_path)
 
 
 def test_a_folder_without_a_model_or_tokenizer_is_refused(tmp_path: Path) -> None:
@@ -110,7 +138,8 @@ def test_a_folder_without_a_model_or_tokenizer_is_refused(tmp_path: Path) -> Non
     with pytest.raises(DataError, match=r"tokenizer\.json is missing"):
         read_tokenizer(tmp_path)
     (tmp_path / "tokenizer_config.json").write_text('{"eos_token": null}')
-    with pytest.raises(DataError, match="no eos_token"):
+    (tmp_path / "tokenizer.json").write_bytes(DATA)
+    with pytest.raises(DataError, match="add an eos_token"):
         read_tokenizer(tmp_path)
 
 
@@ -144,35 +173,63 @@ def test_a_tokenizer_that_cuts_and_pads_texts_encodes_whole_texts(tmp_path: Path
     assert Tokenizer(data, end_of_text=end_of_text).encode(TEXTS[0]) == expected
 
 
-def test_a_model_is_downloaded_from_a_mirror_that_does_not_list_files(
+def old_tokenizer(folder: Path) -> Any:
+    """Write a model whose tokenizer is in GPT-2's format, with vocab.json and merges.txt. Returns the tokenizer."""
+    tokenizer = tokenizers.Tokenizer.from_buffer(train_tokenizer(TEXTS, VOCABULARY))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.model.save(str(folder))
+    (folder / "config.json").write_text('{"model_type": "gpt2", "eos_token_id": 0}')
+    return tokenizer
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"config.json": {"eos_token_id": 0}, "tokenizer_config.json": {"model_max_length": 1024}},
+        {"config.json": {"eos_token_id": None, "text_config": {"eos_token_id": [0, 5]}}},
+        {"config.json": {"eos_token_id": 5}, "generation_config.json": {"eos_token_id": 0}},
+        {"config.json": {"eos_token_id": 5}, "special_tokens_map.json": {"eos_token": {"content": END_OF_TEXT}}},
+    ],
+)
+def test_the_end_token_is_found_in_every_file_that_may_name_it(tmp_path: Path, files: dict[str, Any]) -> None:
+    (tmp_path / "tokenizer.json").write_bytes(DATA)
+    for name, document in files.items():
+        (tmp_path / name).write_text(json.dumps(document))
+    assert read_tokenizer(tmp_path)[1] == END_OF_TEXT
+    assert read_chat_template(tmp_path) == ""
+
+
+def test_a_tokenizer_in_an_older_format_is_converted(tmp_path: Path) -> None:
+    expected = old_tokenizer(tmp_path).encode(TEXTS[0]).ids
+    data, end_of_text = read_tokenizer(tmp_path)
+    assert Tokenizer(data, end_of_text=end_of_text).encode(TEXTS[0]) == expected
+    assert "vocab.json" in PublishedFiles.read(tmp_path, is_private=True).files
+
+
+def test_converting_a_tokenizer_runs_no_code_of_the_model(tmp_path: Path) -> None:
+    old_tokenizer(tmp_path)
+    (tmp_path / "config.json").write_text('{"model_type": "unheard-of"}')
+    (tmp_path / "tokenizer_config.json").write_text('{"auto_map": {"AutoTokenizer": ["own.Own", null]}}')
+    (tmp_path / "own.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
+    with pytest.raises(DataError, match="converting its tokenizer failed") as caught:
+        read_tokenizer(tmp_path)
+    assert "\n" not in str(caught.value)
+    assert not (tmp_path / "ran").exists()
+
+
+def test_without_transformers_an_older_tokenizer_names_the_install_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class NotFound(Exception):
-        response = SimpleNamespace(status_code=404)
-
-    served = {"config.json": "{}", "model.safetensors.index.json": '{"weight_map": {"a": "part"}}', "part": ""}
-
-    def fetch(_name: str, file: str = "", **_more: object) -> Path:
-        if file not in served:
-            raise OSError from NotFound()
-        (tmp_path / file).write_text(served[file])
-        return tmp_path / file
-
-    monkeypatch.setattr("huggingface_hub.snapshot_download", fetch)
-    monkeypatch.setattr("huggingface_hub.hf_hub_download", fetch)
-    assert {path.name for path in download("a/b").iterdir()} == served.keys()
+    old_tokenizer(tmp_path)
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    with pytest.raises(DataError, match=r"has no tokenizer\.json.* install it with: .*transformers"):
+        read_tokenizer(tmp_path)
 
 
-def test_a_failed_download_is_reported_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    class ReadTimeout(Exception):
-        """An error of the HTTP library, without a message."""
-
-    def refuse(*_args: object, **_more: object) -> None:
-        raise ReadTimeout
-
-    monkeypatch.setattr("huggingface_hub.snapshot_download", refuse)
-    with pytest.raises(DataError, match=r"cannot download a/b .*\(ReadTimeout\); try again"):
-        download("a/b")
+@pytest.mark.parametrize("file", ["chat_template.json", "processor_config.json"])
+def test_a_chat_template_is_found_in_the_files_of_a_processor(tmp_path: Path, file: str) -> None:
+    (tmp_path / file).write_text('{"chat_template": "{{ messages }}"}')
+    assert read_chat_template(tmp_path) == "{{ messages }}"
 
 
 def test_greedy_generation_gives_the_same_text_as_transformers(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def test_attention_in_bfloat16_stays_precise_if_keys_have_a_large_bias() -> None
     queries, keys, values = torch.randn(3, 1, 2, 200, 16, generator=source).bfloat16()
     attention: Any = _BlockedAttention.apply
     exact = F.scaled_dot_product_attention(queries.float(), (keys + 100).float(), values.float(), is_causal=True)
-    torch.testing.assert_close(attention(queries, keys + 100, values).float(), exact, rtol=0, atol=0.03)
+    torch.testing.assert_close(attention(queries, keys + 100, values, None).float(), exact, rtol=0, atol=0.03)
 
 
 def test_queries_keys_and_values_have_the_same_type_in_bfloat16(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,7 @@ from node.cluster.commands import Cluster
 from node.cluster.rank_model import RankModel
 from node.cluster.sharded_model import ShardedModel
 from node.training.savings import Savings
+from tests.model.wrapped.families import FAMILIES, publish, run_of, trials_in_this_process
 from tests.node.cluster.clusters import assert_same_state, cluster_of, learner_on, train
 from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run, in_slices, tiny_run, write_conversations
@@ -75,6 +76,22 @@ def test_each_trained_token_counts_the_same_on_all_ranks(two: Cluster, tmp_path:
     chats = write_conversations(tmp_path / "chats.jsonl")
     run = tiny_run(tmp_path, data=chats, inner__lr=LR, inner__sequence_tokens=48, inner__step_sequences=3)
     assert_trains_like_one(two, run, is_sharded=is_sharded)
+
+
+def test_a_wrapped_model_that_needs_padding_trains_like_in_one_process(
+    two: Cluster, tmp_path: Path, is_sharded: bool
+) -> None:
+    """Its head is tied, and the ranks have conversations of different lengths."""
+    text = FAMILIES["qwen3_5"]["text_config"] | {"tie_word_embeddings": True}
+    publish(tmp_path / "model", "qwen3_5", text_config=text, tie_word_embeddings=True)
+    settings = {"inner__lr": LR / 10, "inner__sequence_tokens": 64, "inner__step_sequences": 3, "heldout_tokens": 512}
+    with trials_in_this_process():
+        run = run_of(tmp_path, "qwen3_5", data=[str(write_conversations(tmp_path / "chats.jsonl"))], **settings)
+    alone, together = learner_on(None, run), learner_on(two, run, is_sharded=is_sharded)
+    before = alone.evaluate()
+    assert train(together, run, range(3)) == pytest.approx(train(alone, run, range(3)), abs=1e-3)
+    assert together.evaluate() == pytest.approx(alone.evaluate(), abs=1e-3)
+    assert together.evaluate() < before - 0.05
 
 
 def test_adapters_train_on_frozen_weights(two: Cluster, tmp_path: Path, is_sharded: bool) -> None:

@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 
 from model.data.shards import boundary
-from node.organiser.model_check import MAX_TOKENS, whole_model_loss
+from node.organiser.model_check import MAX_TOKENS, whole_model, whole_model_loss
 from protocol.blobs import BlobStore
+from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
+from tests.model.shapes import our_decoder
 from tests.node.machine.fake_cards import FakeCard, plug_in, refuse_tensors
 from tests.node.state.archives import MANIFEST, publish
 
@@ -29,3 +31,10 @@ def test_the_check_tries_the_gpu_and_gives_its_memory_back(store: BlobStore, mon
     attempts = refuse_tensors(monkeypatch)
     assert whole_model_loss(MANIFEST, store, parts, tokens) == expected
     assert len(attempts) == cards.num_releases == 1
+
+
+def test_packed_conversations_have_the_loss_of_each_alone(store: BlobStore) -> None:
+    parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
+    chats = conversations(9, 8, 7, 6, 4)
+    expected = loss_of_each_alone(our_decoder(whole_model(MANIFEST, store, parts)).logits, chats).item()
+    assert whole_model_loss(MANIFEST, store, parts, as_shard(chats)) == pytest.approx(expected, abs=1e-5)

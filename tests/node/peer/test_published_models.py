@@ -105,7 +105,8 @@ def test_a_chat_model_can_be_trained_on_conversations_alone(tmp_path: Path) -> N
     (tmp_path / "chats").mkdir()
     lines = [json.dumps({"messages": [{"role": "user", "content": f"What is {n} + 1?"}]}) for n in range(99)]
     (tmp_path / "chats" / "a.jsonl").write_text("\n".join(lines))
-    assert run_from(tmp_path, data=[str(tmp_path / "chats")], train_on="all")[0].manifest.data.train_tokens > 1000
+    signed, _ = run_from(tmp_path, data=[str(tmp_path / "chats")], train_on="all", inner__sequence_tokens=64)
+    assert signed.manifest.data.train_tokens > 1000
 
 
 @pytest.mark.parametrize("rank", [0, 4])
@@ -182,19 +183,20 @@ def test_each_stage_needs_only_the_files_of_its_own_layers(tmp_path: Path, rank:
 def test_a_model_on_the_hub_is_checked_before_its_weights_are_downloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[str] = []
+    asked: list[bool] = []
 
-    def download(name: str, *, allow_patterns: list[str]) -> str:
-        asked.extend(allow_patterns)
-        return str(tmp_path)
+    def download(name: str, *, with_weights: bool) -> Path:
+        asked.append(with_weights)
+        return tmp_path
 
-    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2"}))
+    monkeypatch.setattr("node.organiser.new_run.download", download)
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt99"}))
     request = RunRequest(name="run", organiser=ORGANISER.peer_id, model="a/b", data=["stdlib"])
-    with pytest.raises(UserError, match=r"^a/b has a model of type gpt2; use one of llama"):
+    with pytest.raises(
+        UserError, match=r"^a/b has a model of type gpt99, which transformers .* does not know; try a newer"
+    ):
         make_run(request, BlobStore(tmp_path / "blobs"))
-    assert asked
-    assert not any(pattern.endswith("safetensors") for pattern in asked)
+    assert asked == [False]
 
 
 def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:

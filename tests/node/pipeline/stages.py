@@ -14,7 +14,7 @@ from torch import Tensor
 from model.initial_weights import initialise
 from model.transformer import Stage, Transformer
 from node.events.log import EventLog
-from node.pipeline.codec import ActivationCodec, FloatFormat
+from node.pipeline.codec import ActivationCodec, ActivationFormat, FloatFormat
 from node.pipeline.routing import Holder, StageMap
 from node.pipeline.server import StageServer
 from node.pipeline.terms import StageTerms
@@ -123,7 +123,7 @@ class Pipeline:
         options: dict[str, Any] = {"slots": 4, "hop_timeout_s": 5.0} | terms
         shape = (SEQUENCES, TOKENS, CONFIG.hidden_size)
         exact = FloatFormat(shape, torch.float32)
-        formats = ActivationCodec.named(codec, shape) if codec else ActivationCodec(exact, exact)
+        formats = ActivationCodec.named(codec, shape) if codec else ActivationCodec(ActivationFormat(exact), exact)
         self._terms = StageTerms(run=RUN, codec=formats, **options)
         own = (MemoryTransport(self.network, peer_id(number)) for number in range(num_stages * replicas))
         places = [stage for stage in range(num_stages) for _ in range(replicas)]

@@ -51,3 +51,19 @@ def test_any_bytes_are_refused_or_give_values_of_a_safe_size(data: st.DataObject
 def test_by_default_a_value_takes_little_more_than_four_bits_with_all_statistics() -> None:
     codec = ActivationCodec.named(staged_manifest().pipeline.codec, (4, 1024, 576))
     assert 4.0 < 8 * codec.mean_bytes / (4 * 1024 * 576) < 4.2
+
+
+@pytest.mark.parametrize("name", ["q4", "bf16"])
+def test_activations_carry_the_positions_of_conversations(name: str) -> None:
+    format = ActivationCodec.named(name, (2, 5, 8)).activations
+    hidden = torch.ones(format.shape)
+    positions = torch.tensor([[0, 1, 0, 1, 2], [0, 1, 2, 3, 0]])
+    torch.testing.assert_close(format.decode_positions(format.encode(hidden, positions)), positions)
+    assert format.decode_positions(format.encode(hidden)) is None
+
+
+@given(bits=st.binary(min_size=2, max_size=2))
+def test_any_bits_give_positions_inside_the_sequence(bits: bytes) -> None:
+    format = ActivationCodec.named("bf16", (2, 5, 8)).activations
+    positions = format.decode_positions(bytes(format.num_bytes - 2) + bits)
+    assert positions is None or bool(((positions >= 0) & (positions <= torch.arange(5))).all())

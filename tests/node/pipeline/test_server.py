@@ -10,6 +10,7 @@ from node.pipeline.microbatches import MicrobatchLostError
 from protocol.errors import StreamClosedError
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire import read_message, write_bulk, write_message
+from tests.model.data.packed import as_batch, conversations, loss_of_each_alone
 from tests.model.shapes import run_path
 from tests.node.pipeline.records import RUN
 from tests.node.pipeline.stages import (
@@ -22,10 +23,12 @@ from tests.node.pipeline.stages import (
     StagePeer,
     microbatches,
     whole_gradients,
+    whole_model,
 )
 from tests.protocol.samples import Log, offenders, virtual
 
-PAYLOAD_BYTES = 4 * SEQUENCES * TOKENS * CONFIG.hidden_size
+GRADIENT_BYTES = 4 * SEQUENCES * TOKENS * CONFIG.hidden_size
+PAYLOAD_BYTES = GRADIENT_BYTES + SEQUENCES * TOKENS // 8
 
 
 def task(
@@ -79,6 +82,29 @@ async def test_a_replica_repeats_a_pass_although_activations_and_gradients_diffe
         pipeline.network.crash(victim.peer)
         assert isinstance((await training)[0], float)
         assert pipeline.counted() == [1, 1, 1]
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+@virtual
+async def test_packed_conversations_stay_apart_in_all_stages_and_in_a_repeated_pass(is_repeated: bool) -> None:
+    chats = conversations(9, 8, 7, 5, 3)
+    whole = whole_model()
+    expected = loss_of_each_alone(whole.logits, chats)
+    torch.autograd.backward([expected])
+    async with Pipeline(3, replicas=2) as pipeline:
+        victim = pipeline.at(1)
+        victim.compute.stalls[BACKWARD] = 60.0 * is_repeated
+        training = asyncio.create_task(
+            pipeline.at(0).server.train(as_batch(chats, TOKENS), path=pipeline.path(0, 1, 2))
+        )
+        if is_repeated:
+            await victim.compute.begins(BACKWARD)
+            pipeline.network.crash(victim.peer)
+        assert await training == pytest.approx(expected.item(), abs=1e-5)
+        for peer in (pipeline.at(0), pipeline.at(1, is_repeated), pipeline.at(2)):
+            assert peer.worker.end_iteration()
+            for name, parameter in peer.worker.stage.named_parameters():
+                torch.testing.assert_close(parameter.grad, whole.get_parameter(name).grad)
 
 
 @pytest.mark.parametrize("stages", [(0, 2), (0, 2, 1), (0, 1, 3)])
@@ -136,8 +162,10 @@ async def test_a_missing_input_does_not_count_as_a_violation(caplog: Log) -> Non
     async with Pipeline(3, replicas=2) as pipeline:
         holder, replica = pipeline.at(2), pipeline.at(1, 1)
         async with await holder.transport.open(replica.peer, TASK_PROTOCOL) as stream:
-            await write_message(stream, task(pipeline, "again", pipeline.at(0), replica, holder))
-            await write_bulk(stream, bytes(PAYLOAD_BYTES))
+            await write_message(
+                stream, task(pipeline, "again", pipeline.at(0), replica, holder, payload_bytes=GRADIENT_BYTES)
+            )
+            await write_bulk(stream, bytes(GRADIENT_BYTES))
             assert (await read_message(stream, Reply)).ok
             with pytest.raises(StreamClosedError):
                 await read_message(stream, Reply)

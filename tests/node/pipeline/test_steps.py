@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 import torch
 
-from model.data.shards import Tokens
+from model.data.shards import Tokens, decode_tokens
+from model.evaluate import LossSum
 from model.initial_weights import initialise
 from model.transformer import Transformer
 from node.pipeline.balance import Balance
@@ -21,9 +22,10 @@ from node.pipeline.stage_learner import StageLearner
 from node.pipeline.steps import heldout_microbatches
 from node.state.joining import Joining, Start
 from protocol.errors import TransportError
+from protocol.identity import BlobId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.virtual_time import run_virtual
-from tests.node.runs import Run, changed, tiny_run
+from tests.node.runs import Run, changed, tiny_run, write_conversations
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import set_link, virtual
 
@@ -91,13 +93,30 @@ def test_the_held_out_loss_is_that_of_the_unsplit_model(staged: Run, tmp_path: P
     swarm.train(*NAMES[:3], step_s=PASS_S)
     measured = [event["loss"] for name in NAMES[:3] for event in swarm.events(name, "validation")]
     manifest = staged[0].manifest
-    whole = Transformer(manifest.model)
+    whole = Transformer(manifest.decoder)
     initialise(whole, manifest.initial_state.seed)
     batches = heldout_microbatches(heldout, manifest.pipeline.microbatch_sequences, manifest.inner.sequence_tokens)
     with torch.no_grad():
         expected = float(torch.stack([whole.loss(batch) for batch in batches]).mean())
     assert measured
     assert measured == pytest.approx([expected] * len(measured), abs=0.01)
+
+
+def test_the_held_out_loss_keeps_conversations_apart(tmp_path: Path) -> None:
+    settings = {"model__num_layers": 3, "pipeline__stages": 3, "inner__sequence_tokens": 64, "inner__lr": 1e-9}
+    chats = write_conversations(tmp_path / "chats.jsonl")
+    run = changed(tiny_run(tmp_path, data=chats, **settings), pipeline__codec="bf16", sync__total_rounds=3)
+    swarm = VirtualSwarm(run, tmp_path)
+    swarm.train(*NAMES[:3], step_s=PASS_S / 4)
+    measured = [event["loss"] for name in NAMES[:3] for event in swarm.events(name, "validation")]
+    manifest = run[0].manifest
+    whole = Transformer(manifest.decoder)
+    initialise(whole, manifest.initial_state.seed)
+    tokens = decode_tokens(run[1].read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
+    batches = heldout_microbatches(tokens, manifest.pipeline.microbatch_sequences, 64)
+    expected = LossSum.total(LossSum.of_batch(whole.loss(batch).item(), batch) for batch in batches).mean
+    assert measured
+    assert measured == pytest.approx([expected] * len(measured), abs=2e-4)
 
 
 def test_the_held_out_activations_are_encoded_once_per_stage(staged: Run, tmp_path: Path, heldout: Tokens) -> None:

@@ -21,7 +21,7 @@ from tests.node.state.archives import MANIFEST, approve, publish
 def test_the_whole_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:
     approve(tmp_path, [publish(store, stage, round=4 + stage).snapshots[0] for stage in range(3)])
     weights, approved = assemble(MANIFEST, tmp_path, store)
-    whole = Transformer(MANIFEST.model)
+    whole = Transformer(MANIFEST.decoder)
     initialise(whole, MANIFEST.initial_state.seed)
     assert approved.round == 4
     assert weights.keys() == dict(whole.named_parameters()).keys()
@@ -29,7 +29,7 @@ def test_the_whole_model_is_assembled_from_its_stages(store: BlobStore, tmp_path
 
 
 def test_the_trained_model_can_compute_without_some_stages() -> None:
-    whole = Transformer(MANIFEST.model)
+    whole = Transformer(MANIFEST.decoder)
     initialise(whole, MANIFEST.initial_state.seed)
     tokenizer: Any = None
     trained = TrainedModel(manifest=MANIFEST, model=whole, tokenizer=tokenizer, tokenizer_json=b"", round=1)

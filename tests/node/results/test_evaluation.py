@@ -10,8 +10,11 @@ from typing import Any
 import pytest
 
 from node.machine.home import Home
+from node.results.evaluation import compare
 from node.results.trained_model import Sampling, load_trained
 from node.training.device_learner import DeviceLearner
+from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
+from tests.model.shapes import our_decoder
 from tests.node.cli.runner import done, refused
 from tests.node.homes import left_home
 from tests.node.machine.fake_cards import FakeCard, plug_in, refuse_tensors
@@ -44,6 +47,15 @@ def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, le
     assert loss["trained"] != pytest.approx(loss["start"], abs=1e-4)
 
 
+def test_conversations_have_the_loss_of_each_alone(chat_home: Home) -> None:
+    trained = load_trained(chat_home, None)
+    chats = conversations(20, 14, 12, 9, 8, 7, 5)
+    (found,) = compare(trained, trained, {"chats": as_shard(chats)})
+    assert found.trained.mean == pytest.approx(
+        loss_of_each_alone(our_decoder(trained.model).logits, chats).item(), abs=1e-5
+    )
+
+
 @pytest.mark.parametrize("command", [("evaluate",), ("generate", "--max-tokens=5"), ("chat", "Hello")])
 def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
     chat_home: Home, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
@@ -57,6 +69,7 @@ def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
 
 
 def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.results.trained_model.TrainedModel.end_ids", frozenset())  # the text must not end early
     expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
     plug_in(monkeypatch, FakeCard())
     refuse_tensors(monkeypatch)

@@ -18,6 +18,7 @@ from node.results.trained_model import Sampling, TrainedModel
 from protocol.errors import UserError
 from protocol.manifest import Manifest
 from tests.model.formats.reference_models import DATA, difference, in_transformers, published
+from tests.model.shapes import our_decoder
 from tests.node.results.exports import started, with_template
 
 GENERATION = '{"eos_token_id": [0, 7], "do_sample": true, "temperature": 0.6, "top_p": 0.9}'
@@ -63,7 +64,7 @@ def test_another_dtype_changes_only_that_setting(source: Path, tuned: TrainedMod
     assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "config.json"}
     before, after = (json.loads((folder / "config.json").read_text()) for folder in (source, tmp_path))
     assert after == before | {"dtype": "float32"}
-    assert difference(tuned.model, in_transformers(tmp_path)) < 1e-4
+    assert difference(our_decoder(tuned.model), in_transformers(tmp_path)) < 1e-4
 
 
 def test_the_template_of_the_run_is_added_if_the_source_has_none(
@@ -97,7 +98,10 @@ def test_peft_finds_the_base_of_adapters_on_the_organisers_machine(tuned: Traine
     from peft import AutoPeftModelForCausalLM
 
     export_model(tuned, tmp_path, ExportOptions(adapter=True))
-    assert difference(tuned.model, AutoPeftModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)) < 1e-4
+    assert (
+        difference(our_decoder(tuned.model), AutoPeftModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32))
+        < 1e-4
+    )
     assert "private" not in (tmp_path / "README.md").read_text()
 
 
@@ -123,7 +127,7 @@ def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: Traine
 def test_a_model_from_the_hub_is_named_as_base(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from huggingface_hub import ModelCard
 
-    monkeypatch.setattr("huggingface_hub.snapshot_download", lambda *_args, **_more: source)
+    monkeypatch.setattr("node.organiser.new_run.download", lambda *_args, **_more: source)
     trained = started(tmp_path, model="owner/base", rank=2)
     assert Manifest.from_toml(trained.manifest.to_toml()) == trained.manifest
     export_model(trained, tmp_path / "out", ExportOptions(adapter=True))

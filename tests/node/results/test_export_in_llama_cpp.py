@@ -20,6 +20,7 @@ from tests.model.formats.llama_cpp import (
     their_continuation,
     their_tokens,
 )
+from tests.model.shapes import our_decoder
 from tests.node.results.exports import started
 
 pytestmark = needs_llama_cpp
@@ -38,13 +39,15 @@ def check_tokens_and_continuation(trained: TrainedModel, file: Path) -> None:
             assert their_tokens(request, text) == trained.tokenizer.encode(text)
         tokens, scores = their_continuation(request, prompt, 16)
     assert len(set(tokens)) > 4
-    our_tokens, our_scores = our_choices(trained.model, prompt, tokens)
+    our_tokens, our_scores = our_choices(our_decoder(trained.model), prompt, tokens)
     assert tokens == our_tokens
     assert scores == pytest.approx(our_scores, abs=2e-3)
 
 
 def perplexity_ratio(trained: TrainedModel, file: Path, *, context: int) -> float:
-    ours, theirs = perplexities(trained.model, file, text=TEXT, tokens=trained.tokenizer.encode(TEXT), context=context)
+    ours, theirs = perplexities(
+        our_decoder(trained.model), file, text=TEXT, tokens=trained.tokenizer.encode(TEXT), context=context
+    )
     return theirs / ours
 
 

@@ -14,10 +14,12 @@ from node.organiser.new_run import make_run
 from node.training.local_data import read_local_data
 from protocol.blobs import BlobStore
 from protocol.signed_manifest import SignedManifest
+from tests.model.data.reading.files import jsonl, written
+from tests.model.shapes import our_decoder
 from tests.node.organiser.requests import request
 from tests.node.pipeline.stages import CONFIG, microbatches
 from tests.node.pipeline.workers import two_workers
-from tests.node.runs import tiny_run, write_conversations, write_corpus
+from tests.node.runs import FOR_CHATS, tiny_run, write_conversations, write_corpus
 from tests.node.training.learners import batches_of, learner_of
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
@@ -42,7 +44,7 @@ def test_the_gradient_is_that_of_the_mean_over_all_trained_tokens_of_the_step(tm
     learner = learner_of(signed.manifest, store)
     plain = batches_of(signed.manifest, store).next(4)
     assert num_targets(masked(plain)) == 1 + 4 + 7 + 10
-    expected = reference_loss(learner.model, plain)
+    expected = reference_loss(our_decoder(learner.model), plain)
     expected.backward()  # type: ignore[no-untyped-call]  # torch has no types for it
     gradient = learner.gradients.vector.clone()
     assert learner.gradients.compute(masked(plain)) == pytest.approx(expected.item(), abs=1e-5)
@@ -61,7 +63,7 @@ def test_stages_count_only_the_trained_tokens() -> None:
 def test_local_conversations_are_trained_like_those_of_the_organiser(tmp_path: Path) -> None:
     public = write_conversations(tmp_path / "public.jsonl", num=100)
     store = BlobStore(tmp_path / "blobs")
-    manifest = make_run(request(tmp_path, data=["local"], heldout=str(public)), store)
+    manifest = make_run(request(tmp_path, data=["local"], heldout=str(public), settings=FOR_CHATS), store)
     mine = tmp_path / "mine.jsonl"
     mine.write_text(2 * write_conversations(mine, num=20).read_text())
     tokenizer_json = store.read(manifest.tokenizer_blob)
@@ -72,10 +74,22 @@ def test_local_conversations_are_trained_like_those_of_the_organiser(tmp_path: P
     assert "duplicates dropped: 20" in summary
 
 
+def test_local_conversations_that_are_too_long_or_marked_as_bad_are_skipped(tmp_path: Path) -> None:
+    public = write_conversations(tmp_path / "public.jsonl", num=100)
+    store = BlobStore(tmp_path / "blobs")
+    manifest = make_run(request(tmp_path, data=["local"], heldout=str(public), settings=FOR_CHATS), store)
+    unwanted = jsonl({"prompt": "owl " * 99, "completion": "owl"}, {"prompt": "a", "completion": "No", "label": False})
+    mine = written(tmp_path / "mine.jsonl", public.read_text() + unwanted)
+    tokenizer_json = store.read(manifest.tokenizer_blob)
+    tokens, summary = read_local_data(mine, manifest, tokenizer_json, text_field="")
+    assert Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist()) == 100 * "Fine."
+    assert "skipped 2" in summary
+
+
 def test_a_peer_reports_the_held_out_loss_of_each_source(tmp_path: Path) -> None:
     data = [f"{write_corpus(tmp_path / 'code')}:1", f"{write_conversations(tmp_path / 'chats.jsonl')}:1"]
     store = BlobStore(tmp_path / "blobs")
-    signed = SignedManifest.sign(make_run(request(tmp_path, data=data), store), ORGANISER)
+    signed = SignedManifest.sign(make_run(request(tmp_path, data=data, settings=FOR_CHATS), store), ORGANISER)
     swarm = VirtualSwarm((signed, store), tmp_path)
     swarm.train("a")
     last = swarm.events("a", "validation")[-1]

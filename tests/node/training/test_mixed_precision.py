@@ -8,6 +8,7 @@ import torch
 from model.layers.precision import Precision
 from node.training import mixed_precision
 from node.training.device_learner import DeviceLearner
+from tests.model.shapes import our_decoder
 from tests.node.runs import Run, tiny_run
 from tests.node.training.learners import batches_of, learner_of, step
 
@@ -27,9 +28,11 @@ def gradient_error(run: Run, exact: DeviceLearner, rough: DeviceLearner) -> floa
 def test_gradients_that_are_too_small_for_fp16_are_kept(run: Run) -> None:
     exact, rough = pair(run, FP16)
     for learner in (exact, rough):
-        learner.model.model.norm.weight.data.fill_(1e-5)
+        our_decoder(learner.model).model.norm.weight.data.fill_(1e-5)
     assert gradient_error(run, exact, rough) < 0.01
-    expected, found = (each.model.model.layers["0"].get_parameter("mlp.up_proj.weight").grad for each in (exact, rough))
+    expected, found = (
+        our_decoder(each.model).model.layers["0"].get_parameter("mlp.up_proj.weight").grad for each in (exact, rough)
+    )
     assert expected is not None
     assert found is not None
     assert 0.0 < expected.abs().max() < 6e-8, "the smallest number of fp16"
@@ -46,7 +49,7 @@ def test_after_an_overflow_the_gradient_is_computed_again_with_a_smaller_scale(
     assert gradient_error(run, exact, rough) < 0.05
     lowered = rough._mixed.loss_scale
     assert lowered < 2.0**20
-    rough.model.model.norm.weight.data.fill_(0.1)
+    our_decoder(rough.model).model.norm.weight.data.fill_(0.1)
     step(rough, batches_of(run[0].manifest, run[1]))
     assert rough._mixed.loss_scale == 2 * lowered
 

@@ -36,11 +36,11 @@ def test_an_unclear_column_is_refused_with_the_choices(tmp_path: Path) -> None:
     assert read(path, "de")[0] == ["Guten Tag"]
 
 
-def test_the_prompt_of_preference_data_is_not_taken_for_the_text(tmp_path: Path) -> None:
-    path = written(tmp_path / "a.jsonl", jsonl({"prompt": "Hi", "chosen": CHAT, "rejected": CHAT}))
-    with pytest.raises(DataError, match="'chosen'"):
+def test_the_prompt_of_two_compared_conversations_is_not_taken_for_the_text(tmp_path: Path) -> None:
+    path = written(tmp_path / "a.jsonl", jsonl({"prompt": "Hi", "left": CHAT, "right": CHAT}))
+    with pytest.raises(DataError, match="'left'"):
         read(path)
-    assert turns(read(path, "chosen")[0][0]) == ["user: Hi", "*assistant: Hello"]
+    assert turns(read(path, "left")[0][0]) == ["user: Hi", "*assistant: Hello"]
 
 
 def test_the_answer_of_an_unknown_pair_of_columns_is_not_taken_for_the_text(tmp_path: Path) -> None:

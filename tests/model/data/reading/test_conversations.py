@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -128,3 +129,25 @@ def test_invalid_characters_are_replaced_everywhere_in_a_conversation(tmp_path: 
     assert turns(conversation) == ["user: \ufffd"]
     assert conversation.tools[0]["function"] == {"name": "\ufffd"}
     assert "repaired 1 record (a.jsonl line 1)" in summary
+
+
+@pytest.mark.parametrize("key", ["reasoning_content", "thinking", "reasoning"])
+def test_reasoning_is_read_from_messages_and_columns(tmp_path: Path, key: str) -> None:
+    for record in ({"messages": [USER, ANSWER | {key: "Easy"}]}, {"question": "Hi", "answer": "Hello", key: "Easy"}):
+        assert read_one(tmp_path, record).messages[1] == ANSWER | {"reasoning_content": "Easy"}
+
+
+@pytest.mark.parametrize(
+    ("record", "line"),
+    [
+        ({"messages": [USER, ANSWER | {"plan": "I will greet"}]}, "changed 1 answer .*'plan' is not read; move"),
+        ({"messages": [USER, ANSWER | {"weight": 0.5}]}, "changed 1 answer .*weight counts as 1"),
+        ({"messages": [USER, ANSWER | {"content": " "}]}, "left out 1 answer .*no text"),
+        ({"question": "Hi", "answer": "Hello", "steps": "I will greet"}, "columns are not read: 'steps'"),
+        ({"prompt": "Hi", "response": ["Hello", "Go away"]}, "skipped 1 record .*several texts"),
+        ({"messages": [USER, ANSWER], "images": ["cat.png"]}, "skipped 1 record .*remove 'images'"),
+        ({"messages": [USER | {"role": "system"}, USER, ANSWER], "system": "Be kind"}, "two system prompts"),
+    ],
+)
+def test_what_is_not_read_is_reported(tmp_path: Path, record: dict[str, Any], line: str) -> None:
+    assert re.search(line, read(written(tmp_path / "a.jsonl", jsonl({"messages": [USER, ANSWER]}, record)))[1])

@@ -103,7 +103,9 @@ def test_init_says_when_conversations_do_not_fit_into_a_sequence(tmp_path: Path)
     _, shown = init(
         tmp_path, f"--data={write_conversations(tmp_path / 'train.jsonl')}", "--set=inner.sequence_tokens=22"
     )
-    assert "150 of 300 conversations are longer than inner.sequence_tokens (22)" in shown
+    assert re.search(
+        r"skipped 150 records .* longer than a sequence of 22 tokens; .* --set inner.sequence_tokens", shown
+    )
 
 
 def test_weights_hold_in_the_tokens_of_the_shards(tmp_path: Path) -> None:
@@ -129,20 +131,22 @@ def test_weights_hold_in_the_tokens_of_the_shards(tmp_path: Path) -> None:
 @pytest.mark.parametrize("num", [1, 8])
 def test_a_small_source_of_long_questions_is_held_out_in_whole_conversations(tmp_path: Path, num: int) -> None:
     pairs = write_pairs(tmp_path / "few.jsonl", [(f"{number} " + "q? " * 60, "Yes") for number in range(num)])
-    manifest, shown = init(tmp_path, f"--data={write_corpus(tmp_path / 'corpus')}", f"--data={pairs}")
+    longer = "--set=model.max_sequence_tokens=256", "--set=inner.sequence_tokens=256"
+    manifest, shown = init(tmp_path, f"--data={write_corpus(tmp_path / 'corpus')}", f"--data={pairs}", *longer)
     source = manifest.data.sources[1]
     length = int(re.findall(r"([\d,]+) tokens, of which", shown)[1].replace(",", "")) // num
-    assert (source.train_tokens, source.heldout_tokens) == ((length, 0) if num == 1 else (7 * length, length))
+    assert (source.train_tokens, source.heldout_tokens) == ((length, 0) if num == 1 else (4 * length, 2 * length))
     assert ("No held-out loss of its own" in shown) == (num == 1)
 
 
 def test_every_shard_has_something_to_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.organiser.run_data.SHARD_TOKENS", 4000)
-    pairs = write_pairs(tmp_path / "long.jsonl", [("q? " * 20_000, "Yes")])
-    manifest, _ = init(tmp_path, f"--data={write_conversations(tmp_path / 'train.jsonl')}", f"--data={pairs}")
+    pairs = write_pairs(tmp_path / "long.jsonl", [("q? " * 20_000, "Yes"), ("q?", "Yes")])
+    data = f"--data={write_conversations(tmp_path / 'train.jsonl')}", f"--data={pairs}"
+    manifest, _ = init(tmp_path, *data, "--set=inner.sequence_tokens=64")
     store = BlobStore(Home.at(tmp_path / "home").blobs)
     for blob, _ in ShardIndex.unpack(store.read(BlobId(str(manifest.data.index)))).entries:
-        assert Windows(decode_tokens(store.read(BlobId(blob)), 300), seed=0, sequence_tokens=16).num_sequences
+        assert Windows(decode_tokens(store.read(BlobId(blob)), 300), seed=0, sequence_tokens=64).num_sequences
 
 
 def test_init_says_that_max_chars_has_left_out_text(tmp_path: Path) -> None:
@@ -152,10 +156,13 @@ def test_init_says_that_max_chars_has_left_out_text(tmp_path: Path) -> None:
 
 def test_init_says_how_much_text_is_missing_and_its_remedy_works(tmp_path: Path) -> None:
     data = f"--data={write_conversations(tmp_path / 'train.jsonl', num=100)}"
-    line = refused("init", tmp_path / "run.toml", f"--home={tmp_path / 'home'}", "--model=1m", data, *settings())
+    longer = "--set=inner.sequence_tokens=64"
+    line = refused(
+        "init", tmp_path / "run.toml", f"--home={tmp_path / 'home'}", "--model=1m", data, *settings(), longer
+    )
     found = re.search(r"but 16,384 are needed .*; add about [\d.]+ kB of text, or use (--heldout-tokens \d+)$", line)
     assert found is not None, line
-    manifest, _ = init(tmp_path, data, *found[1].split())
+    manifest, _ = init(tmp_path, data, longer, *found[1].split())
     assert manifest.data.train_tokens > 0
 
 
@@ -167,7 +174,7 @@ def test_init_says_how_much_text_is_missing_and_its_remedy_works(tmp_path: Path)
         (["--data=corpus", "--data=local"], "cannot be mixed"),
         (["--data=corpus:1", "--data=stdlib"], "has no weight"),
         (["--data=hello.txt:0.99", "--data=corpus:0.01"], "only 0 tokens of corpus would be trained"),
-        (["--data=one.jsonl"], "no conversation is short enough to be held out"),
+        (["--data=one.jsonl"], "longer than a sequence of 16 tokens"),
     ],
 )
 def test_init_refuses_data_that_would_not_be_trained_as_asked(

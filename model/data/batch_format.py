@@ -1,0 +1,71 @@
+"""What the numbers in a batch mean. A batch is int64 [B, T + 1].
+
+A token that counts in the loss is its id. One that is only read is `~id`. The first token of each packed conversation,
+and of the padding after the last one, is `~(id + START)`. So one tensor also says which tokens may see each other.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
+
+START = 1 << 24
+"""Larger than any id."""
+
+_known_packing: ContextVar[bool | None] = ContextVar("known_packing", default=None)
+
+
+def token_ids(tokens: Tensor) -> Tensor:
+    """The plain ids of int64 `tokens` of any shape."""
+    return torch.maximum(tokens, ~tokens) % START
+
+
+def positions(tokens: Tensor) -> Tensor:
+    """For int64 `tokens` [B, T], the position of each in its own conversation, or in the sequence for plain text."""
+    columns = torch.arange(tokens.shape[1], device=tokens.device)
+    return columns - (columns * (~tokens >= START)).cummax(dim=1).values
+
+
+def one_per_row(tokens: Tensor) -> list[Tensor]:
+    """Batches in which each row has one conversation of `tokens`, for models that cannot keep packed ones apart.
+
+    Conversations of similar length share a batch, so padding adds at most a third. Plain text is returned as it is.
+    """
+    if not is_packed(tokens):
+        return [tokens]
+    is_start = ~tokens >= START
+    is_start[:, 0] = True
+    pieces = tokens.flatten().cpu().tensor_split(is_start.flatten().nonzero()[1:, 0].tolist())
+    groups: list[list[Tensor]] = []
+    for piece in sorted((each for each in pieces if (each[1:] >= 0).any()), key=len, reverse=True):
+        if not groups or 4 * len(piece) < 3 * len(groups[-1][0]):
+            groups.append([])
+        groups[-1].append(piece)
+    return [pad_sequence(group, batch_first=True, padding_value=~0).to(tokens.device) for group in groups] or [tokens]
+
+
+def is_packed(tokens: Tensor) -> bool:
+    """Whether a conversation begins inside a sequence of `tokens` [B, T].
+
+    For tokens on a GPU this waits for the GPU, except inside `known_packing`.
+    """
+    known = _known_packing.get()
+    return bool((~tokens[:, 1:] >= START).any()) if known is None else known
+
+
+def packed_positions(tokens: Tensor) -> Tensor | None:
+    """The `positions` of `tokens` [B, T] if they are packed, else None."""
+    return positions(tokens) if is_packed(tokens) else None
+
+
+@contextlib.contextmanager
+def known_packing(*, packed: bool) -> Iterator[None]:
+    """Give the answer of `is_packed` for this block and thread. Find it while the batch is still in main memory."""
+    token = _known_packing.set(packed)
+    try:
+        yield
+    finally:
+        _known_packing.reset(token)

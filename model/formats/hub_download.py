@@ -1,0 +1,170 @@
+"""Downloads published models from the Hugging Face Hub, or finds them in the cache of earlier downloads.
+
+`huggingface_hub` waits without limit for the list of a model's files, and does not use its cache if a proxy fails. So
+we ask for that list first, with a deadline, and every failure leads to the cache. The library is imported inside the
+functions, because that takes a second and is seldom needed.
+"""
+
+import os
+import re
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+
+from model.formats.huggingface import CARD_FILE, WEIGHT_FILES, WEIGHT_INDEX, weight_files
+from model.formats.model_folder import ADAPTER_SETTINGS, check_file_names
+from model.formats.published_files import CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
+from protocol.errors import DataError
+from protocol.manifest import HUB_NAME
+
+WAIT_WITH_CACHE_S = 3.0
+"""How long the Hub may take to answer if the cache has the model. Otherwise HF_HUB_ETAG_TIMEOUT applies."""
+_SMALL_FILES = *FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS
+_HUB_ADDRESS = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://", re.IGNORECASE)
+_OTHER_PAGES = "datasets", "spaces", "collections", "papers", "docs", "blog"
+_FILE_PAGES = "blob", "resolve", "raw"
+
+
+def plain_name(model: str) -> str:
+    """The name OWNER/MODEL if `model` is the address of a model's web page; otherwise `model` itself.
+
+    Raises:
+        DataError: it is the address of another page, of another revision than main, or of a subfolder.
+    """
+    start = _HUB_ADDRESS.match(model)
+    if os.path.isdir(model) or not (start or "://" in model):
+        return model
+    parts = re.split(r"[?#:]", model[start.end() :])[0].strip().strip("/").split("/") if start else [""]
+    name = "/".join(parts[:2]).removesuffix(".git")
+    if parts[0] in _OTHER_PAGES or not re.fullmatch(HUB_NAME, name):
+        raise DataError(f"{model} is not the page of a model on the Hugging Face Hub; use OWNER/MODEL, or a folder")
+    page, *place = parts[2:] or [""]
+    if page in _FILE_PAGES:
+        place = place[:-1]
+    if page in ("tree", "commit", *_FILE_PAGES) and place not in ([], ["main"]):
+        raise DataError(
+            f"{model} names a revision or a subfolder of {name}; fetch it with `hf download {name} --revision "
+            "REVISION --local-dir FOLDER`, and use the folder"
+        )
+    return name
+
+
+def download(name: str, *, with_weights: bool = True) -> Path:
+    """Download a model from the Hub. If that fails, an earlier download is used.
+
+    Args:
+        name: such as `Qwen/Qwen3-0.6B`.
+        with_weights: whether to download the weights too, and not only the model's shape and tokenizer.
+
+    Returns:
+        The folder with its files.
+
+    Raises:
+        DataError: there is no such model, it may not be downloaded or cannot be trained, or the download failed.
+    """
+    from huggingface_hub import constants
+
+    cached = _cached_folder(name)
+    missing = _missing_file(name, cached, with_weights=with_weights) if cached else ""
+    usable = None if missing else cached
+    try:
+        names = _listed_files(name, timeout_s=WAIT_WITH_CACHE_S if usable else constants.HF_HUB_ETAG_TIMEOUT)
+        folder = _download(name, is_listed=bool(names), with_weights=with_weights)
+    except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
+        if usable:
+            return usable
+        raise _failure(name, error, missing=missing) from None
+    check_file_names(names or os.listdir(folder), model=name, folder=folder, with_weights=with_weights)
+    return folder
+
+
+def _cached_folder(name: str) -> Path | None:
+    from huggingface_hub import try_to_load_from_cache
+
+    with suppress(OSError, ValueError):  # ValueError: no model can have this name
+        for file in ("config.json", *VOCABULARY_FILES):
+            if isinstance(path := try_to_load_from_cache(name, file), str):
+                return Path(path).parent
+    return None
+
+
+def _missing_file(name: str, folder: Path, *, with_weights: bool) -> str:
+    """The first file that training needs and the cache does not have; empty if there is none."""
+    from huggingface_hub import snapshot_download
+
+    needed = [folder / "config.json"]
+    if not any((folder / file).is_file() for file in VOCABULARY_FILES):
+        needed.append(folder / "tokenizer.json")
+    if with_weights:
+        needed += weight_files(folder) or [folder / "model.safetensors"]
+    if missing := [path.name for path in needed if not path.is_file()]:
+        return missing[0]
+    for file in (*SETTINGS_FILES, CHAT_TEMPLATE_FILE):
+        try:  # Newer versions of the library remember which of these optional files the model has.
+            snapshot_download(name, allow_patterns=[file], local_files_only=True)
+        except OSError:
+            return file
+    return ""
+
+
+def _listed_files(name: str, *, timeout_s: float) -> list[str]:
+    """The names of a model's files; empty if the server refuses, as some mirrors do.
+
+    A thread asks, because the library's timeout does not cover looking up a host. `list_repo_files` would retry for long.
+    """
+    from huggingface_hub import model_info
+
+    answer: Future[list[str]] = Future()
+
+    def ask() -> None:
+        try:
+            answer.set_result([file.rfilename for file in model_info(name, timeout=timeout_s).siblings or []])
+        except Exception as error:
+            answer.set_exception(error)
+
+    threading.Thread(target=ask, daemon=True).start()
+    error = answer.exception(timeout_s)
+    return [] if error and _is_refusal(error) else answer.result()
+
+
+def _download(name: str, *, is_listed: bool, with_weights: bool) -> Path:
+    from huggingface_hub import hf_hub_download, snapshot_download
+
+    if is_listed:
+        patterns = [*_SMALL_FILES, *([WEIGHT_FILES, WEIGHT_INDEX] if with_weights else [])]
+        return Path(snapshot_download(name, allow_patterns=patterns))
+    folder = Path(hf_hub_download(name, "config.json")).parent
+    for file in [*_SMALL_FILES, *(["model.safetensors", WEIGHT_INDEX] if with_weights else [])]:
+        try:
+            hf_hub_download(name, file)
+        except Exception as error:
+            if not _is_refusal(error):
+                raise
+    for path in weight_files(folder) if with_weights else []:
+        hf_hub_download(name, path.name)
+    return folder
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Whether the server has answered that it does not have this, as opposed to a failure of the network."""
+    responses = [getattr(each, "response", None) for each in (error, error.__cause__)]
+    return any(getattr(response, "status_code", None) in (403, 404) for response in responses)
+
+
+def _failure(name: str, error: Exception, *, missing: str) -> DataError:
+    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
+
+    if isinstance(error, GatedRepoError):
+        return DataError(f"{name} needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`")
+    if isinstance(error, RepositoryNotFoundError | HFValidationError):
+        return DataError(f"{name} is neither a folder nor a model on the Hugging Face Hub; check its spelling")
+    if _is_refusal(error):
+        return DataError(f"the Hub's server or a proxy refuses to send {name}; check its spelling, or name a folder")
+    is_timeout = isinstance(error, TimeoutError) or "Timeout" in type(error).__name__
+    reason = "no answer" if is_timeout else (str(error) or type(error).__name__).splitlines()[0][:100]
+    cache = f", and the copy in the cache has no {missing}" if missing else ""
+    return DataError(
+        f"cannot download {name} from the Hugging Face Hub ({reason}){cache}; check the connection and HTTPS_PROXY, "
+        "or name a folder"
+    )

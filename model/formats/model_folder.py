@@ -1,0 +1,64 @@
+"""Names the cause if a folder looks like a model in Hugging Face's format, but does not hold one that can be trained.
+
+The readers in huggingface.py would only report a missing or damaged file, and "download it again" does not help here.
+"""
+
+import os
+from collections.abc import Collection
+from fnmatch import filter as matching
+from pathlib import Path
+
+from model.formats.huggingface import WEIGHT_FILES, optional_json, weight_files
+from model.formats.published_files import FILE_NAMES
+from protocol.errors import DataError
+
+ADAPTER_SETTINGS = "adapter_config.json"
+_LFS_POINTER = b"version https://git-lfs."
+
+
+def check_folder(folder: Path, *, with_weights: bool) -> None:
+    """Raise DataError if the folder has an adapter, weights in another format, or Git LFS pointers instead of files."""
+    try:
+        check_file_names(os.listdir(folder), model=str(folder), folder=folder, with_weights=with_weights)
+        _check_is_no_pointer([folder / name for name in FILE_NAMES])
+        _check_is_no_pointer(weight_files(folder) if with_weights else [])
+    except OSError as error:
+        raise DataError(f"cannot read {error.filename}: {error.strerror}; check its permissions") from None
+
+
+def check_file_names(names: Collection[str], *, model: str, folder: Path, with_weights: bool) -> None:
+    """Raise DataError if these are the files of an adapter, or of a model with weights in another format.
+
+    Args:
+        model: the model's name in the error.
+        folder: has the settings of the adapter, if it is one.
+    """
+    if "config.json" in names and (matching(names, WEIGHT_FILES) or not with_weights):
+        return
+    if ADAPTER_SETTINGS in names:
+        base = optional_json(folder / ADAPTER_SETTINGS).get("base_model_name_or_path")
+        base = base if isinstance(base, str) and base.isprintable() and base else "its base model"
+        raise DataError(
+            f"{model} is an adapter, not a whole model; merge it into {base} first, with peft's merge_and_unload or "
+            "with `llm-node export FOLDER` without --adapter"
+        )
+    if matching(names, "pytorch_model*.bin") and with_weights:
+        raise DataError(
+            f"{model} has its weights only in .bin files, which can contain code; load model and tokenizer with "
+            "transformers, write both to a new folder with save_pretrained, and use that folder"
+        )
+    if matching(names, "*.gguf"):
+        raise DataError(
+            f"{model} has its weights only as GGUF, which cannot be trained; use the model that it was made from, "
+            "or `llm-node export FOLDER` without --format gguf"
+        )
+
+
+def _check_is_no_pointer(paths: list[Path]) -> None:
+    for path in filter(Path.is_file, paths):
+        with path.open("rb") as file:
+            if file.read(len(_LFS_POINTER)) == _LFS_POINTER:
+                raise DataError(
+                    f"{path} is a Git LFS pointer, not the file itself; install Git LFS and run `git lfs pull` in "
+                    "that folder, or use the model's name on the Hub"
+                )

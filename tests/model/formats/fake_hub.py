@@ -1,0 +1,76 @@
+"""A local server that answers like the Hugging Face Hub, for the real `huggingface_hub`."""
+
+import hashlib
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Literal
+
+import pytest
+
+NAME = "owner/model"
+_COMMIT = "c" * 40
+
+
+class FakeHub(ThreadingHTTPServer):
+    """Serves `files` as the model NAME. A mirror does not list them, and a proxy that is down may hang or disconnect."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.files: dict[str, bytes] = {}
+        self.state: Literal["up", "mirror", "hangs", "disconnects"] = "up"
+        self.ended = threading.Event()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: FakeHub
+
+    def do_GET(self) -> None:
+        hub = self.server
+        if hub.state == "hangs":
+            hub.ended.wait()
+        if hub.state in ("hangs", "disconnects"):
+            return
+        path = self.path.partition("?")[0]
+        body = hub.files.get(path.rpartition("/")[2]) if path.startswith(f"/{NAME}/resolve/") else None
+        if path.startswith(f"/api/models/{NAME}") and hub.state == "up":
+            tree = [{"type": "file", "path": name, "size": len(data), "oid": name} for name, data in hub.files.items()]
+            info = {"id": NAME, "sha": _COMMIT, "siblings": [{"rfilename": name} for name in hub.files]}
+            body = json.dumps(tree if "/tree/" in path else info).encode()
+        self.send_response(404 if body is None else 200)
+        if body is None and "/resolve/" in path:
+            self.send_header("X-Error-Code", "EntryNotFound")
+        self.send_header("X-Repo-Commit", _COMMIT)
+        self.send_header("ETag", hashlib.sha256(body or b"").hexdigest())
+        self.send_header("Content-Length", str(len(body or b"")))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body or b"")
+
+    do_HEAD = do_GET
+
+    def log_message(self, *_args: object) -> None:
+        pass
+
+
+@contextmanager
+def fake_hub(cache: Path) -> Iterator[FakeHub]:
+    """Direct `huggingface_hub` to a new server and an empty cache."""
+    from huggingface_hub import constants, hf_api
+
+    with FakeHub() as hub, pytest.MonkeyPatch.context() as patch:
+        address = f"http://127.0.0.1:{hub.server_port}"
+        patch.setattr(constants, "ENDPOINT", address)
+        patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}")
+        patch.setattr(constants, "HF_HUB_CACHE", str(cache))
+        patch.setattr(constants, "HF_HUB_OFFLINE", False)
+        patch.setattr(hf_api.api, "endpoint", address)
+        threading.Thread(target=hub.serve_forever, args=[0.01], daemon=True).start()
+        try:
+            yield hub
+        finally:
+            hub.ended.set()
+            hub.shutdown()

@@ -1,0 +1,109 @@
+"""Models are found by their name or address, on the Hub or in the cache."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from model.formats.hub_download import download, plain_name
+from protocol.errors import DataError
+from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
+
+FILES = {
+    "config.json": b"{}",
+    "tokenizer.json": b"{ }",
+    "chat_template.jinja": b"{{ messages }}",
+    "model.safetensors.index.json": b'{"weight_map": {"a": "model-1.safetensors", "b": "model-2.safetensors"}}',
+    "model-1.safetensors": b"1",
+    "model-2.safetensors": b"2",
+}
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[FakeHub]:
+    with fake_hub(tmp_path) as server:
+        server.files = FILES | {"modeling.py": b"code"}
+        yield server
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "Qwen/Qwen3-0.6B",
+        "https://huggingface.co/Qwen/Qwen3-0.6B",
+        "https://www.huggingface.co/Qwen/Qwen3-0.6B/",
+        "https://huggingface.co/Qwen/Qwen3-0.6B.git",
+        "hf.co/Qwen/Qwen3-0.6B",
+        "hf://Qwen/Qwen3-0.6B",
+        "https://hf.co/Qwen/Qwen3-0.6B/tree/main",
+        "https://huggingface.co/Qwen/Qwen3-0.6B/blob/main/config.json",
+        "https://huggingface.co/Qwen/Qwen3-0.6B/discussions/3",
+        "https://huggingface.co/Qwen/Qwen3-0.6B?library=transformers#usage",
+    ],
+)
+def test_the_address_of_a_models_page_gives_its_name(address: str) -> None:
+    assert plain_name(address) == "Qwen/Qwen3-0.6B"
+
+
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [
+        ("https://huggingface.co/datasets/a/b", "not the page of a model"),
+        ("https://huggingface.co/Qwen", "not the page of a model"),
+        ("https://example.org/a/b", "not the page of a model"),
+        ("https://huggingface.co/a/b/tree/step-1000", "hf download a/b --revision"),
+        ("https://huggingface.co/a/b/tree/main/checkpoint-5", "subfolder"),
+    ],
+)
+def test_an_address_of_something_else_is_refused(address: str, problem: str) -> None:
+    with pytest.raises(DataError, match=problem):
+        plain_name(address)
+
+
+@pytest.mark.parametrize("state", ["up", "mirror"])
+def test_only_the_files_of_the_model_are_downloaded(hub: FakeHub, state: Any) -> None:
+    hub.state = state
+    assert not list(download(NAME, with_weights=False).glob("model*"))
+    assert {path.name: path.read_bytes() for path in download(NAME).iterdir()} == FILES
+
+
+@pytest.mark.parametrize("state", ["hangs", "disconnects"])
+def test_the_cache_is_used_if_the_hub_does_not_answer(
+    hub: FakeHub, state: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = download(NAME)
+    monkeypatch.setattr("model.formats.hub_download.WAIT_WITH_CACHE_S", 0.05)
+    hub.state = state
+    assert download(NAME) == download(NAME, with_weights=False) == folder
+
+
+@pytest.mark.parametrize("lost", ["config.json", "tokenizer.json", "chat_template.jinja", "model-2.safetensors"])
+def test_an_incomplete_cache_is_named(hub: FakeHub, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (download(NAME) / lost).unlink()
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 0.05)
+    hub.state = "hangs"
+    with pytest.raises(DataError, match=rf"\(no answer\), and the copy in the cache has no {lost}; check"):
+        download(NAME)
+
+
+def test_a_failed_download_is_reported_in_one_line(hub: FakeHub) -> None:
+    hub.state = "disconnects"
+    with pytest.raises(DataError, match=rf"^cannot download {NAME} [^\n]*\); check the connection"):
+        download(NAME)
+
+
+@pytest.mark.parametrize(
+    ("files", "problem"),
+    [
+        ({"adapter_config.json": b'{"base_model_name_or_path": "a/base"}'}, "is an adapter.* merge it into a/base"),
+        ({"config.json": b"{}", "pytorch_model.bin": b""}, r"has its weights only in \.bin files"),
+        ({"model-Q4_K_M.gguf": b""}, "has its weights only as GGUF"),
+    ],
+)
+def test_a_repository_without_a_usable_model_is_named_for_what_it_is(
+    hub: FakeHub, files: dict[str, bytes], problem: str
+) -> None:
+    hub.files = files
+    with pytest.raises(DataError, match=f"^{NAME} {problem}"):
+        download(NAME)
