@@ -15,8 +15,8 @@ partners are far away, none is refused for its distance: after a partition, the 
 A slow peer trains little, so the updates of faster trusted peers exceed its limit. They are accepted fully if they do not raise
 our loss on a short text (partner_checks.py). Stages of a pipeline cannot measure a loss, so the limits always apply.
 
-All this also holds for partners with a public invitation, but a loss check never lifts their limits. They must pass it
-in addition (averaging/public_partners.py).
+Partners with a public invitation have a history of their own, and a loss check never lifts their limits. They must pass
+it in addition (averaging/public_partners.py).
 
 A peer that is very far from several partners in a row has diverged, and should fetch the state of another peer.
 """

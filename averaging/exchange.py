@@ -31,6 +31,8 @@ from protocol.identity import Identity, PeerId, RunId, verify
 from protocol.wire import Count, Hash, Message, PeerIdText, pack
 
 PROTOCOL = "/llm-node/exchange/4"
+MIXED_PROTOCOL = "/llm-node/mixed-exchange/1"
+"""The same messages, between a trusted peer and a public one (averaging/averager.py)."""
 NONCE_BYTES = 16
 _OFFER_DOMAIN = "exchange-offer"
 _ACK_DOMAIN = "exchange-ack"
@@ -183,11 +185,12 @@ TRANSITIONS: dict[tuple[State, Event], State] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """Settings that both sides know from the run's manifest."""
+    """Settings that both sides know from the run's manifest and from their invitations."""
 
     run: RunId
     turns_per_round: int
     num_slices: int = 1
+    protocol: str = PROTOCOL
 
     def round_of(self, turn: int) -> int:
         """The round that a turn belongs to."""
@@ -223,7 +226,7 @@ class Exchange:
         self.partner_turn = 0
         """The partner's turn; 0 until it is known."""
         self.partner_distance = 0.0
-        self._terms = terms
+        self.terms = terms
         self._identity = identity
         self._nonce = os.urandom(NONCE_BYTES)
         self._partner_nonce = b""
@@ -240,7 +243,7 @@ class Exchange:
         self._contribution = contribution
         self._expected_turn = expected_turn
         return Propose(
-            run=self._terms.run,
+            run=self.terms.run,
             turn=contribution.turn,
             expected_turn=expected_turn,
             speed_gap=speed_gap,
@@ -262,7 +265,7 @@ class Exchange:
 
     def accept(self, contribution: Contribution) -> Answer:
         """Accept the proposal."""
-        assert self._terms.can_pair(contribution.turn, self.partner_turn)
+        assert self.terms.can_pair(contribution.turn, self.partner_turn)
         self._step(Event.SEND_ACCEPT)
         self._contribution = contribution
         return Answer(
@@ -301,7 +304,7 @@ class Exchange:
         self._step(Event.SEND_OFFER)
         assert self._contribution is not None
         unsigned = Offer(
-            run=self._terms.run,
+            run=self.terms.run,
             turn=self._contribution.turn,
             sender=self._identity.peer_id,
             receiver=self.partner,
@@ -324,13 +327,13 @@ class Exchange:
         """
         self._allow(Event.RECEIVE_OFFER)
         assert self._contribution is not None
-        self._require(message.run == self._terms.run, "offer of another run")
+        self._require(message.run == self.terms.run, "offer of another run")
         self._require(message.sender == self.partner, "offer in another peer's name")
         self._require(message.receiver == self._identity.peer_id, "offer for another peer")
         self._require(message.sender_nonce == self._partner_nonce, "offer from another exchange")
         self._require(message.receiver_nonce == self._nonce, "replayed offer")
         self._require(message.turn == self.partner_turn, "offer of another turn than agreed")
-        self._require(self._terms.can_pair(message.turn, self._contribution.turn), "offer outside the window of turns")
+        self._require(self.terms.can_pair(message.turn, self._contribution.turn), "offer outside the window of turns")
         self._require(message.num_bytes == self._contribution.num_bytes, "offer of a wrong length")
         signed = verify(self.partner, _OFFER_DOMAIN, message.statement(), message.signature)
         self._require(signed, "offer with a bad signature")

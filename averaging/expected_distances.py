@@ -31,25 +31,37 @@ class ExpectedDistances:
         """1 after a turn without a partner, else 0."""
 
     def adapt(
-        self, partners: Sequence[MeasuredUpdate], *, accepted: Sequence[MeasuredUpdate], proven: Mapping[PeerId, float]
+        self,
+        partners: Sequence[MeasuredUpdate],
+        *,
+        accepted: Sequence[MeasuredUpdate],
+        proven: Mapping[PeerId, float],
+        public_limit: float,
     ) -> None:
-        """Learn from the partners of an exchange. `proven` comes from `PartnerChecks.judge`."""
-        # An unreadable partner cannot read our weights either, where our steps are no larger than its own. Public partners
-        # could make our payloads useless in this way. So only one counts, and only if we had no other partner.
-        unreadable = [each for each in partners if not each.is_readable]
-        public = [] if accepted else [each for each in unreadable if not each.is_trusted]
-        for each in [*(each for each in unreadable if each.is_trusted), *public[:1]]:
-            self.per_block.mul_(torch.where(self._expected_by(each) >= self.per_block, _MAX_RISE, 1.0))
-        for each in accepted:
-            self._follow(each, is_proven=proven.get(each.peer, 0.0) >= each.distance > 0.0)
+        """Learn from the partners of an exchange. Public ones count only if they were accepted, and no trusted one was.
+
+        Args:
+            proven: from `PartnerChecks.judge`.
+            public_limit: the distance at which public updates are clipped.
+        """
+        # An unreadable partner cannot read our weights either, where our steps are no larger than its own.
+        for each in partners:
+            if each.is_trusted and not each.is_readable:
+                self.per_block.mul_(torch.where(self._expected_by(each) >= self.per_block, _MAX_RISE, 1.0))
+        for each in [each for each in accepted if each.is_trusted] or accepted:
+            found = _HEADROOM * (each.squares / lattice.block_sizes(self._num_values)).sqrt()
+            if_unreadable = _MAX_RISE * self._expected_by(each)
+            if not each.is_trusted:  # it could otherwise double our steps in every turn
+                found *= public_limit / max(each.distance, public_limit, 1e-30)
+                if_unreadable.clamp_(max=_MAX_RISE * _HEADROOM * public_limit / math.sqrt(self._num_values))
+            is_proven = proven.get(each.peer, 0.0) >= each.distance > 0.0
+            self._follow(torch.where(each.squares < 0.0, if_unreadable, found), (each.squares >= 0.0) & is_proven)
         self.drift.fill_(float(not accepted))
 
-    def _follow(self, partner: MeasuredUpdate, *, is_proven: bool) -> None:
+    def _follow(self, found: Tensor, is_certain: Tensor) -> None:
         """A rise is not limited if the partner has passed the loss check and its update is not scaled down. Otherwise fast
         peers could not read the payloads of a slow peer until it has averaged with several of them."""
-        found = _HEADROOM * (partner.squares / lattice.block_sizes(self._num_values)).sqrt()
-        found = torch.where(partner.squares < 0.0, _MAX_RISE * self._expected_by(partner), found)
-        most = torch.where((partner.squares >= 0.0) & is_proven, math.inf, _MAX_RISE * self.per_block)
+        most = torch.where(is_certain, math.inf, _MAX_RISE * self.per_block)
         self.per_block.copy_(torch.minimum(torch.maximum(found, _MAX_FALL * self.per_block), most))
 
     def _expected_by(self, partner: MeasuredUpdate) -> Tensor:

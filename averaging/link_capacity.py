@@ -38,7 +38,7 @@ class LinkCapacity:
     """
 
     def __init__(self, *, most: int, num_optional: int, num_slices: int) -> None:
-        self._most = most
+        self.most = most
         self._num_optional = num_optional
         self._num_slices = num_slices
         self._measured: deque[float] = deque(maxlen=MANY_TIMEOUTS)
@@ -48,6 +48,11 @@ class LinkCapacity:
     def is_too_slow(self) -> bool:
         """Whether all exchanges have timed out in many rounds in a row."""
         return len(self._measured) == MANY_TIMEOUTS and not any(self._measured)
+
+    @property
+    def best(self) -> float:
+        """The most payloads per round in the last measurements."""
+        return max(self._measured, default=math.inf)
 
     def num_partners(self, round: int, *, allowed_payloads: float = math.inf, is_sending: bool = False) -> int:
         """The number of partners to look for in `round`; 0 if this peer sits it out.
@@ -74,8 +79,8 @@ class LinkCapacity:
         return next(interval for interval in itertools.count(least) if math.gcd(interval, self._num_slices) == 1)
 
     def _possible(self, num_payloads: float) -> float:
-        useful = max(self._most - self._num_optional, OPTIONAL_PARTNERS_SHARE * num_payloads)
-        return min(self._most, useful, TIME_SHARE * num_payloads)
+        useful = max(self.most - self._num_optional, OPTIONAL_PARTNERS_SHARE * num_payloads)
+        return min(self.most, useful, TIME_SHARE * num_payloads)
 
     def measure(self, finished_s: Sequence[float], *, has_timeouts: bool, round_s: float) -> None:
         """Update the capacity from the transfers of one round.

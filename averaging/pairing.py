@@ -6,7 +6,7 @@ proposals unanswered until every candidate that it prefers has rejected it. When
 proposals, so that their senders can try the next candidate. Among the peers without a partner, the two with the highest
 priority always find each other. So the search always ends. If the number of peers is odd, one stays alone.
 
-A peer can have one partner per turn (averaging/averager.py). Peers are not exactly synchronised, so a candidate may be
+A peer can have one partner per turn (averaging/lane.py). Peers are not exactly synchronised, so a candidate may be
 in another turn than we are. Candidates in our own round are possible in any of its turns, so that a peer that is one
 turn behind still finds partners. Those in a neighbouring round come later, and only if the run has a single slice.
 If two peers are in different turns, both compute their priority for the later turn.

@@ -4,6 +4,8 @@ The loss check compares the loss of our weights on a short text with the loss of
 
     trusted partner   is checked if it exceeds the limit or reports many more tokens; passing lifts its limits
     public partner    is checked if it exceeds the limit, or at random (public_partners.py); failing means refusal
+
+A public partner also counts less if it would undo our recent progress (recent_progress.py).
 """
 
 import functools
@@ -11,13 +13,14 @@ import hashlib
 import math
 import random
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
 from averaging.admission import REFUSED, Admission, Verdict
 from averaging.public_partners import MAX_PUBLIC_SHARE, PublicPartners
+from averaging.recent_progress import Lag, RecentProgress
 from protocol.identity import PeerId
 
 _MANY_TOKENS = 2.0
@@ -56,6 +59,7 @@ class PartnerChecks:
     """The checks of one exchange of one slice.
 
     Args:
+        admission, public_admission: the histories of trusted and of public partners.
         base: our weights in this exchange, fp32 [N].
         motion: the distance that our own training moved them since the last exchange.
         tokens: the tokens of that training.
@@ -66,8 +70,10 @@ class PartnerChecks:
     """
 
     admission: Admission
+    public_admission: Admission
     public_partners: PublicPartners
     base: Tensor
+    progress: RecentProgress
     motion: float
     tokens: int
     shares: Callable[[Sequence[MeasuredUpdate], Collection[PeerId]], dict[PeerId, float]]
@@ -86,8 +92,8 @@ class PartnerChecks:
             each.peer: self.admission.judge(
                 each.peer, each.distance, own=self.motion, proven=proven.get(each.peer, 0.0)
             )
-            if each.is_trusted or self._passes_as_public(each)
-            else REFUSED
+            if each.is_trusted
+            else self._judge_public(each)
             for each in partners
         }
         return verdicts, proven
@@ -96,9 +102,18 @@ class PartnerChecks:
     def _own_loss(self) -> float | None:
         return self.loss_with([])
 
+    def _judge_public(self, partner: MeasuredUpdate) -> Verdict:
+        """A slow partner is expected to lag, and counts little anyway. So it is not refused for that."""
+        lag = self.progress.lag_of(partner.payload, self.base) if partner.is_readable else Lag()
+        is_slow = _MANY_TOKENS * partner.tokens < self.tokens
+        if (lag.is_old and not is_slow) or not self._passes_as_public(partner):
+            return REFUSED
+        verdict = self.public_admission.judge(partner.peer, partner.distance, own=self.motion)
+        return replace(verdict, weight=lag.weight * verdict.weight)
+
     def _passes_as_public(self, partner: MeasuredUpdate) -> bool:
         """The check uses the largest share that a public partner can have, because damage is then easiest to see."""
-        limit = self.admission.limit(self.motion)
+        limit = self.public_admission.limit(self.motion)
         if not partner.is_readable or not partner.distance * limit:
             return True  # `Admission` gives it no influence
         # The partner knows our weights only rounded, so it cannot predict this number.

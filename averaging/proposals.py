@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Protocol
 
 from averaging.exchange import (
-    PROTOCOL,
     Answer,
     Exchange,
     Offer,
@@ -181,7 +180,7 @@ class Proposals:
         if proposal.is_accepted:
             return  # the search handles the result, even if it is an error
         if isinstance(result, LlmNodeError):
-            log_violation(result, proposal.peer, PROTOCOL)
+            log_violation(result, proposal.peer, self._terms.protocol)
         self._forget(proposal)  # now and not in `serve`, so that the search cannot accept it in the meantime
         proposal.finish()
 

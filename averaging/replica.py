@@ -121,25 +121,35 @@ class Replica:
         for each in self.slices:
             each.is_behind = num_rounds > BEHIND_PERIODS * len(self.slices)
 
-    @property
-    def has_diverged(self) -> bool:
-        """Whether some slice is so far from all recent partners that this peer should fetch other weights."""
-        return any(each.admission.has_diverged for each in self.slices)
+    def has_diverged(self, *, believes_public: bool) -> bool:
+        """Whether some slice is so far from all recent partners that this peer should fetch other weights.
+
+        Args:
+            believes_public: whether public partners can show this too.
+        """
+        return any(
+            each.admission.has_diverged or (believes_public and each.public_admission.has_diverged)
+            for each in self.slices
+        )
 
     @property
     def usual_distance(self) -> float:
         """The distance (L2 norm over all weights) up to which the update of a partner is not scaled down."""
-        return math.hypot(*(each.admission.limit(0.0) for each in self.slices))
+        return math.hypot(*(max(each.admission.limit(0.0), each.public_admission.limit(0.0)) for each in self.slices))
 
     def trust_ourselves(self) -> None:
         """See `Admission.trust_ourselves`."""
-        for each in self.slices:
-            each.admission.trust_ourselves()
+        for each in self._admissions:
+            each.trust_ourselves()
 
     def forget_meetings(self) -> None:
         """See `Admission.forget_meetings`."""
-        for each in self.slices:
-            each.admission.forget_meetings()
+        for each in self._admissions:
+            each.forget_meetings()
+
+    @property
+    def _admissions(self) -> list[Admission]:
+        return [admission for each in self.slices for admission in (each.admission, each.public_admission)]
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """The state without θ: the tensors themselves, not copies, and the histories in types that JSON can represent."""
@@ -148,7 +158,7 @@ class Replica:
             tensors |= {f"{number}.{name}": tensor for name, tensor in each.state_dict().items()}
         histories = {
             "tokens": self._tokens,
-            "admission": [each.admission.state_dict() for each in self.slices],
+            "admission": [each.state_dict() for each in self._admissions],
             "swarm_size": self.swarm_size.state_dict(),
             "public_partners": [each.public_partners.state_dict() for each in self.slices],
         }
@@ -166,10 +176,9 @@ class Replica:
                 raise ValueError(f"averaging state lacks {name!r} of shape {tuple(tensor.shape)}")
         for name, tensor in own.items():
             tensor.copy_(tensors[name])
-        for each, admission, public in zip(
-            self.slices, histories["admission"], histories["public_partners"], strict=True
-        ):
-            each.admission.load_state_dict(admission)
+        for admission, state in zip(self._admissions, histories["admission"], strict=True):
+            admission.load_state_dict(state)
+        for each, public in zip(self.slices, histories["public_partners"], strict=True):
             each.public_partners.load_state_dict(public)
         self._tokens = list(histories["tokens"])
         self.swarm_size.load_state_dict(histories["swarm_size"])

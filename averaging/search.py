@@ -6,12 +6,12 @@ The decisions are made in averaging/pairing.py. This module does the input and o
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from averaging.exchange import (
-    PROTOCOL,
     Answer,
     Contribution,
     Exchange,
@@ -28,7 +28,40 @@ from protocol.wire import read_message, write_message
 OFFER_TIMEOUT_S = 10.0
 """Time from the acceptance of a proposal until both Offers have arrived."""
 ANSWER_SHARE = 0.25
-"""A candidate that does not answer our proposal within this share of the time to the deadline is tried last."""
+"""A candidate that has kept us waiting for this share of the time to the deadline is tried last."""
+
+
+class Patience:
+    """How long each candidate may keep us waiting in one round. All turns count together, so a candidate gains nothing
+    by rejecting each proposal just in time.
+
+    Args:
+        search_s: the time until the search must end.
+        seed: varies the limit, so that peers that start together do not all time out together and miss each other again.
+    """
+
+    def __init__(self, search_s: float, *, seed: str) -> None:
+        self._limit_s = ANSWER_SHARE * random.Random(seed).uniform(0.75, 1.25) * search_s
+        self._waited_s: dict[PeerId, float] = {}
+
+    def left_s(self, peer: PeerId) -> float:
+        """How much longer we wait for `peer` before we try other candidates."""
+        return max(self._limit_s - self._waited_s.get(peer, 0.0), 0.0)
+
+    @contextlib.contextmanager
+    def waiting_for(self, peer: PeerId) -> Iterator[None]:
+        """Count the time inside the block."""
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        try:
+            yield
+        finally:
+            self._waited_s[peer] = self._waited_s.get(peer, 0.0) + loop.time() - started_s
+
+    def exhausted(self) -> dict[PeerId, float]:
+        """The candidates that have used up their time, each with the seconds that we have waited."""
+        least_s = 0.99 * self._limit_s  # a timer may fire a little early
+        return {peer: seconds for peer, seconds in self._waited_s.items() if seconds >= least_s > 0.0}
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +93,6 @@ class PartnerSearch:
 
     Args:
         candidates, invitations: see `Matcher`.
-        deadline_s: loop time at which the caller cancels `run`.
         payload_for: returns our payload and its digest for a partner that expects this distance.
     """
 
@@ -73,7 +105,7 @@ class PartnerSearch:
         terms: Terms,
         candidates: Mapping[PeerId, int],
         invitations: Mapping[PeerId, str],
-        deadline_s: float,
+        patience: Patience,
         payload_for: Callable[[float], Awaitable[tuple[memoryview, bytes]]],
     ) -> None:
         self._payload_for = payload_for
@@ -96,9 +128,7 @@ class PartnerSearch:
         self._tasks: asyncio.TaskGroup | None = None
         self._proposing: asyncio.Task[None] | None = None
         self._answer_timer: asyncio.TimerHandle | None = None
-        # Random, so that peers that start at the same time do not all time out together and miss each other again.
-        share = ANSWER_SHARE * random.Random(f"{identity.peer_id} {contribution.turn}").uniform(0.75, 1.25)
-        self._answer_timeout_s = share * (deadline_s - asyncio.get_running_loop().time())
+        self._patience = patience
 
     @property
     def partner(self) -> PeerId | None:
@@ -159,7 +189,7 @@ class PartnerSearch:
                     assert self._tasks is not None
                     self._proposing = self._tasks.create_task(self._propose(action))
                     self._answer_timer = asyncio.get_running_loop().call_later(
-                        self._answer_timeout_s, lambda: self._perform(self._matcher.unanswered())
+                        self._patience.left_s(action.peer), lambda: self._perform(self._matcher.unanswered())
                     )
                 case Withdraw():
                     self._stop_proposing()
@@ -189,15 +219,16 @@ class PartnerSearch:
         stream: Stream | None = None
         is_accepted = False
         try:
-            stream = await self._transport.open(peer, PROTOCOL)
-            self._matcher.sent()
-            await write_message(
-                stream, exchange.propose(self.contribution, call.expected_turn, speed_gap=call.speed_gap)
-            )
-            answer = await read_message(stream, Answer)
+            with self._patience.waiting_for(peer):
+                stream = await self._transport.open(peer, self._terms.protocol)
+                self._matcher.sent()
+                await write_message(
+                    stream, exchange.propose(self.contribution, call.expected_turn, speed_gap=call.speed_gap)
+                )
+                answer = await read_message(stream, Answer)
             is_accepted = exchange.receive_answer(answer)
         except LlmNodeError as error:
-            log_violation(error, peer, PROTOCOL)
+            log_violation(error, peer, self._terms.protocol)
             if stream is None:
                 self.unreachable.add(peer)
             self._forget_proposal()
@@ -229,9 +260,10 @@ class PartnerSearch:
                     await write_message(stream, exchange.accept(self.contribution))
                 payload, digest = await self._payload_for(exchange.partner_distance)
                 await write_message(stream, exchange.offer(digest))
-                exchange.receive_offer(await pairing.read_offer())
+                with self._patience.waiting_for(exchange.partner):
+                    exchange.receive_offer(await pairing.read_offer())
         except (LlmNodeError, TimeoutError) as error:
-            log_violation(error, exchange.partner, PROTOCOL)
+            log_violation(error, exchange.partner, self._terms.protocol)
             await pairing.close()
             self._perform(self._matcher.failed())
             return None

@@ -13,6 +13,9 @@ partners and equal b, it is DiLoCo (arXiv 2311.08105), because the mean of all v
 The pull towards the partners, m − base, is left out of v. It is large between peers of unequal speed, and momentum would
 make them overshoot. `base` (fp32) and v (bf16) are in main memory.
 
+An update that arrives before the others moves θ at once (`Slice.add`). `base` changes only at the end, so the order of
+arrival does not change the mean.
+
 partner_checks.py decides which partners count, and expected_distances.py how finely the weights are rounded.
 """
 
@@ -21,7 +24,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
@@ -31,6 +34,7 @@ from averaging.admission import REFUSED, Admission, Verdict
 from averaging.expected_distances import ExpectedDistances
 from averaging.partner_checks import MeasuredUpdate, PartnerChecks
 from averaging.public_partners import MAX_PUBLIC_SHARE, PublicPartners
+from averaging.recent_progress import RecentProgress
 from averaging.swarm_size import SwarmSize
 from kernels import lattice, outer_step
 from kernels.huge_pages import in_huge_pages
@@ -93,13 +97,30 @@ class Outcome:
     unreadable_share: float = 0.0
 
 
+@dataclass(slots=True, kw_only=True)
+class _Turn:
+    """The exchanges of a slice that are in progress. So only such slices need memory for payloads."""
+
+    own: Update
+    measured: list[MeasuredUpdate] = field(default_factory=list)
+    verdicts: dict[PeerId, Verdict] = field(default_factory=dict)
+    proven: dict[PeerId, float] = field(default_factory=dict)
+    """See `PartnerChecks.judge`."""
+    added: dict[PeerId, float] = field(default_factory=dict)
+    """The partners' shares that θ already has."""
+
+    @property
+    def accepted(self) -> list[MeasuredUpdate]:
+        return [each for each in self.measured if self.verdicts[each.peer].kind != "refused"]
+
+
 class Slice:
     """Averaging state of one slice. Not thread-safe: call it from the thread that trains, between two inner steps.
 
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
         base: θ after its last turn, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
-        admission: limits how far a partner can move θ.
+        admission: limits how far a trusted partner can move θ. Public partners have a history of their own.
         loss: returns the model's loss on a short text with other values for θ, or None if it cannot be measured. It
             decides whether partners beyond the limits of `admission` are accepted.
         num_slices: of the whole model.
@@ -119,6 +140,7 @@ class Slice:
         self.base = base
         self.admission = admission
         self.swarm_size = swarm_size
+        self.public_admission = Admission()
         self.public_partners = PublicPartners()
         self.is_behind = False
         """See `Replica.fall_behind`."""
@@ -128,8 +150,8 @@ class Slice:
         self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
         """The outer momentum v, bf16 [N], in main memory."""
         self._expected = ExpectedDistances(theta.numel())
-        self._packed: Update | None = None
-        """Our update while it is exchanged. So only such slices need memory for a payload."""
+        self._progress = RecentProgress()
+        self._turn: _Turn | None = None
         self._motion = 0.0
 
     @property
@@ -139,8 +161,8 @@ class Slice:
 
     @property
     def _payload(self) -> Tensor:
-        assert self._packed is not None
-        return torch.frombuffer(self._packed.payload, dtype=torch.uint8)
+        assert self._turn is not None
+        return torch.frombuffer(self._turn.own.payload, dtype=torch.uint8)
 
     def take_momentum_step(self, *, num_values: int | None = None) -> None:
         """Add the progress since the last turn to the outer momentum, and move θ along it. Call this before `pack`.
@@ -165,6 +187,8 @@ class Slice:
         """Set θ back to `base`, and discard the outer momentum. Call this if θ is no longer finite."""
         self.theta.copy_(self.base)
         self._momentum.zero_()
+        if self._turn is not None:
+            self._turn.added.clear()
 
     def pack(self, *, round: int, tokens: int) -> Update:
         """Copy θ to `base`, and encode it for the partners. The arguments are those of `Update`.
@@ -177,20 +201,28 @@ class Slice:
         theta = self.theta.cpu().float()
         payload = in_huge_pages(torch.empty(self.payload_bytes, dtype=torch.uint8))
         expected = self._expected
+        self._progress.begin_turn(start=self.base, end=theta)
         self._motion = outer_step.pack(theta, self.base, expected.per_block, payload, drift=float(expected.drift))
-        self._packed = Update(
+        own = Update(
             round=round,
             tokens=tokens,
             payload=payload.numpy().data,
             distance=float(expected.per_block.mean()),
             encode_for=self._encode_for,
         )
-        return self._packed
+        self._turn = _Turn(own=own)
+        return own
 
     def _encode_for(self, distance: float) -> memoryview:
         payload = torch.empty(self.payload_bytes, dtype=torch.uint8)
         outer_step.pack(self.base, self.base.clone(), self._expected.per_block.clamp(min=distance), payload, drift=0.0)
         return payload.numpy().data
+
+    def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
+        """Like `apply`, while further updates may still arrive. Only θ changes. `apply` must follow."""
+        if (turn := self._turn) is not None and turn.own is own:
+            self._judge(turn, partners)
+            self._move_theta(turn, self._final_shares(turn))
 
     def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
         """Measure the partners' distances, judge them, and average with those that are accepted. If our weights were
@@ -198,22 +230,35 @@ class Slice:
 
         Args:
             own: what `pack` has returned.
-            partners: the updates of committed exchanges; none if there was no partner.
+            partners: the updates of all committed exchanges, including those that `add` has got.
         """
-        if own is not self._packed:
+        if (turn := self._turn) is None or turn.own is not own:
             return _outcome({each.peer: REFUSED for each in partners}, [])
-        waiting = {p.peer for p in partners if not p.is_trusted and self.public_partners.is_on_probation(p.peer)}
-        measured = [self._measure(p) for p in sorted(partners, key=lambda each: each.peer) if p.peer not in waiting]
+        self._judge(turn, partners)
+        accepted = turn.accepted
+        shares = self._final_shares(turn)
+        parts = [(each.payload, shares[each.peer]) for each in accepted]
+        if turn.added:
+            self._move_theta(turn, shares)
+            outer_step.step(self.base, self.base, self._payload, parts)
+        elif parts:
+            self._move_to_mean(parts)
 
-        verdicts, proven = self._checks(own).judge(measured)
-        accepted = [each for each in measured if verdicts[each.peer].kind != "refused"]
-
-        self._average(own, accepted, verdicts=verdicts, proven=proven)
-
-        self._expected.adapt(measured, accepted=accepted, proven=proven)
+        if own.tokens:  # if no step has ended since the last turn, the shares say nothing about the speeds
+            own_share = 1.0 - sum(shares.values())
+            self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
+        public_limit = self.public_admission.limit(self._motion)
+        self._expected.adapt(turn.measured, accepted=accepted, proven=turn.proven, public_limit=public_limit)
         self.is_behind = self.is_behind and not accepted
-        self._packed = None
-        return _outcome(dict.fromkeys(waiting, Verdict(kind="probation", weight=0.0)) | verdicts, measured)
+        self._turn = None
+        return _outcome(turn.verdicts, turn.measured)
+
+    def has_added(self, partners: Sequence[RemoteUpdate]) -> bool:
+        """Whether `apply` would leave θ as it is, because `add` has got all these updates."""
+        turn = self._turn
+        if turn is None or any(each.peer not in turn.verdicts for each in partners):
+            return not partners
+        return len(turn.added) == len(turn.accepted)
 
     def state_dict(self) -> dict[str, Tensor]:
         """The tensors that only this slice has. They are not copies."""
@@ -226,7 +271,9 @@ class Slice:
         for tensor in self.state_dict().values():
             tensor.zero_()
         self.admission.forget_distances()
-        self._packed = None
+        self.public_admission.forget_distances()
+        self._progress.forget()
+        self._turn = None
 
     def _measure(self, partner: RemoteUpdate) -> MeasuredUpdate:
         assert partner.payload.nbytes == self.payload_bytes
@@ -243,38 +290,41 @@ class Slice:
             distance=math.sqrt(float(squares.clamp(min=0.0).double().sum())) if is_readable else math.inf,
         )
 
-    def _checks(self, own: Update) -> PartnerChecks:
-        return PartnerChecks(
+    def _judge(self, turn: _Turn, partners: Sequence[RemoteUpdate]) -> None:
+        """Measure and judge those partners that have no verdict yet."""
+        measured = []
+        for partner in sorted((each for each in partners if each.peer not in turn.verdicts), key=lambda p: p.peer):
+            if not partner.is_trusted and self.public_partners.is_on_probation(partner.peer):
+                turn.verdicts[partner.peer] = Verdict(kind="probation", weight=0.0)
+            else:
+                measured.append(self._measure(partner))
+        verdicts, proven = PartnerChecks(
             admission=self.admission,
+            public_admission=self.public_admission,
             public_partners=self.public_partners,
             base=self.base,
+            progress=self._progress,
             motion=self._motion,
-            tokens=own.tokens,
-            shares=functools.partial(self._shares, own),
+            tokens=turn.own.tokens,
+            shares=functools.partial(self._shares, turn.own),
             loss_with=lambda parts: self._loss(self._mean_with(parts) if parts else self.base),
             noise_scale=self._noise_scale,
             lr_factor=self.swarm_size.gains.learning_rate,
-        )
+        ).judge(measured)
+        turn.measured += measured
+        turn.verdicts |= verdicts
+        turn.proven |= proven
 
-    def _average(
-        self,
-        own: Update,
-        accepted: Sequence[MeasuredUpdate],
-        *,
-        verdicts: Mapping[PeerId, Verdict],
-        proven: Collection[PeerId],
-    ) -> None:
-        """Move θ and `base` to the weighted mean, and tell `swarm_size` the weights."""
-        shares = self._shares(own, accepted, proven)
+    def _final_shares(self, turn: _Turn) -> dict[PeerId, float]:
+        """The accepted partners' shares of the mean, after clipping and with the limit for public partners."""
+        accepted = turn.accepted
+        shares = self._shares(turn.own, accepted, turn.proven)
         public_share = sum(shares[each.peer] for each in accepted if not each.is_trusted)
         public_scale = MAX_PUBLIC_SHARE / max(public_share, MAX_PUBLIC_SHARE)
-        shares = {peer: share * verdicts[peer].weight for peer, share in shares.items()}
-        parts = [(each.payload, (1.0 if each.is_trusted else public_scale) * shares[each.peer]) for each in accepted]
-        if parts:
-            self._move_to_mean(parts)
-        if own.tokens:  # if no step has ended since the last turn, the shares say nothing about the speeds
-            own_share = 1.0 - sum(shares.values())
-            self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
+        return {
+            each.peer: shares[each.peer] * turn.verdicts[each.peer].weight * (1.0 if each.is_trusted else public_scale)
+            for each in accepted
+        }
 
     def _shares(
         self, own: Update, partners: Sequence[MeasuredUpdate], proven: Collection[PeerId]
@@ -288,19 +338,26 @@ class Slice:
         if self.theta.device.type == "cpu" and self.theta.dtype == torch.float32:
             outer_step.step(self.theta, self.base, self._payload, partners)
         else:
-            self._move_to(self._mean_with(partners))
+            self._shift_theta(mean := self._mean_with(partners))
+            self.base.copy_(mean)
 
     def _mean_with(self, partners: Sequence[tuple[Tensor, float]]) -> Tensor:
         mean = self.base.clone()
         outer_step.step(mean, mean, self._payload, partners)
         return mean
 
-    def _move_to(self, mean: Tensor) -> None:
-        """Like `outer_step.step`, for any θ. In pieces, because a GPU may have no room for a second copy of the slice."""
+    def _move_theta(self, turn: _Turn, shares: dict[PeerId, float]) -> None:
+        """Give θ what it still lacks of these shares."""
+        if shares != turn.added:
+            lacking = [(each.payload, shares[each.peer] - turn.added.get(each.peer, 0.0)) for each in turn.accepted]
+            self._shift_theta(self._mean_with(lacking))
+            turn.added = shares
+
+    def _shift_theta(self, mean: Tensor) -> None:
+        """θ ← θ + (mean − base), for any θ. In pieces, because a GPU may have no room for a second copy of the slice."""
         vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, mean))
         for theta, base, new in zip(*vectors, strict=True):
             outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
-        self.base.copy_(mean)
 
 
 def _outcome(verdicts: Mapping[PeerId, Verdict], measured: Sequence[MeasuredUpdate]) -> Outcome:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
 from averaging.exchange import (
-    PROTOCOL,
     Ack,
     payload_hash,
 )
@@ -16,7 +17,7 @@ from averaging.slice import RemoteUpdate
 from protocol.errors import DeadlineError, LlmNodeError
 from protocol.identity import PeerId
 from protocol.transport import log_violation
-from protocol.wire import read_bulk_into, read_message, write_bulk, write_message
+from protocol.wire import CHUNK_BYTES, chunk_time_s, read_bulk_into, read_message, write_bulk, write_message
 
 Ending = Literal["averaged", "alone", "timeout", "lost"]
 """How an exchange ended.
@@ -26,17 +27,19 @@ stalled. lost: the stream broke, or the partner broke the protocol."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeResult:
-    """The result of one exchange, or of a search that found no partner.
+    """The result of one exchange, of waiting for a candidate in vain, or of a search that found no partner.
 
     Args:
         remote: the partner's update if averaged, else None.
         seconds: time since the search for this partner began.
+        is_silent: see `ExchangeNote.is_silent`.
     """
 
     outcome: Ending
     partner: PeerId | None
     remote: RemoteUpdate | None
     seconds: float
+    is_silent: bool = False
 
 
 class PayloadTransfer:
@@ -45,48 +48,88 @@ class PayloadTransfer:
     Args:
         buffer: receives the partner's payload.
         search_s: how long the search for this partner took.
+        is_trusted: whether the partner has a trusted invitation.
     """
 
-    def __init__(self, pairing: Pairing, buffer: memoryview, *, search_s: float) -> None:
+    def __init__(self, pairing: Pairing, buffer: memoryview, *, search_s: float, is_trusted: bool) -> None:
         self.pairing = pairing
         self.ending: Ending = "timeout"
+        self.has_payload = False
+        """Whether both payloads have passed, so that at most the partner's Ack is missing."""
         self.started_s = self.ended_s = asyncio.get_running_loop().time()
+        self._payload_s = math.inf
+        """How long the payloads took."""
         self._buffer = buffer
         self._search_s = search_s
+        self._is_trusted = is_trusted
 
-    async def run(self, payload: memoryview) -> None:
-        """Send our payload while receiving the partner's, then exchange Acks. Afterwards the stream is closed."""
+    async def run(
+        self,
+        payload: memoryview,
+        *,
+        round_s: float,
+        may_send: asyncio.Event | None,
+        on_update: Callable[[RemoteUpdate], None],
+    ) -> None:
+        """Send our payload while receiving the partner's, then exchange Acks. Afterwards the stream is closed.
+
+        The end of our payload may still be in the network's buffers when we send our Ack. So the partner's Ack may take as
+        long as the payloads took, plus the time for one chunk or a round, whichever is shorter.
+
+        Args:
+            may_send, on_update: see `LaneRound`.
+        """
+        loop = asyncio.get_running_loop()
         stream = self.pairing.stream
         exchange = self.pairing.exchange
         received = payload_hash()
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(write_bulk(stream, payload))
+                tasks.create_task(self._send(payload, may_send))
                 tasks.create_task(read_bulk_into(stream, self._buffer, take_chunk=received.update))
             exchange.receive_payload(received.digest())
-            await write_message(stream, exchange.ack())
-            exchange.receive_ack(await read_message(stream, Ack))
+            self.has_payload = True
+            self._payload_s = loop.time() - self.started_s
+            async with asyncio.timeout(loop.time() - self.started_s + min(chunk_time_s(payload.nbytes), round_s)):
+                await write_message(stream, exchange.ack())
+                exchange.receive_ack(await read_message(stream, Ack))
             self.ending = "averaged"  # before the clean-up, in which the deadline may pass
-        except* DeadlineError:
+            on_update(self._remote())
+        except* (DeadlineError, TimeoutError):
             self.ending = "timeout"
         except* LlmNodeError as group:
             self.ending = "lost"
             for error in group.exceptions:
-                log_violation(error, exchange.partner, PROTOCOL)
+                log_violation(error, exchange.partner, exchange.terms.protocol)
         finally:
-            self.ended_s = asyncio.get_running_loop().time()
+            self.ended_s = loop.time()
             await self.pairing.close()
 
-    def result(self, *, turns_per_round: int) -> ExchangeResult:
+    def result(self) -> ExchangeResult:
         """How the exchange ended. This is also valid if `run` was cancelled."""
+        return ExchangeResult(
+            outcome=self.ending,
+            partner=self.pairing.exchange.partner,
+            remote=self._remote() if self.ending == "averaged" else None,
+            seconds=self._search_s + self.ended_s - self.started_s,
+            # On a slow link, the payloads take most of the time, and the deadline may pass just before the Ack.
+            is_silent=self.ending != "averaged" and self.ended_s - self.started_s > 4 * self._payload_s,
+        )
+
+    async def _send(self, payload: memoryview, may_send: asyncio.Event | None) -> None:
+        if may_send is None:
+            await write_bulk(self.pairing.stream, payload)
+            return
+        for start in range(0, payload.nbytes, CHUNK_BYTES):
+            await may_send.wait()
+            await write_bulk(self.pairing.stream, payload[start : start + CHUNK_BYTES])
+
+    def _remote(self) -> RemoteUpdate:
         exchange = self.pairing.exchange
-        remote = None
-        if self.ending == "averaged":
-            remote = RemoteUpdate(
-                peer=exchange.partner,
-                round=exchange.partner_turn // turns_per_round,
-                tokens=exchange.partner_tokens,
-                payload=self._buffer,
-            )
-        seconds = self._search_s + self.ended_s - self.started_s
-        return ExchangeResult(outcome=self.ending, partner=exchange.partner, remote=remote, seconds=seconds)
+        return RemoteUpdate(
+            peer=exchange.partner,
+            round=exchange.terms.round_of(exchange.partner_turn),
+            tokens=exchange.partner_tokens,
+            payload=self._buffer,
+            is_trusted=self._is_trusted,
+        )

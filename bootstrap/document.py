@@ -32,6 +32,7 @@ MAX_POINTS = 600
 """Largest number of points in a curve. Longer curves are thinned evenly."""
 MAX_MARKS = 200
 MAX_CONTRIBUTORS = 100
+MAX_INVITATIONS = 100
 MAX_SAMPLE_SETS = 12
 MAX_PROMPTS = 3
 MAX_SAMPLE_CHARS = 400
@@ -127,6 +128,8 @@ class SwarmStatus(_Strict):
     val_loss: Loss | None
     """Mean over peers at the newest round that at least half of them have measured."""
     val_round: Count | None
+    has_diverged: bool
+    """Whether most trusted peers say so. The losses are then their medians, however high."""
     exchanges_ok: Count
     exchanges_failed: Count
     sent_bytes: Count
@@ -172,6 +175,25 @@ class Contributor(_Strict):
     is_trusted: bool
     peers: Count
     tokens: Count
+
+
+class InvitationStatus(_Strict):
+    """What became of an invitation's recent updates, as the trusted peers report it (bootstrap/reports.py)."""
+
+    key: ShortText
+    """The last 8 characters of its key."""
+    name: ShortText
+    is_trusted: bool
+    used: Count
+    refused: Count
+    waited: Count
+    """Updates for which a trusted peer has waited in vain."""
+    is_harmful: bool
+
+    @property
+    def num_updates(self) -> int:
+        """The sum of the three counts."""
+        return self.used + self.refused + self.waited
 
 
 class ExchangeStatus(_Strict):
@@ -269,6 +291,8 @@ class StatusDocument(_Strict):
     warnings: Annotated[list[Text], Field(max_length=MAX_WARNINGS)]
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)]
     """Most tokens first."""
+    invitations: Annotated[list[InvitationStatus], Field(max_length=MAX_INVITATIONS)]
+    """Harmful ones first."""
     curve: Curve = Curve()
     samples: SampleSets = []
     """Oldest first."""

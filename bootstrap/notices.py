@@ -1,23 +1,21 @@
 """Notices about the whole run, which tell its organiser what to do."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from statistics import median
-from typing import NamedTuple
+from typing import TYPE_CHECKING
 
-from protocol.manifest import Manifest
-from protocol.records import PeerRecord
+if TYPE_CHECKING:
+    from bootstrap.document import InvitationStatus
+    from bootstrap.store import RoundLoss
+    from protocol.manifest import Manifest
+    from protocol.records import PeerRecord
 
 MIN_RISE = 0.02
 """A share of the best loss. Smaller changes are noise."""
 MIN_WINDOW, NUM_WINDOWS = 3, 20
 """Losses are compared as medians of at least 3 measurements, and of a twentieth of all in a long run."""
-
-
-class RoundLoss(NamedTuple):
-    """The held-out loss after a number of rounds."""
-
-    round: int
-    loss: float
 
 
 def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Sequence[RoundLoss]) -> list[str]:
@@ -42,6 +40,30 @@ def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Seque
             "model, but does not count towards the run's length. The organiser should start a trusted peer."
         )
     return found
+
+
+def divergence_remedy(*, is_custom: bool) -> str:
+    """What to do about a run that has diverged. Volunteers read it too, so its command is not completed for their home."""
+    setting = "in the script" if is_custom else "(init --set inner.lr=…)"
+    return f"The organiser should start a new run with a lower learning rate {setting}"
+
+
+def divergence_notice(*, is_custom: bool) -> str:
+    """The notice of a run in which most trusted peers have diverged."""
+    return (
+        f"The run has diverged. {divergence_remedy(is_custom=is_custom)}. If an attack or a faulty peer was the cause, "
+        "`llm-node rollback` returns to a good checkpoint."
+    )
+
+
+def harm_notice(invitation: InvitationStatus) -> str:
+    """The notice about an invitation that harms the run."""
+    total = invitation.num_updates
+    return (
+        f"Invitation {invitation.name or invitation.key} harms the run: trusted peers refused "
+        f"{100 * invitation.refused / total:.0f} % of its updates, and waited in vain for "
+        f"{100 * invitation.waited / total:.0f} %. The organiser can revoke it with `llm-node revoke {invitation.key}`."
+    )
 
 
 def best_before_rise(losses: Sequence[RoundLoss]) -> RoundLoss | None:

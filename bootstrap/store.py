@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from bootstrap.notices import RoundLoss
 from protocol.directory import GONE_AFTER_S
 from protocol.errors import UserError
+from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
 from protocol.records import ExchangeOutcome, Loss, PeerRecord, Round
 from protocol.wire import Count
@@ -77,6 +77,13 @@ class StoredExchange(NamedTuple):
     seconds: float
 
 
+class RoundLoss(NamedTuple):
+    """The held-out loss after a number of rounds."""
+
+    round: int
+    loss: float
+
+
 class ValRound(NamedTuple):
     """Validation losses of one round over peers."""
 
@@ -111,7 +118,8 @@ class StatusStore:
                 self._db.close()
                 raise
         except sqlite3.Error as error:
-            raise UserError(f"status history {path} is not usable ({_first_line(error)}); move it away") from None
+            remedy = "check free space and permissions, and start the node again"
+            raise UserError(f"status history {path} is not usable ({_first_line(error)}); {remedy}") from None
 
     def __enter__(self) -> Self:
         return self
@@ -256,6 +264,22 @@ class StatusStore:
             "INSERT OR IGNORE INTO exchanges (peer, round, partner, outcome, seconds) VALUES (?, ?, ?, ?, ?)",
             [(record.peer, note.round, note.partner or "", note.outcome, note.seconds) for note in record.recent],
         )
+
+
+def set_aside_if_damaged(path: Path) -> None:
+    """Check the file of a history, so that a new one can take the place of a damaged one."""
+    try:
+        if path.stat().st_size:
+            with contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db:
+                if db.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]:
+                    return
+    except (OSError, sqlite3.OperationalError):  # it is missing or locked, or the disk is full
+        return
+    except (sqlite3.DatabaseError, UnicodeDecodeError):
+        pass
+    for suffix in ("", "-wal", "-shm"):
+        set_aside(path.with_name(path.name + suffix))
+    report_damage(path, "the history of the status page begins again")
 
 
 def _first_line(error: Exception) -> str:

@@ -8,7 +8,7 @@ other numbers are shown as published, beside the name of the peer.
 """
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from operator import attrgetter
 from statistics import median, median_low
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from bootstrap.document import (
     MAX_POINTS,
     MAX_WARNINGS,
     ExchangeStatus,
+    InvitationStatus,
     PeerState,
     PeerStatus,
     RunStatus,
@@ -28,9 +29,11 @@ from bootstrap.document import (
     SwarmStatus,
     display_name,
 )
-from bootstrap.notices import notices
+from bootstrap.notices import divergence_notice, harm_notice, notices
 from bootstrap.reasons import with_reasons
-from bootstrap.store import SeenRecord, StatusStore, StoredExchange, ValRound
+from bootstrap.reports import diverged_majority, invitation_statuses, trusted_reports
+from bootstrap.store import RoundLoss, SeenRecord, StatusStore, StoredExchange, ValRound
+from protocol.control import Control
 from protocol.directory import GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.ledger import Ledger
@@ -40,6 +43,7 @@ from protocol.records import PeerRecord, reads_data
 
 _NAMED_STAGES = 10
 """A warning lists at most this many stages."""
+_NAMED_INVITATIONS = 5
 
 
 FORGET_AFTER_S = 600.0
@@ -71,21 +75,22 @@ def swarm_status(
     now_s: float,
     total_rounds: int = 0,
     ledger: Ledger | None = None,
-    revoked: Collection[str] = (),
+    control: Control | None = None,
 ) -> dict[str, Any]:
     """Build the status document from the records that the collector has stored. `now_s` is in Unix time.
 
     Args:
         total_rounds: replaces the number in the manifest, after the organiser has set another end.
         ledger: the data that has been used; by default none.
-        revoked: invitations and peers that are left out. They would otherwise look like broken ones, and their
-            claims would stay in the totals.
+        control: the newest control record. Revoked invitations and peers are left out. They would otherwise look like
+            broken ones, and their claims would stay in the totals.
 
     Returns:
         A dictionary with the schema `StatusDocument`, in types that JSON can represent.
     """
     now_s = max(now_s, 0.0)
-    gone = set(revoked)
+    control = control or Control.initial(manifest)
+    gone = set(control.revoked)
     members = {p: seen for p, seen in store.latest.items() if not (gone and {p, seen.record.invitation} & gone)}
     peers = _peers(members.values(), now_s)
     training = [peer.record for peer in peers if peer.state == "training" and peer.record.role == "trainer"]
@@ -96,19 +101,47 @@ def swarm_status(
     clock = _clock(run, swarm_round, _round_left_s(training, manifest, now_s))
     clock = _with_tokens(clock, ledger or Ledger(Lots.of_run(manifest)), manifest, training)
     losses = store.trusted_losses(max_round=swarm_round + 2)
+    reports = trusted_reports(members.values(), control)
+    diverged = diverged_majority(reports)
+    invitations = invitation_statuses((r.certificate.invitation for r in records if r.certificate), reports)
+    advice = [] if clock.run_left_s == 0.0 else _advice(manifest, training, [] if diverged else losses, invitations)
     document = StatusDocument(
         generated_at_s=now_s,
         run=run,
-        swarm=_swarm(records, peers, manifest=manifest, clock=clock, credible=credible),
+        swarm=_with_divergence(_swarm(records, peers, manifest=manifest, clock=clock, credible=credible), diverged),
         stages=_stages(manifest, training),
         peers=with_reasons(list(map(_peer, peers[:MAX_PEERS])), members, swarm_round=swarm_round),
         exchanges=_exchanges(store.exchanges(limit=2 * MAX_EXCHANGES), store.latest),
         val_loss=_thinned(credible),
-        notices=[] if clock.run_left_s == 0.0 else notices(manifest, training=training, losses=losses),
+        notices=[divergence_notice(is_custom=run.is_custom), *advice] if diverged else advice,
         warnings=_warnings(store, peers, manifest, swarm_round)[:MAX_WARNINGS],
         contributors=contributors(records, path_length=manifest.pipeline.path_length),
+        invitations=invitations,
     )
     return document.model_dump(mode="json")
+
+
+def _advice(
+    manifest: Manifest, training: list[PeerRecord], losses: list[RoundLoss], invitations: list[InvitationStatus]
+) -> list[str]:
+    """The notices that matter only until the run ends."""
+    harmful = [each for each in invitations if each.is_harmful][:_NAMED_INVITATIONS]
+    return [*map(harm_notice, harmful), *notices(manifest, training=training, losses=losses)]
+
+
+def _with_divergence(swarm: SwarmStatus, diverged: list[PeerRecord]) -> SwarmStatus:
+    """Show the losses of a diverged run, which would otherwise be left out as false."""
+    if not diverged:
+        return swarm
+    train = [record.train_loss for record in diverged if record.train_loss is not None]
+    heldout = [record.val_loss for record in diverged if record.val_loss is not None]
+    changes = {
+        "has_diverged": True,
+        "train_loss": median(train) if train and swarm.training else None,
+        "val_loss": median(heldout) if heldout else None,
+        "val_round": max(record.val_round or 0 for record in diverged) if heldout else None,
+    }
+    return swarm.model_copy(update=changes)
 
 
 def _run(manifest: Manifest, total_rounds: int) -> RunStatus:
@@ -224,6 +257,7 @@ def _swarm(
         train_loss=median(losses) if losses else None,
         val_loss=newest.mean if newest else None,
         val_round=newest.round if newest else None,
+        has_diverged=False,
         exchanges_ok=sum(record.exchanges_ok for record in records),
         exchanges_failed=sum(record.exchanges_failed for record in records),
         sent_bytes=sum(record.sent_bytes for record in records),
@@ -324,7 +358,9 @@ def _peer_warnings(peer: _Listed, max_loss: float, swarm_round: int) -> list[str
     if abs(skew_s) > CLOCK_SKEW_S:
         direction = "ahead of" if skew_s > 0 else "behind"
         found.append(f"The clock of {name} is {abs(skew_s):.0f} s {direction} ours; set it by network time.")
-    if record.val_loss is not None and record.val_loss > max_loss:
+    if record.has_diverged:
+        found.append(f"{name} reports that its training has diverged.")
+    elif record.val_loss is not None and record.val_loss > max_loss:
         found.append(
             f"{name} reports a held-out loss of {record.val_loss:.3g}, which is worse than guessing. "
             "It is left out of the curve."

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from bootstrap.document import MAX_MARKS, MAX_POINTS, Curve, CurveMark, CurvePoint, display_name
 from bootstrap.store import SeenRecord
 from protocol.directory import GONE_AFTER_S
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 
 SAVE_EVERY_S = 60.0
@@ -39,7 +39,7 @@ class Timeline:
     """One run's curve. All times are Unix times.
 
     Args:
-        path: its file, or None for no file. If the file is damaged, the curve begins again.
+        path: its file, or None for no file.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -48,8 +48,9 @@ class Timeline:
         self._saved_at_s = 0.0
         self._watching_since_s: float | None = None
         if path is not None:
-            with contextlib.suppress(OSError, ValueError):
-                self._state = _SavedTimeline.model_validate_json(path.read_bytes())
+            with contextlib.suppress(OSError):
+                saved = load_state(path, _SavedTimeline.model_validate_json, consequence="the curve begins again")
+                self._state = saved or self._state
 
     def curve(self) -> dict[str, Any]:
         """A dictionary with the schema `Curve`, in types that JSON can represent."""
@@ -101,7 +102,7 @@ class Timeline:
         """Write the file. Errors are ignored, because the node already warns of a full disk."""
         if self._path is not None and (self._state.points or self._state.changes):
             with contextlib.suppress(OSError):
-                write_atomically(self._path, [self._state.model_dump_json().encode()], is_cache=True)
+                write_state(self._path, self._state.model_dump_json().encode(), is_cache=True)
 
 
 def _rounded(number: float) -> float:

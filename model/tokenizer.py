@@ -20,6 +20,7 @@ from typing import Any, Self
 import tokenizers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
+from model.tokenizer_limits import load_within_limits
 from protocol.errors import DataError
 from protocol.manifest import TokenizerSpec
 
@@ -93,16 +94,14 @@ class Tokenizer:
         end_of_turn: the token that ends an answer; empty for the same one.
 
     Raises:
-        DataError: the file is too long or unreadable, has no end-of-text token, or has gaps in its token ids.
+        DataError: the file is too long or unreadable, could use up the memory, has no end-of-text token, or has gaps in
+            its token ids.
     """
 
     def __init__(self, data: bytes, *, end_of_text: str = END_OF_TEXT, end_of_turn: str = "") -> None:
         if len(data) > MAX_TOKENIZER_BYTES:
             raise DataError(f"tokenizer.json has {len(data)} bytes, more than {MAX_TOKENIZER_BYTES}; use a smaller one")
-        try:
-            self._tokenizer = tokenizers.Tokenizer.from_buffer(data)
-        except ValueError:
-            raise DataError("tokenizer.json cannot be read; train it again or fetch it again") from None
+        self._tokenizer = load_within_limits(data)
         ids = self._tokenizer.get_vocab().values()
         if len(ids) != max(ids, default=0) + 1:
             raise DataError("tokenizer.json has gaps in its token ids; use another one")
@@ -150,7 +149,7 @@ class Tokenizer:
     @cached_property
     def _for_conversations(self) -> Any:
         """The tokenizer that turns the names of all special tokens into these tokens."""
-        return self._tokenizer if self._data is None else tokenizers.Tokenizer.from_buffer(self._data)
+        return self._tokenizer if self._data is None else load_within_limits(self._data)
 
     @property
     def begin_of_text(self) -> str:

@@ -49,7 +49,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     finally:
-        sys.stderr.writelines(f"llm-node: warning: {pasteable(line)}\n" for line in warnings.lines)
+        warnings.flush()
 
 
 def _prepare_streams() -> None:
@@ -74,6 +74,13 @@ class _Warnings(logging.StreamHandler[TextIO]):
         from node.events.logged import describe_record
 
         self.lines.append(describe_record(record))
+
+    def flush(self) -> None:
+        """Print the warnings so far."""
+        from node.cli.pasting import pasteable
+
+        while self.lines:
+            sys.stderr.write(f"llm-node: warning: {pasteable(self.lines.pop(0))}\n")
 
 
 def _missing(error: ImportError) -> str:

@@ -21,6 +21,7 @@ import hashlib
 import os
 import re
 import secrets
+import shutil
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
@@ -31,6 +32,7 @@ from typing import BinaryIO, Self
 
 from protocol.errors import ProtocolError, UserError
 from protocol.helpers.atomic_files import rename_durably, write_atomically
+from protocol.helpers.state_files import report_damage
 from protocol.identity import BlobId
 
 LEAF_BYTES = 1 << 20
@@ -196,7 +198,7 @@ class BlobStore:
         return found
 
     def put(self, data: bytes | memoryview) -> BlobId:
-        """Store `data` if it is not here yet; returns its id.
+        """Store `data` unless an intact copy is here; returns its id.
 
         Raises:
             UserError: the disk is full or not writable, or `data` exceeds MAX_BLOB_BYTES. The store is then unchanged.
@@ -204,6 +206,9 @@ class BlobStore:
         if len(data) > MAX_BLOB_BYTES:
             raise UserError(f"a blob has at most {MAX_BLOB_BYTES} bytes; split the data")
         leaves = LeafList.of_leaves(_slices(data))
+        if self.has(leaves.blob):
+            with suppress(BlobDamagedError):
+                self.read(leaves.blob)  # this sets a damaged file aside
         if not self.has(leaves.blob):
             temporary = self.root / f"{secrets.token_hex(8)}.tmp"  # another thread may store the same blob
             with _disk_errors("keep a blob", self.root):
@@ -211,10 +216,29 @@ class BlobStore:
             self._cache(leaves)
         return leaves.blob
 
+    def take_from(self, source: BlobStore, blob: BlobId) -> None:
+        """Add a blob of another store, if it is there and not here. A hard link is used if possible.
+
+        Raises:
+            UserError: the disk is full or not writable, or the blob is damaged in both stores.
+        """
+        if self.has(blob) or not source.has(blob):
+            return
+        if self.partial_path(blob).exists():  # it was found damaged here, and both names may be of one file
+            source.read(blob)
+        with _disk_errors("keep a blob", self.root):
+            try:
+                os.link(source.path(blob), self.path(blob))
+            except OSError:  # another disk, or one without hard links
+                temporary = self.root / f"{secrets.token_hex(8)}.tmp"
+                shutil.copyfile(source.path(blob), temporary)
+                rename_durably(temporary, self.path(blob))
+            self.partial_path(blob).unlink(missing_ok=True)
+
     def _cache(self, leaves: LeafList) -> None:
         """Store the leaf list beside its blob. A failure does no harm: a missing or damaged list is computed again."""
         with suppress(OSError):
-            self._leaves_path(leaves.blob).write_bytes(leaves.hashes)
+            write_atomically(self._leaves_path(leaves.blob), [leaves.hashes], is_cache=True)
 
     def remove(self, blob: BlobId) -> None:
         """Delete a blob, complete or partial, if it is here."""
@@ -263,6 +287,8 @@ class BlobStore:
             leaves = LeafList.of_leaves(iter(lambda: file.read(LEAF_BYTES), b""))
         if leaves.blob != blob:
             raise self._damaged(blob)
+        if self._leaves_path(blob).exists():
+            report_damage(self._leaves_path(blob), "it was computed again")
         self._cache(leaves)
         return leaves
 
@@ -305,6 +331,7 @@ class BlobStore:
         with _disk_errors("set a damaged blob aside", self.root):
             if self.has(blob):
                 self.path(blob).replace(self.partial_path(blob))
+                report_damage(self.path(blob), "it is not used until an intact copy is found")
         return BlobDamagedError(f"blob {blob[:12]}… in {self.root} is damaged on disk; fetch it again to repair it")
 
 

@@ -60,6 +60,8 @@ _MAX_SIGHTINGS = 2048
 live one."""
 _MAX_SIGHTINGS_PER_INVITATION = 512
 """The part of _MAX_SIGHTINGS that one public invitation may take."""
+_MAX_PUBLIC_SIGHTINGS = 1536
+"""The part that all public invitations together may take."""
 _TRUSTED = "trusted"
 _ENOUGH_TRUSTED = 8
 """A peer that has this many trusted peers in its bucket does not use the key of the trusted ones."""
@@ -372,8 +374,11 @@ class Directory(SwarmView):
         rivals, limit = list(self._sightings), _MAX_SIGHTINGS
         if not record.is_trusted and len(rivals) >= _MAX_SIGHTINGS_PER_INVITATION:
             alike = [peer for peer in rivals if self._sightings[peer].record.invitation == record.invitation]
+            public = [peer for peer in rivals if not self._sightings[peer].record.is_trusted]
             if len(alike) >= _MAX_SIGHTINGS_PER_INVITATION:
                 rivals, limit = alike, _MAX_SIGHTINGS_PER_INVITATION
+            elif len(public) >= _MAX_PUBLIC_SIGHTINGS:
+                rivals, limit = public, _MAX_PUBLIC_SIGHTINGS
         if len(rivals) < limit:
             return True
         oldest = min(rivals, key=lambda peer: self._sightings[peer].grown_at_s)

@@ -24,6 +24,8 @@ ASK_AGAIN_S = 5.0
 MAX_QUESTIONS = 256
 """Peers that are asked at the same time. A further one replaces the oldest, so silent strangers block no newcomer."""
 _MAX_REFUSED = 4096
+_QUESTIONS = "questions"
+"""The name under which the traffic of our own questions to strangers is counted."""
 
 
 class CertificateReply(Message):
@@ -73,8 +75,12 @@ class Gate(Gatekeeper):
         if self._membership is None or is_refused or self.member(peer) is not None:
             return self.member(peer)
         if peer not in self._questions:
+            if not self._transport.incoming.has_traffic_for_strangers(_QUESTIONS):
+                return None
             if len(self._questions) >= MAX_QUESTIONS:
-                self._questions.pop(next(iter(self._questions))).cancel()
+                oldest = next(iter(self._questions))
+                self._questions.pop(oldest).cancel()
+                self._refuse(oldest)  # or it could call again at once, and replace the next one
             self._questions[peer] = self._transport.incoming.tasks.spawn(self._ask(peer, self._membership))
         await asyncio.wait([self._questions[peer]])
         return self.member(peer)
@@ -91,12 +97,18 @@ class Gate(Gatekeeper):
     async def _ask(self, peer: PeerId, membership: Membership) -> None:
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with asyncio.timeout(ASK_TIMEOUT_S), await self._transport.open(peer, CERTIFICATE_PROTOCOL) as stream:
-                membership.admit(peer, (await read_message(stream, CertificateReply)).certificate)
+                try:
+                    membership.admit(peer, (await read_message(stream, CertificateReply)).certificate)
+                finally:
+                    self._transport.incoming.count_if_stranger(_QUESTIONS, stream)
         self._questions.pop(peer, None)
         if membership.member(peer) is None:
-            if len(self._refused_until_s) >= _MAX_REFUSED:
-                self._refused_until_s.clear()
-            self._refused_until_s[peer] = asyncio.get_running_loop().time() + ASK_AGAIN_S
+            self._refuse(peer)
+
+    def _refuse(self, peer: PeerId) -> None:
+        if len(self._refused_until_s) >= _MAX_REFUSED:
+            self._refused_until_s.clear()
+        self._refused_until_s[peer] = asyncio.get_running_loop().time() + ASK_AGAIN_S
 
     async def _serve(self, stream: Stream) -> None:
         async with asyncio.timeout(ASK_TIMEOUT_S):

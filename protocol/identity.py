@@ -27,6 +27,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from protocol.errors import UserError
+from protocol.helpers.state_files import keep_copy, read_copy, restore_from_copy
 
 PeerId = NewType("PeerId", str)
 """A libp2p peer id of an Ed25519 key in base58: `12D3KooW…`, 52 characters."""
@@ -58,20 +59,29 @@ class Identity:
 
     @classmethod
     def load_or_create(cls, path: Path) -> Self:
-        """Load the key file, or create it on the first start.
+        """Load the key file, or create it on the first start. A damaged or missing one is restored from its copy.
 
         Raises:
-            UserError: the file is damaged, readable by other users, or cannot be read or written.
+            UserError: the file and its copy are damaged, or it is readable by other users, or cannot be read or written.
         """
-        with suppress(FileNotFoundError):
-            return cls._load(path)
-        key = Ed25519PrivateKey.generate()
-        _write_new(path, _encode_key(key))
-        return cls._from_key(key, path)
+        try:
+            identity = cls._load(path)
+        except FileNotFoundError:
+            identity = cls._from_key(Ed25519PrivateKey.generate(), path)
+            _write_new(path, _encode_key(identity._key))
+        data = _encode_key(identity._key)
+        try:
+            if not path.exists() or path.read_bytes() != data:
+                restore_from_copy(path, data)  # the daemon reads this file
+        except OSError as error:
+            raise _file_error("write", path, error) from None
+        with suppress(OSError):  # on a full disk, the next start makes the copy
+            keep_copy(path, data)
+        return identity
 
     @classmethod
     def load(cls, path: Path) -> Self:
-        """Load an existing key file.
+        """Load an existing key file, or its copy. This changes no file.
 
         Raises:
             UserError: the file is missing, damaged, readable by other users, or cannot be read.
@@ -97,10 +107,16 @@ class Identity:
 
     @classmethod
     def _load(cls, path: Path) -> Self:
-        data, mode = _read_key_file(path)
+        try:
+            data, mode = _read_key_file(path)
+            key = _decode_key(data, path)
+        except (FileNotFoundError, UserError):
+            if (copied := read_copy(path)) is None:
+                raise
+            return cls._from_key(_decode_key(copied, path), path)
         if mode & 0o077:
             raise UserError(f"identity {path} can be read by other users of this machine; run: chmod 600 {path}")
-        return cls._from_key(_decode_key(data, path), path)
+        return cls._from_key(key, path)
 
     @classmethod
     def _from_key(cls, key: Ed25519PrivateKey, path: Path | None) -> Self:
@@ -234,7 +250,7 @@ def _write_new(path: Path, data: bytes) -> None:
         _make_private_folder(path.parent)
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
-        raise UserError(f"{path} exists and is never overwritten; move it away first") from None
+        raise UserError(f"{path} exists and is never overwritten; rename it first, and keep it") from None
     except OSError as error:
         raise _file_error("write", path, error) from None
     try:

@@ -21,6 +21,8 @@ MAX_ROUND = 10**9
 MAX_BLOCK = 1 << 48
 MAX_LINKS = 24
 """Maximum number of links in a record. A record with long addresses has room for fewer."""
+MAX_INVITATION_NOTES = 16
+"""Maximum number of invitations about which a record reports. One with long addresses has room for fewer."""
 _DOMAIN = "record"
 
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
@@ -54,7 +56,7 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
 
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "probation", "alone", "timeout", "lost"]
 """averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
-from ours, or failed the loss check; probation: the partner is a new public peer, so it only received our weights;
+from ours, old, or failed the loss check; probation: the partner is a new public peer, so it only received our weights;
 alone: no partner was free; timeout: the deadline passed; lost: the stream broke, or the partner broke the
 protocol."""
 
@@ -72,6 +74,8 @@ class ExchangeNote(Message):
     """None if no partner was found."""
     outcome: ExchangeOutcome
     seconds: Seconds
+    is_silent: bool = False
+    """Whether we waited in vain for a short message, such as an answer or an Ack, and not for the weights."""
 
 
 class LinkNote(Message):
@@ -83,6 +87,20 @@ class LinkNote(Message):
     """Half of the shortest round trip."""
     bytes_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
     """0 if not measured yet."""
+
+
+class InvitationNote(Message):
+    """What became of the recent updates from the peers of one invitation (node/swarm/partner_counts.py)."""
+
+    key: Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
+    """The last 8 characters of the invitation's key."""
+    used: Round
+    refused: Round
+    broken: Round
+    """Waits in vain that a slow link can explain."""
+    silent: Round
+    """The other waits in vain."""
+    probation: Round
 
 
 class PeerRecord(Message, extra="ignore"):
@@ -154,12 +172,16 @@ class PeerRecord(Message, extra="ignore"):
     val_loss: Loss | None = None
     """Loss on the held-out data after `val_round` rounds, in nats per token."""
     val_round: Round | None = None
+    has_diverged: bool = False
+    """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
     sent_bytes: Count = 0
     received_bytes: Count = 0
     exchanges_ok: Count = 0
     exchanges_failed: Count = 0
     recent: list[ExchangeNote] = Field(default=[], max_length=4)
     """The last exchanges, newest last."""
+    invitations: list[InvitationNote] = Field(default=[], max_length=MAX_INVITATION_NOTES)
+    """Only trusted trainers publish these."""
     snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
     """Newest last."""
     wants_state: bool = False

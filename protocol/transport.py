@@ -14,30 +14,30 @@ their own deadlines with `asyncio.timeout`; only `open` has a timeout of its own
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import Literal, Self, TypeVar
 
 from protocol.errors import ProtocolError, TransportError
+from protocol.guests import Guests, StrangerTraffic, expire
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.slots import Member, Slots
 from protocol.throttle import Throttle
 
 logger = logging.getLogger(__name__)
+T = TypeVar("T")
 
 MAX_STREAMS_PER_PEER = 32
 MAX_STREAMS = 256
-MAX_GUESTS = 256
-MAX_GUESTS_PER_PEER = 16
-GUEST_TIMEOUT_S = 30.0
 MAX_KEY_CHARS = 256
 MAX_VALUE_BYTES = 4608
 MAX_TTL_S = 600.0
+NUM_HOLDERS = 8
+NUM_TRUSTED_HOLDERS = 2
 
 Reach = Literal["direct", "relay", "none"]
 """How a new connection to a peer can be made."""
@@ -48,6 +48,8 @@ class Stream(ABC):
     directions. Reading and writing raise StreamClosedError when the stream has ended."""
 
     peer: PeerId
+    num_bytes = 0
+    """Read and written so far."""
 
     @abstractmethod
     async def read_exactly(self, num_bytes: int) -> bytes:
@@ -122,8 +124,8 @@ class Dht(ABC):
     The transport's `Validator` checks each record twice: when another peer stores it here, and when we read it from
     another peer. With a gate, only members hold records, and only those of members.
 
-    A key that is stored and read with `trusted_only` is held by trusted nodes. Other keys can be hidden by peers that
-    create identities until these are the nearest ones to the key.
+    Public peers can create identities until these are the nearest ones to a key, and then drop its records. So some holders
+    of each key are trusted nodes (`choose_holders`). A key that is stored and read with `trusted_only` has no others.
     """
 
     gate: Gatekeeper | None = None
@@ -270,6 +272,11 @@ def is_admissible(
     return validator is None or validator(key, subkey, value, expires_at_s)
 
 
+def choose_holders(nearest: Sequence[T], nearest_trusted: Sequence[T]) -> list[T]:
+    """The nodes that hold a key, given all nodes and the trusted ones in the order of their distance from it."""
+    return list(dict.fromkeys([*nearest_trusted[:NUM_TRUSTED_HOLDERS], *nearest]))[:NUM_HOLDERS]
+
+
 def log_violation(error: Exception, peer: PeerId, protocol: str) -> None:
     """If `error` shows that `peer` broke the rules of `protocol`, log it. Other errors are normal."""
     if isinstance(error, ProtocolError):
@@ -283,11 +290,15 @@ class Incoming:
     the log. A TransportError or TimeoutError is normal, and any other exception is logged as a bug. None of them stops
     the transport.
 
-    Streams of unknown peers take no slot. They are *guests* while they use an open protocol, or while the gate asks for
-    their certificate. If there are too many guests, the oldest stream is closed, so silent ones block no newcomer.
+    Streams on an open protocol take no slot, and neither do those that wait while the gate asks for a certificate. They
+    are *guests* (protocol/guests.py). Trusted peers, public peers, strangers and waiting streams have a group each, and
+    cannot end the streams of another group.
+
+    Args:
+        traffic: has the owner's quota, of which strangers get only a small part.
     """
 
-    def __init__(self, *, per_peer: int = MAX_STREAMS_PER_PEER, in_total: int = MAX_STREAMS) -> None:
+    def __init__(self, traffic: Traffic, *, per_peer: int = MAX_STREAMS_PER_PEER, in_total: int = MAX_STREAMS) -> None:
         self.handlers: dict[str, Handler] = {}
         self.open_protocols: set[str] = set()
         self.gate: Gatekeeper | None = None
@@ -295,9 +306,11 @@ class Incoming:
         """Handlers that ended with an unexpected exception."""
         self.tasks = BackgroundTasks()
         self._slots = Slots(per_peer=per_peer, in_total=in_total)
-        self._guests: dict[asyncio.Timeout, PeerId] = {}
+        self._traffic = traffic
+        self._stranger_traffic = StrangerTraffic()
+        self._guests = {group: Guests() for group in ("trusted", "public", "strangers", "waiting")}
         self._served: dict[asyncio.Timeout, PeerId] = {}
-        """Like `_guests`, the time limit of each stream, through which it can be ended."""
+        """The time limit of each stream, through which it can be ended."""
 
     def accept(self, protocol: str, stream: Stream) -> None:
         """Start serving `stream` and return at once."""
@@ -311,13 +324,26 @@ class Incoming:
         """End the streams of peers that have been revoked since they opened them."""
         for limit, peer in list(self._served.items()):
             if self.gate is not None and self.gate.member(peer) is None:
-                _expire(limit)
+                expire(limit)
+
+    def has_traffic_for_strangers(self, protocol: str) -> bool:
+        """Whether strangers have not used up today's part of the owner's quota on this protocol."""
+        return self._stranger_traffic.allows(protocol, quota_left_bytes=self._traffic.quota_left_bytes)
+
+    def count_if_stranger(self, protocol: str, stream: Stream) -> None:
+        """Count a stream that has ended, unless its peer is a member by now."""
+        if self.member(stream.peer) is None:
+            self._stranger_traffic.count(protocol, stream.num_bytes)
 
     async def _serve(self, protocol: str, stream: Stream) -> None:
         try:
             async with stream:
-                if (handler := self.handlers.get(protocol)) is not None:
-                    await self._admit(stream, handler, is_open=protocol in self.open_protocols)
+                if (handler := self.handlers.get(protocol)) is None:
+                    return
+                if self.gate is not None and protocol in self.open_protocols:
+                    await self._serve_guest(protocol, stream, handler)
+                else:
+                    await self._serve_member(stream, handler)
         except ProtocolError as error:
             log_violation(error, stream.peer, protocol)
         except (TransportError, TimeoutError) as error:
@@ -326,14 +352,24 @@ class Incoming:
             self.num_bugs += 1
             logger.exception("bug in the handler of %s", protocol)
 
-    async def _admit(self, stream: Stream, handler: Handler, *, is_open: bool) -> None:
+    async def _serve_guest(self, protocol: str, stream: Stream, handler: Handler) -> None:
+        """Members are guests too, because other users of their invitation may have taken all its slots."""
         member = self.member(stream.peer)
-        if self.gate is not None and (member is None or is_open):
-            async with self._as_guest(stream.peer):
-                if is_open:  # also for members, whose slots may all be taken by other users of their invitation
-                    return await handler(stream)
+        if member is None and not self.has_traffic_for_strangers(protocol):
+            return
+        group = "strangers" if member is None else "trusted" if member.is_trusted else "public"
+        try:
+            async with self._guests[group].visit(stream.peer):
+                await handler(stream)
+        finally:
+            self.count_if_stranger(protocol, stream)
+
+    async def _serve_member(self, stream: Stream, handler: Handler) -> None:
+        member = self.member(stream.peer)
+        if self.gate is not None and member is None:
+            async with self._guests["waiting"].visit(stream.peer):
                 if (member := await self.gate.identify(stream.peer)) is None:
-                    return None
+                    return
         if self._slots.take(stream.peer, member):
             try:
                 async with asyncio.timeout(None) as limit:
@@ -342,23 +378,3 @@ class Incoming:
             finally:
                 del self._served[limit]
                 self._slots.release(stream.peer, member)
-        return None
-
-    @contextlib.asynccontextmanager
-    async def _as_guest(self, peer: PeerId) -> AsyncIterator[None]:
-        own = [limit for limit, other in self._guests.items() if other == peer]
-        if len(own) >= MAX_GUESTS_PER_PEER or len(self._guests) >= MAX_GUESTS:
-            oldest = own[0] if len(own) >= MAX_GUESTS_PER_PEER else next(iter(self._guests))
-            del self._guests[oldest]
-            _expire(oldest)
-        async with asyncio.timeout(GUEST_TIMEOUT_S) as limit:
-            self._guests[limit] = peer
-            try:
-                yield
-            finally:
-                self._guests.pop(limit, None)
-
-
-def _expire(limit: asyncio.Timeout) -> None:
-    if not limit.expired():
-        limit.reschedule(asyncio.get_running_loop().time())

@@ -137,6 +137,11 @@ async def read_message(stream: Stream, message_type: type[M]) -> M:
     return decode_message(await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES), message_type, peer=stream.peer)
 
 
+def chunk_time_s(num_bytes: int) -> float:
+    """The longest time that the first chunk of this much bulk data may take."""
+    return CHUNK_TIMEOUT_S + min(num_bytes, CHUNK_BYTES) / MIN_BYTES_PER_S
+
+
 async def write_bulk(
     stream: Stream, data: bytes | bytearray | memoryview, *, chunk_timeout_s: float = CHUNK_TIMEOUT_S
 ) -> None:
@@ -180,7 +185,7 @@ async def read_bulk_into(
     for start in range(0, out.nbytes, CHUNK_BYTES):
         chunk = out[start : start + CHUNK_BYTES]
         try:
-            async with asyncio.timeout(CHUNK_TIMEOUT_S + chunk.nbytes / MIN_BYTES_PER_S):
+            async with asyncio.timeout(chunk_time_s(chunk.nbytes)):
                 await stream.read_into(chunk)
         except TimeoutError:
             raise DeadlineError(f"the peer sent too slowly, {start} of {out.nbytes} bytes arrived") from None

@@ -4,6 +4,7 @@ import { drawChart } from "./chart.js";
 import { drawContributors } from "./contributors.js";
 import { byId, setPill } from "./dom.js";
 import { drawGlance } from "./glance.js";
+import { drawInvitations } from "./invitations.js";
 import { drawJoin } from "./join.js";
 import { drawLogs } from "./logs.js";
 import { drawOwnNode } from "./own_node.js";
@@ -15,7 +16,7 @@ import { drawWording } from "./wording.js";
 const REFRESH_MS = 3000;
 const HIDDEN_MS = 250;
 const PATIENCE_MS = 10000;
-const PARTS = [drawWording, drawGlance, drawChart, drawSamples, drawSwarm, drawContributors, drawJoin, drawPeers, drawLogs];
+const PARTS = [drawWording, drawGlance, drawChart, drawSamples, drawSwarm, drawContributors, drawJoin, drawPeers, drawInvitations, drawLogs];
 
 export function draw(status) {
   byId("main").hidden = false;

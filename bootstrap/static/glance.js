@@ -24,6 +24,7 @@ function customLearning(values, run) {
 }
 
 function learning(status) {
+  if (status.swarm.has_diverged) return ["No", "the run has diverged"];
   const values = losses(status);
   if (status.run.is_custom) return customLearning(values, status.run);
   if (values.length < 2 || values[0] === 0) return ["Too early", "to tell"];

@@ -2,28 +2,35 @@
 
 A base model may have no template, or its generation settings may not stop at the token that ends an answer. And `init` may
 have replaced an untrained end token (model/data/end_tokens.py). Files that agree already keep their bytes.
+
+Other programs run a chat template without limits, and save each named template to a file of that name. So an export has
+only the run's template, and only if it stays within our limits on a sample conversation.
 """
 
+import re
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Any
 
-from model.formats.published_files import CHAT_TEMPLATE_FILE, PublishedFiles, json_file
+from model.data.chat_template import ChatTemplate
+from model.formats.published_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, PublishedFiles, json_file
 from model.tokenizer import Tokenizer
 
-_FILES_WITH_TEMPLATE = "tokenizer_config.json", "chat_template.json", "processor_config.json"
+_TOKEN_DEFINITIONS = re.compile(r"""(\{% set [be]os_token = "([^"\\]|\\.)*" %\})*""")
+"""`read_chat_template` puts these before a published template."""
+_SAMPLE_ROLES = "system", "user", "assistant", "user"
 _FILES_WITH_END_TOKEN = "tokenizer_config.json", "special_tokens_map.json"
 
 
 def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_template: str) -> dict[str, bytes]:
-    """A copy of the files of a model. `chat_template` is empty for a model of plain text."""
+    """A copy of the files of a model. `chat_template` is empty for a model of plain text.
+
+    Raises:
+        DataError: the template exceeds a limit.
+    """
+    files = _with_only_template(files, chat_template)
     source = PublishedFiles(files)
     changes: dict[str, dict[str, Any]] = {}
-    result = dict(files)
-    if chat_template and not _has_template(source, chat_template):
-        result[CHAT_TEMPLATE_FILE] = chat_template.encode()
-        for name in _FILES_WITH_TEMPLATE:
-            if "chat_template" in source.settings(name):
-                changes[name] = {"chat_template": chat_template}
     for name in _FILES_WITH_END_TOKEN:
         token = source.settings(name).get("eos_token")
         if token and (token.get("content") if isinstance(token, dict) else token) != tokenizer.end_of_text:
@@ -31,15 +38,34 @@ def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_temp
     if tokenizer.end_of_turn_id not in source.end_ids:
         ids = sorted({*source.end_ids, tokenizer.eot_id, tokenizer.end_of_turn_id})
         changes["generation_config.json"] = {"eos_token_id": ids}
-    return result | {name: json_file(source.settings(name) | changed) for name, changed in changes.items()}
+    return files | {name: json_file(source.settings(name) | changed) for name, changed in changes.items()}
 
 
-def _has_template(source: PublishedFiles, chat_template: str) -> bool:
-    """Whether the tokenizer loads this template. A run's template may begin with definitions of special tokens."""
-    own = source.files.get(CHAT_TEMPLATE_FILE, b"").decode(errors="replace").replace("\r\n", "\n")
-    found = own or source.settings("tokenizer_config.json").get("chat_template")
-    if isinstance(found, list):  # several templates with names
-        found = next(
-            (each.get("template") for each in found if isinstance(each, dict) and each.get("name") == "default"), ""
-        )
-    return isinstance(found, str) and bool(found) and chat_template.endswith(found)
+def _check_template(chat_template: str) -> None:
+    """Raise DataError if the template exceeds a limit on a short conversation. It may refuse the conversation."""
+    messages = [{"role": role, "content": "Hello!"} for role in _SAMPLE_ROLES]
+    with closing(ChatTemplate(chat_template)) as template:
+        for sample in (messages, messages[1:], messages[1:2]):
+            template.render(sample)
+            template.prompt(sample)
+
+
+def _with_only_template(files: Mapping[str, bytes], chat_template: str) -> dict[str, bytes]:
+    """Every place that has a template gets the run's, unless it has that one already."""
+    definitions = _TOKEN_DEFINITIONS.match(chat_template)
+    published = chat_template[definitions.end() if definitions else 0 :]
+    allowed = [chat_template, published] if published else []
+    source = PublishedFiles(files)
+    result = dict(files)
+    for name in files.keys() & SETTINGS_FILES:
+        settings = source.settings(name)
+        if settings.get("chat_template") not in (None, *allowed):
+            result[name] = json_file(settings | {"chat_template": chat_template or None})
+    own = files.get(CHAT_TEMPLATE_FILE, b"").decode(errors="replace").replace("\r\n", "\n")
+    loaded = own if CHAT_TEMPLATE_FILE in files else source.settings("tokenizer_config.json").get("chat_template")
+    if loaded not in allowed:
+        result.pop(CHAT_TEMPLATE_FILE, None)
+        result |= {CHAT_TEMPLATE_FILE: chat_template.encode()} if chat_template else {}
+    for template in dict.fromkeys(allowed):
+        _check_template(template)
+    return result

@@ -24,12 +24,17 @@ from torch import Tensor
 from model.formats.weights import decode_tensors, encode_chunks
 from protocol.errors import CheckpointError
 from protocol.helpers.atomic_files import HASH, write_atomically
+from protocol.helpers.state_files import report_damage, set_aside
 
 _LOG = logging.getLogger(__name__)
 _NAME = re.compile(r"\d{8}(-[0-9a-f]{64}\.checkpoint|\.json)")
 """Checkpoints of earlier versions were a JSON file, which lists the files with tensors."""
 _META = "~meta"
 """Name of the tensor that contains the caller's values in JSON. It comes last, so that all others stay aligned."""
+
+
+class _DamagedError(Exception):
+    """The content of a checkpoint does not have its hash."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,13 +87,13 @@ def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[s
 
 
 def load_newest(folder: Path) -> LoadedCheckpoint | None:
-    """Load the newest undamaged checkpoint; None if there are no checkpoints. Damaged ones are logged as errors.
+    """Load the newest undamaged checkpoint; None if there is none. Damaged ones are reported and set aside.
 
     A training peer may save to the same folder during this call and remove the files that were found. Then the folder
     is searched again.
 
     Raises:
-        CheckpointError: all checkpoints are damaged, or the folder cannot be read.
+        CheckpointError: the folder or all its checkpoints cannot be read.
     """
     found: list[Path] | None = None
     problems: list[str] = []
@@ -99,6 +104,8 @@ def load_newest(folder: Path) -> LoadedCheckpoint | None:
             for path in paths:
                 try:
                     loaded = _load(path)
+                except _DamagedError:
+                    _set_aside(path, "the newest intact weights are used instead")
                 except CheckpointError as error:
                     problems.append(str(error))
                 else:
@@ -114,8 +121,25 @@ def load_newest(folder: Path) -> LoadedCheckpoint | None:
     if not problems:
         return None
     raise CheckpointError(
-        f"no checkpoint in {folder} can be loaded ({problems[0]}); move the folder away to start afresh"
+        f"no checkpoint in {folder} can be loaded ({problems[0]}); check its permissions and the disk"
     )
+
+
+def check_older(folder: Path) -> None:
+    """Report and set aside damaged checkpoints, except the newest one, which `load_newest` checks."""
+    for path in _checkpoints(folder)[1:]:
+        try:
+            _load(path)
+        except _DamagedError:
+            _set_aside(path, "a newer checkpoint is used")
+        except CheckpointError:  # a save has removed it
+            continue
+
+
+def _set_aside(path: Path, consequence: str) -> None:
+    if path.exists():  # another thread may have been first
+        set_aside(path)
+        report_damage(path, consequence)
 
 
 def _checkpoints(folder: Path) -> list[Path]:
@@ -141,7 +165,7 @@ def _load(path: Path) -> LoadedCheckpoint:
     except OSError as error:
         raise CheckpointError(f"checkpoint {generation} cannot be read: {error.strerror}") from None
     except ValueError:
-        raise CheckpointError(f"checkpoint {generation} is damaged") from None
+        raise _DamagedError from None
     return LoadedCheckpoint(tensors=tensors, meta=meta, generation=generation)
 
 

@@ -6,19 +6,28 @@ Our parameters have the same names as in `transformers`, so weights need no conv
 import json
 import math
 import re
+import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, get_args
 
-import tokenizers
 import torch
 from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
-from model.formats.published_files import CHAT_TEMPLATE_FILE, VOCABULARY_FILES, token_ids
+from model.formats.published_files import (
+    CHAT_TEMPLATE_FILE,
+    FILE_NAMES,
+    SETTINGS_FILES,
+    VOCABULARY_FILES,
+    json_file,
+    token_ids,
+    without_code,
+)
 from model.formats.weights import encode_weights, file_number
+from model.tokenizer_limits import load_within_limits
 from model.transformer import Transformer
 from protocol.errors import DataError, first_problem
 from protocol.helpers.install_hints import require_package
@@ -145,7 +154,8 @@ def _tokenizer_json(folder: Path) -> dict[str, Any]:
     from transformers import AutoTokenizer
 
     try:
-        converted = AutoTokenizer.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
+        with folder_for_transformers(folder, with_weights=False) as copy:
+            converted = AutoTokenizer.from_pretrained(copy, trust_remote_code=False, local_files_only=True)
         return dict(json.loads(converted.backend_tokenizer.to_str()))
     except Exception as error:  # each of the many tokenizer classes fails in its own way
         if any(folder.glob("*.model")):
@@ -174,8 +184,8 @@ def _special_token(folder: Path, name: str) -> str:
     if not ids:
         return ""
     try:
-        return tokenizers.Tokenizer.from_buffer(json.dumps(_tokenizer_json(folder)).encode()).id_to_token(ids[0]) or ""
-    except (ValueError, OverflowError):
+        return load_within_limits(json.dumps(_tokenizer_json(folder)).encode()).id_to_token(ids[0]) or ""
+    except (DataError, OverflowError):
         return ""
 
 
@@ -268,12 +278,49 @@ def open_weights(folder: Path) -> dict[str, Any]:
 
 
 def weight_files(folder: Path) -> list[Path]:
-    """The files that transformers reads. Others may be left over from an earlier version of the model."""
+    """The files that transformers reads. Others may be left over from an earlier version of the model.
+
+    Raises:
+        DataError: the index of the weights is damaged, or names a file outside the folder.
+    """
     if (folder / "model.safetensors").is_file():
         return [folder / "model.safetensors"]
     if (folder / WEIGHT_INDEX).is_file():
-        return [folder / name for name in sorted(set(read_json(folder / WEIGHT_INDEX).get("weight_map", {}).values()))]
+        places = read_json(folder / WEIGHT_INDEX).get("weight_map", {})
+        if not isinstance(places, dict) or not all(map(_is_inner_path, places.values())):
+            raise DataError(
+                f"{folder / WEIGHT_INDEX} names something that is not a file of its folder; use another model"
+            )
+        return [folder / name for name in sorted(set(places.values()))]
     return sorted(folder.glob(WEIGHT_FILES))
+
+
+def _is_inner_path(name: object) -> bool:
+    return isinstance(name, str) and name.isprintable() and all(part and part[0] != "." for part in name.split("/"))
+
+
+@contextmanager
+def folder_for_transformers(folder: Path, *, with_weights: bool) -> Iterator[Path]:
+    """A temporary folder with only the known files of a model, whose settings name no code and no other files.
+
+    `transformers` never gets the original. It would also load an adapter there, and files that settings name.
+    """
+    with tempfile.TemporaryDirectory() as name:
+        copy = Path(name)
+        for file in filter(Path.is_file, (folder / each for each in FILE_NAMES)):
+            if file.name in SETTINGS_FILES:
+                (copy / file.name).write_bytes(json_file(without_code(read_json(file), is_private=True)))
+            else:
+                (copy / file.name).symlink_to(file.absolute())
+        if with_weights:
+            places: dict[str, str] = {}
+            for number, file in enumerate(weight_files(folder)):
+                link = copy / f"model-{number}.safetensors"
+                link.symlink_to(file.absolute())
+                opened: Any = safe_open(link, framework="pt")
+                places |= dict.fromkeys(opened.keys(), link.name)
+            (copy / WEIGHT_INDEX).write_bytes(json_file({"metadata": {}, "weight_map": places}))
+        yield copy
 
 
 def optional_json(path: Path) -> dict[str, Any]:

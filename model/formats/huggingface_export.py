@@ -17,6 +17,7 @@ from model.formats.published_files import PublishedFiles, json_file, without_cod
 from model.formats.weights import encode_chunks, in_dtype
 from model.lora import SCALE, AdaptedLinear
 from model.tokenizer import END_TOKENS, PADDING, Tokenizer
+from model.tokenizer_limits import checked_document
 from protocol.errors import DataError
 from protocol.manifest import Dtype, ModelSpec, TransformersSpec
 
@@ -41,8 +42,13 @@ def kept_files(source: PublishedFiles, *, new_dtype: Dtype | None) -> dict[str, 
 
     Args:
         new_dtype: replaces the dtype in config.json.
+
+    Raises:
+        DataError: its tokenizer could use up the memory of the program that loads it.
     """
     files = dict(source.files)
+    if "tokenizer.json" in files:
+        checked_document(files["tokenizer.json"])
     if new_dtype:
         config = source.settings("config.json")
         keys = config.keys() & {"dtype", "torch_dtype"} or {"torch_dtype"}

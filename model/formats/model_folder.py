@@ -8,17 +8,22 @@ from collections.abc import Collection
 from fnmatch import filter as matching
 from pathlib import Path
 
-from model.formats.huggingface import WEIGHT_FILES, optional_json, weight_files
+from model.formats.huggingface import CARD_FILE, WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
 from model.formats.published_files import FILE_NAMES
+from model.symbolic_links import leads_outside
 from protocol.errors import DataError
+from protocol.helpers.safe_text import printable
 
 ADAPTER_SETTINGS = "adapter_config.json"
 _LFS_POINTER = b"version https://git-lfs."
 
 
 def check_folder(folder: Path, *, with_weights: bool) -> None:
-    """Raise DataError if the folder has an adapter, weights in another format, or Git LFS pointers instead of files."""
+    """Raise DataError if the folder has an adapter, weights in another format, Git LFS pointers instead of files, or
+    links that lead out of it."""
     try:
+        _check_is_inside([folder / name for name in (*FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX)], folder)
+        _check_is_inside(weight_files(folder), folder)
         check_file_names(os.listdir(folder), model=str(folder), folder=folder, with_weights=with_weights)
         _check_is_no_pointer([folder / name for name in FILE_NAMES])
         _check_is_no_pointer(weight_files(folder) if with_weights else [])
@@ -52,6 +57,15 @@ def check_file_names(names: Collection[str], *, model: str, folder: Path, with_w
             f"{model} has its weights only as GGUF, which cannot be trained; use the model that it was made from, "
             "or `llm-node export FOLDER` without --format gguf"
         )
+
+
+def _check_is_inside(paths: list[Path], folder: Path) -> None:
+    for path in paths:
+        if path.exists() and leads_outside(path, folder):
+            raise DataError(
+                f"{path} is a link to {printable(os.path.realpath(path))}, which is hidden or outside the model's folder; "
+                "if all volunteers may get that file, replace the link by a copy of it"
+            )
 
 
 def _check_is_no_pointer(paths: list[Path]) -> None:

@@ -15,7 +15,7 @@ import torch
 from pydantic import ValidationError
 from torch import Tensor
 
-from model.formats.huggingface import open_weights, read_dtype, read_json
+from model.formats.huggingface import folder_for_transformers, open_weights, read_dtype, read_json
 from model.formats.published_files import without_code
 from model.formats.weights import encode_weights
 from model.wrapped.network import (
@@ -137,9 +137,10 @@ def _load(folder: Path, config: Any) -> tuple[Any, set[str]]:
     """The whole model, and the names of the tensors in its files that it does not use."""
     dtype = getattr(torch, read_dtype(folder))  # config.json may name another one, which would round the weights
     try:
-        whole, report = model_class(config).from_pretrained(
-            folder, config=config, dtype=dtype, use_safetensors=True, local_files_only=True, output_loading_info=True
-        )
+        with folder_for_transformers(folder, with_weights=True) as copy:
+            whole, report = model_class(config).from_pretrained(
+                copy, config=config, dtype=dtype, use_safetensors=True, local_files_only=True, output_loading_info=True
+            )
     except Exception as error:  # errors of transformers, safetensors and torch
         raise DataError(
             f"the weights in {folder} cannot be read ({one_line(error)}); download the model again"

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from rich.table import Table
 from rich.text import Text
 
+from bootstrap.document import InvitationStatus
 from bootstrap.store import SeenRecord
 from node.organiser.invitation_book import InvitationBook
 from node.state.approved import KeptCheckpoint, current
@@ -16,9 +17,16 @@ _MAX_PEERS = 10
 """Peers that are listed per invitation."""
 
 
-def invitation_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: str, now_s: float) -> Table:
-    """Each invitation of the run, with the peers that have used it."""
-    table = _table("key", "for", "kind", "state", "peers")
+def invitation_table(
+    book: InvitationBook, peers: Sequence[SeenRecord], *, statuses: Sequence[InvitationStatus], run: str, now_s: float
+) -> Table:
+    """Each invitation of the run, with what became of its updates, and the peers that have used it."""
+    table = _table("key", "for", "kind", "state", "used", "refused", "waited", "peers")
+    for column in table.columns[4:7]:
+        column.justify = "right"
+    for column in (table.columns[0], table.columns[2], *table.columns[4:7]):
+        column.no_wrap = True
+    by_key = {each.key: each for each in statuses}
     for ticket in book.for_run(run):
         invitation, state = ticket.invitation, book.state_of(ticket, now_s=now_s)
         if state == "valid" and invitation.expires_at_s:
@@ -26,9 +34,8 @@ def invitation_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: 
         own = [seen for seen in peers if seen.record.invitation == invitation.key]
         lines = [_peer_line(seen, book, now_s) for seen in own[:_MAX_PEERS]]
         lines += [f"and {len(own) - _MAX_PEERS} more"] * (len(own) > _MAX_PEERS)
-        table.add_row(
-            *map(Text, [invitation.key[-8:], invitation.name, invitation.kind, state, "\n".join(lines) or "none"])
-        )
+        shares = _shares(by_key.get(key := invitation.key[-8:]))
+        table.add_row(*map(Text, [key, invitation.name, invitation.kind, state, *shares, "\n".join(lines) or "none"]))
     return table
 
 
@@ -38,12 +45,19 @@ def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> 
     table = _table("round", *["loss"] * has_loss, "approved", "size", "from", "")
     for each in checkpoints:
         note = "current" if each is current(checkpoints) else "rolled back" if each.is_discarded else ""
+        note = "damaged" if each.is_damaged else note
         source = printable(each.source) + ("" if each.is_from_trusted else " (public)")
         age = f"{duration(now_s - each.approved_at_s)} ago"
         loss = [loss_text(each.approved.loss)] * has_loss
         cells = [str(each.approved.round), *loss, age, size(each.size_bytes), source, note]
         table.add_row(*map(Text, cells))
     return table
+
+
+def _shares(status: InvitationStatus | None) -> list[str]:
+    if status is None:
+        return ["–"] * 3
+    return [f"{100 * count / status.num_updates:.0f} %" for count in (status.used, status.refused, status.waited)]
 
 
 def _peer_line(seen: SeenRecord, book: InvitationBook, now_s: float) -> str:

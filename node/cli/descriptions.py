@@ -81,7 +81,10 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(f"Held-out loss {summary.val_loss_start:.3f} → {summary.val_loss_end:.3f} nats per token.")
     if summary.privacy:
         lines.append(summary.privacy)
-    if summary.finished and summary.stage is not None:
+    if summary.divergence:
+        ended = "The run has ended, but it diverged" if summary.finished else "Training has diverged"
+        lines.append(f"{ended}, so the model is useless or from before that. {summary.divergence}.")
+    elif summary.finished and summary.stage is not None:
         lines.append(f"The run is complete. This peer has stage {summary.stage}; the bootstrap node has all stages.")
     elif summary.finished:
         lines.append(

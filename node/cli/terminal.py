@@ -122,6 +122,8 @@ def _print_lines(console: Console, lines: list[str]) -> None:
 @contextlib.contextmanager
 def _event_log() -> Iterator[EventLog]:
     """An event log that also receives the messages of `logging`, which would otherwise appear on standard error."""
+    if logging.lastResort is not None:
+        logging.lastResort.flush()  # the warnings so far must not wait until the node ends
     log = EventLog()
     handler = LogToEvents(log)
     logging.getLogger().addHandler(handler)

@@ -103,7 +103,7 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
 def check_disk(manifest: Manifest, *, home: Home, folder: Path | None) -> Finding:
     """Whether the run fits on the home's disk. `folder` is that of the run, if the home has joined it."""
     disk = shutil.disk_usage(existing_folder(home.root))
-    stored_bytes = 0 if folder is None else sum(map(Sensors().folder_bytes, (folder, home.blobs)))
+    stored_bytes = 0 if folder is None else Sensors().folder_bytes(folder)
     text = f"{size(disk.free)} free; {manifest.name} may need up to {size(max_disk_bytes(manifest))}"
     if not disk.total:  # some network drives report no sizes
         return Finding("disk", "warning", "the disk does not report its size", "check its free space yourself")

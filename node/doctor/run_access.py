@@ -17,6 +17,7 @@ from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import Identity, PeerId
 from protocol.invitations import Certificate
+from protocol.libp2p.proxy import proxy_problem
 from protocol.libp2p.transport import MAX_CLOCK_DIFFERENCE_S, Libp2pTransport
 from protocol.manifest import Manifest
 from protocol.manifest_transfer import fetch_manifest
@@ -84,6 +85,8 @@ def _stored_membership(manifest: Manifest, wanted: Wanted) -> Membership:
 def _run_finding(found: RunNode | None, problems: list[str], *, addresses: list[str]) -> Finding:
     if found is None and problems:
         return Finding.of_problem("run", "failure", problems[0])
+    if found is None and (proxy := proxy_problem(addresses)):
+        return Finding.of_problem("run", "failure", proxy)
     if found is None:
         first = f" at {addresses[0].partition('/p2p/')[0]}" if addresses else ""
         others = f" or {len(addresses) - 1} more" * (len(addresses) > 1)

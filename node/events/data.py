@@ -32,20 +32,6 @@ class LocalDataRead(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
-class BlobDamaged(NodeEvent):
-    """A stored blob does not match its hash."""
-
-    NAME = "blob_damaged"
-    LEVEL = "warning"
-
-    blob: str
-    reason: str
-
-    def sentence(self) -> str:
-        return f"{self.reason.partition(';')[0]}; downloading it again"
-
-
-@dataclass(frozen=True, kw_only=True)
 class PrefetchFailed(NodeEvent):
     """A shard could not be downloaded."""
 

@@ -1,10 +1,12 @@
 """The event log, which passes a node's events to listeners and appends them to a file."""
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
 from node.events.disk import DiskFailed, DiskRecovered
 from node.events.event import NodeEvent
+from protocol.helpers.state_files import report_damage, set_aside
 
 Listener = Callable[[NodeEvent], None]
 
@@ -27,6 +29,10 @@ class EventLog:
         """From now on, append events to the file `path`. At 16 MiB it is renamed and replaces the file with the suffix
         `.old`."""
         self._path = path
+        with contextlib.suppress(OSError):
+            if path.is_file() and (not (content := path.read_bytes()).endswith(b"\n") or b"\0" in content):
+                set_aside(path)
+                report_damage(path, "a new log begins")
 
     def emit(self, event: NodeEvent) -> None:
         """Report an event. A full disk raises no error, because training can continue without a log."""

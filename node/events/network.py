@@ -83,9 +83,12 @@ class SwarmChanged(NodeEvent):
     val_loss: float | None
     tokens_per_s: float
     unit: str = "tokens"
+    has_diverged: bool = False
 
     def sentence(self) -> str:
         parts = [f"{self.training} of {self.peers} peers training", f"round {self.round}"]
+        if self.has_diverged:
+            parts.append("diverged")
         if self.val_loss is not None:
             parts.append(f"held-out loss {loss_text(self.val_loss)}")
         return " · ".join([*parts, f"{speed_text(self.tokens_per_s)} {self.unit}/s"])
@@ -141,6 +144,19 @@ class NoLongerAlone(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class ProxyInTheWay(NodeEvent):
+    """A peer that has been in the run before reaches none of its nodes, and the machine uses an HTTP proxy."""
+
+    NAME = "proxy"
+    LEVEL = "warning"
+
+    problem: str
+
+    def sentence(self) -> str:
+        return f"This peer trains alone: {self.problem}"
+
+
+@dataclass(frozen=True, kw_only=True)
 class IdentityShared(NodeEvent):
     """Another machine publishes records with the key in the file `path`."""
 
@@ -151,8 +167,8 @@ class IdentityShared(NodeEvent):
 
     def sentence(self) -> str:
         return (
-            f"Another machine uses a copy of this peer's key, so the two cannot average. Delete {self.path} on the "
-            "machine that is not the bootstrap node, and start again"
+            f"Another machine uses a copy of this peer's key, so the two cannot average. The key is {self.path}. On "
+            "the machine that is not the bootstrap node, join again with the link and a new --home"
         )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self
 
+from bootstrap.notices import divergence_remedy
 from node.events.data import WaitingForData
 from node.events.event import NodeEvent, loss_clause, peer_name, peers_in_words
 from node.units import loss_text
@@ -114,7 +115,7 @@ class ExchangeEnded(NodeEvent):
         outcomes: dict[ExchangeOutcome, str] = {
             "averaged": f"averaged with {partner} in {self.seconds:.1f} s",
             "clipped": f"averaged with {partner} in {self.seconds:.1f} s; its weights differ a lot and count less",
-            "refused": f"refused the weights of {partner}, because they differ too much from ours or raise the loss",
+            "refused": f"refused the weights of {partner}, because they are old, too far from ours or raise the loss",
             "probation": f"sent our weights to {partner}; its own do not count yet, because it is new",
             "alone": "no partner was free",
             "timeout": f"{partner} did not finish in time; training goes on without this exchange",
@@ -142,6 +143,35 @@ class TrainingDiverged(NodeEvent):
 
     def sentence(self) -> str:
         return f"Training diverged in round {self.round}; continuing from the weights before that round"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunDiverged(NodeEvent):
+    """The held-out loss stays far too high. `loss` is None if it or the weights are not finite."""
+
+    NAME = "run_diverged"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    loss: float | None
+    is_custom: bool
+
+    def sentence(self) -> str:
+        sign = (
+            "the loss is not finite" if self.loss is None else f"the held-out loss has risen to {loss_text(self.loss)}"
+        )
+        return f"Training has diverged: {sign}. {divergence_remedy(is_custom=self.is_custom)}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRecovered(NodeEvent):
+    """The loss has fallen again, or the diverged weights were replaced."""
+
+    NAME = "run_recovered"
+    ENDS = RunDiverged
+
+    def sentence(self) -> str:
+        return "Training has recovered from its divergence"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from node.limits.own_pause import paused_until_s
 from node.limits.quota import MonthlyTraffic, until_next_month_s
 from node.limits.schedule import is_scheduled
 from node.limits.sensors import Sensors
-from node.limits.settings import BYTES_PER_MBIT, read_limits
+from node.limits.settings import BYTES_PER_MBIT, read_limits, repair_limits
 from node.machine.home import Home
 from node.units import size
 from protocol.errors import UserError
@@ -23,7 +23,7 @@ from protocol.transport import Traffic
 
 POLL_S = 1.0
 SLOW_POLLS = 15
-"""The traffic count is saved and the home is measured once in this many polls."""
+"""The traffic count is saved, the limits are copied and the home is measured once in this many polls."""
 WIRE_OVERHEAD = 1.06
 """Bytes on the wire per byte of ours: the headers of TCP and IP, encryption and acknowledgements."""
 RELAY_QUOTA_SHARE = 0.5
@@ -140,6 +140,7 @@ class LimitsMonitor:
             for _ in range(SLOW_POLLS):
                 await asyncio.sleep(POLL_S)
                 self.poll()
+            repair_limits(self.home.limits)
             await self._poll_slowly()
 
     async def _poll_slowly(self) -> None:

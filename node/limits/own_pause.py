@@ -5,15 +5,16 @@ from pathlib import Path
 
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import copy_of, read_state, remove_state, write_state
 
 
 def paused_until_s(path: Path) -> float:
     """The Unix time at which the pause ends: infinite if it lasts until `llm-node resume`, and 0 if there is none."""
     try:
-        return float(path.read_bytes())
+        return float(read_state(path))
     except OSError:
         return 0.0
-    except ValueError:  # such as a file made with `touch`, or on a full disk
+    except ValueError:  # such as an empty file
         return math.inf
 
 
@@ -24,7 +25,11 @@ def pause(path: Path, *, until_s: float = math.inf) -> None:
         UserError: the file cannot be written.
     """
     try:
-        write_atomically(path, [b"%f" % until_s if math.isfinite(until_s) else b""])
+        if math.isfinite(until_s):
+            write_state(path, b"%f" % until_s)
+        else:  # an empty file cannot be damaged, and fits on a full disk
+            write_atomically(path, [])
+            copy_of(path).unlink(missing_ok=True)
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; free some space, or stop the peer") from None
 
@@ -36,6 +41,6 @@ def resume(path: Path) -> None:
         UserError: the file cannot be deleted.
     """
     try:
-        path.unlink(missing_ok=True)
+        remove_state(path)
     except OSError as error:
         raise UserError(f"cannot delete {path}: {error.strerror}; check its permissions") from None

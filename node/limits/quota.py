@@ -6,22 +6,23 @@ from collections import Counter
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from protocol.helpers.atomic_files import write_atomically
+from pydantic import TypeAdapter
+
+from protocol.helpers.state_files import load_state, write_state
+
+_FILE_FORMAT = TypeAdapter(dict[str, int])
 
 
 class MonthlyTraffic:
-    """Bytes sent and received, by month. Other months are kept, so a wrong date for a moment loses no count.
-
-    A missing or damaged file counts as no traffic.
-    """
+    """Bytes sent and received, by month. Other months are kept, so a wrong date for a moment loses no count."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._bytes_by_month: Counter[str] = Counter()
         self._is_saved = True
-        with contextlib.suppress(OSError, ValueError, AttributeError, TypeError, OverflowError):
-            saved = json.loads(path.read_bytes())
-            self._bytes_by_month.update({month: int(num_bytes) for month, num_bytes in saved.items()})
+        with contextlib.suppress(OSError):
+            consequence = "this month's traffic is counted from 0 again"
+            self._bytes_by_month.update(load_state(path, _FILE_FORMAT.validate_json, consequence=consequence) or {})
 
     def used_bytes(self, now: datetime) -> int:
         """The traffic of the month of `now`."""
@@ -37,7 +38,7 @@ class MonthlyTraffic:
         """Write the file. If the disk is full, counting goes on in memory."""
         if not self._is_saved:
             with contextlib.suppress(OSError):
-                write_atomically(self._path, [json.dumps(self._bytes_by_month).encode()])
+                write_state(self._path, json.dumps(self._bytes_by_month).encode())
                 self._is_saved = True
 
 

@@ -1,5 +1,10 @@
-"""limits.toml, the file in a home with the owner's limits. It is optional, and can be edited while the peer runs."""
+"""limits.toml, the file in a home with the owner's limits. It is optional, and can be edited while the peer runs.
 
+So the file counts, and not its copy (protocol/helpers/state_files.py). The copy has the last valid content. It is used only
+if the file looks like the result of a crash: it is empty, has zero bytes, or is the beginning of the copy.
+"""
+
+import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,6 +17,7 @@ from node.limits.schedule import parse_days, parse_hours
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.helpers.safe_text import escaped
+from protocol.helpers.state_files import keep_copy, read_copy, remove_state, report_damage, restore_from_copy, set_aside
 
 BYTES_PER_MBIT = 125_000
 
@@ -101,27 +107,52 @@ def change_limits(path: Path, changes: Mapping[str, Any]) -> Limits:
     limits = _checked(document.unwrap() | given, path, changed=tuple(given))
     if not given:
         return limits
+    repair_limits(path)
     for name, field in Limits.model_fields.items():
         if name not in document:
             document.add(tomlkit.comment(" ".join((field.description or "").split())))
         if name not in document or name in given:
             document[name] = getattr(limits, name)
     try:
-        write_atomically(path, [tomlkit.dumps(document).encode()])
+        write_atomically(path, [content := tomlkit.dumps(document).encode()])
+        with contextlib.suppress(OSError):  # `repair_limits` tries again
+            keep_copy(path, content)
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; free some space there") from None
     return limits
 
 
+def repair_limits(path: Path) -> None:
+    """Restore a damaged file from its copy, or update the copy from a valid file. A disk error changes nothing."""
+    with contextlib.suppress(OSError, UserError):
+        if not path.exists():
+            remove_state(path)  # the owner wants no limits
+        elif (copied := _copy_if_damaged(path, content := path.read_bytes())) is not None:
+            restore_from_copy(path, copied, advice=", so your limits stay; to change them, use `llm-node limits`")
+        elif not content:
+            set_aside(path)
+            report_damage(path, "it has no intact copy, so your limits are lost; set them with `llm-node limits`")
+        else:
+            read_limits(path)
+            keep_copy(path, content)
+
+
+def _copy_if_damaged(path: Path, content: bytes) -> bytes | None:
+    copied = read_copy(path)
+    is_cut_short = copied is not None and copied.startswith(content) and copied[len(content) :].strip()
+    return copied if is_cut_short or b"\0" in content else None
+
+
 def _parse(path: Path) -> tomlkit.TOMLDocument:
     try:
-        return tomlkit.parse(path.read_text(encoding="utf-8"))
+        content = path.read_bytes()
+        return tomlkit.parse((_copy_if_damaged(path, content) or content).decode())
     except FileNotFoundError:
         return tomlkit.document()
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; check its permissions") from None
     except (ValueError, TOMLKitError) as error:
-        raise UserError(escaped(f"{path} is not valid TOML: {error}; correct or delete it")) from None
+        raise UserError(escaped(f"{path} is not valid TOML: {error}; correct it")) from None
 
 
 def _checked(values: dict[str, Any], path: Path, *, changed: tuple[str, ...]) -> Limits:

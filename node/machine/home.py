@@ -2,9 +2,10 @@
 
     <home>/identity.key            the peer's Ed25519 key, 0600 (see `llm-node identity`)
     <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
-    <home>/blobs/                  data of all runs, named by hash: tokenizers, shards, snapshots
-    <home>/runs/<run id>/          manifest.bin, checkpoints/, compiled/, peers.json, events.jsonl, status.db
+    <home>/prepared/               the blobs that `llm-node init` has made; never served from here
+    <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, compiled/, peers.json, events.jsonl, status.db
 
+Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).
 The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node. Sockets are in another private folder with a short path,
 because the path of a Unix socket may not exceed 107 bytes.
 """
@@ -12,14 +13,16 @@ because the path of a Unix socket may not exceed 107 bytes.
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from protocol.errors import ProtocolError, UserError
-from protocol.helpers.atomic_files import write_atomically
+from pydantic import TypeAdapter
+
+from protocol.blobs import BlobStore
+from protocol.errors import UserError
+from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import RunId
 from protocol.invitations import Certificate
 from protocol.manifest import InitialStateSpec, Manifest
@@ -28,6 +31,7 @@ from protocol.wire import decode_message, encode_message
 
 _MAX_RUNTIME_BYTES = 80
 """Leaves room for the name of a socket. On macOS, its whole path may have only 103 bytes."""
+_STRINGS = TypeAdapter(list[str])
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +78,9 @@ class Home:
         return self.root / "identity.key"
 
     @property
-    def blobs(self) -> Path:
-        """The blob store's folder."""
-        return self.root / "blobs"
+    def prepared(self) -> Path:
+        """The folder of the blobs that `init` makes. The run's id is not known until its manifest is published."""
+        return self.root / "prepared"
 
     @property
     def limits(self) -> Path:
@@ -134,8 +138,17 @@ class Home:
         return sorted(found, key=lambda path: (path / "manifest.bin").stat().st_mtime)
 
 
+def blobs_of(folder: Path) -> BlobStore:
+    """The blobs of the run in this folder.
+
+    Runs never share a store. A member can ask for any blob, and an organiser can name any blob in a manifest, so either
+    could get the files of another run.
+    """
+    return BlobStore(folder / "blobs")
+
+
 def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
-    """The file in the organiser's `folder` that has the path of the model with these weights, if it came from a folder."""
+    """The file in the organiser's `folder` that has the absolute path or the Hub name of the model with these weights."""
     return folder / f"{hashlib.sha256(' '.join(state.blobs).encode()).hexdigest()}.path"
 
 
@@ -148,12 +161,9 @@ def keep_manifest(folder: Path, signed: SignedManifest) -> None:
         UserError: the file cannot be written.
     """
     path = folder / "manifest.bin"
-    data = signed.pack()
     try:
-        if path.is_file() and path.read_bytes() == data:
-            os.utime(path)
-            return
-        write_atomically(path, [data])
+        write_state(path, signed.pack())
+        os.utime(path)
     except OSError as error:
         raise _unwritable(folder, error) from None
 
@@ -167,7 +177,7 @@ def kept_manifest(folder: Path) -> SignedManifest:
     path = folder / "manifest.bin"
     remedy = "join the run again with --peer LINK to repair it"
     try:
-        return SignedManifest.unpack(path.read_bytes())
+        return SignedManifest.unpack(read_state(path))
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; {remedy}") from None
     except UserError as error:
@@ -181,8 +191,7 @@ def keep_certificate(folder: Path, certificate: Certificate) -> None:
         UserError: the file cannot be written.
     """
     try:
-        if read_certificate(folder) != certificate:
-            write_atomically(folder / "certificate.bin", [encode_message(certificate)])
+        write_state(folder / "certificate.bin", encode_message(certificate))
     except OSError as error:
         raise _unwritable(folder, error) from None
 
@@ -190,18 +199,21 @@ def keep_certificate(folder: Path, certificate: Certificate) -> None:
 def read_certificate(folder: Path) -> Certificate | None:
     """This node's certificate for a run; None if the file is missing or damaged."""
     try:
-        return decode_message((folder / "certificate.bin").read_bytes(), Certificate)
-    except (OSError, ProtocolError):
+        return load_state(
+            folder / "certificate.bin",
+            lambda data: decode_message(data, Certificate),
+            consequence="this peer needs its link again",
+        )
+    except OSError:
         return None
 
 
 def read_list(path: Path) -> list[str]:
-    """The strings of a JSON list in a file; empty if the file is missing or damaged."""
+    """The addresses in a file; empty if the file is missing or damaged."""
     try:
-        value = json.loads(path.read_text())
-    except (OSError, ValueError):
+        return load_state(path, _STRINGS.validate_json, consequence="these addresses are forgotten") or []
+    except OSError:
         return []
-    return [item for item in value if isinstance(item, str)] if isinstance(value, list) else []
 
 
 def _unwritable(path: Path, error: OSError) -> UserError:

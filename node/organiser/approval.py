@@ -2,8 +2,9 @@
 
 A checkpoint is approved if all its weights are finite, and its loss on the organiser's private text is at most MAX_RISE above
 the best one so far. The stages of a split model are checked together, as one model. Snapshots of public peers are used only
-while no trusted peer trains. A public peer can list old weights under a new round. So a checkpoint from a public peer is
-also replaced by a snapshot of about the same round that has a lower loss.
+while no trusted peer trains, and not as the first checkpoint, which trusted peers would adopt when they start.
+A public peer can list old weights under a new round. So a checkpoint from a public peer is also replaced by a
+snapshot of about the same round that has a lower loss.
 
 A run ends with its best model. If an earlier checkpoint is better than a trusted peer's final weights, it is approved
 again as the final model, and the peers adopt it. For those of a public peer, that happens only if they are refused.
@@ -19,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from model.data.shards import Tokens
-from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen
+from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen, TrustedPeerNeeded
 from node.machine.compute import Compute
 from node.organiser.model_check import whole_model_loss
 from node.state.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
@@ -63,9 +64,19 @@ class Approval:
         folder: the run's folder.
         tokens: the private text, [T].
         budget_bytes: disk space for the kept checkpoints.
+        allows_public_start: whether the first checkpoint may come from a public peer.
     """
 
-    def __init__(self, service: Service, *, folder: Path, compute: Compute, tokens: Tokens, budget_bytes: int) -> None:
+    def __init__(
+        self,
+        service: Service,
+        *,
+        folder: Path,
+        compute: Compute,
+        tokens: Tokens,
+        budget_bytes: int,
+        allows_public_start: bool,
+    ) -> None:
         self._service = service
         self._membership = service.membership
         self._manifest = service.membership.manifest
@@ -73,6 +84,8 @@ class Approval:
         self._compute = compute
         self._tokens = tokens
         self._budget_bytes = budget_bytes
+        self._allows_public_start = allows_public_start
+        self._has_asked_for_trusted = False
         self._control_file = ControlFile(folder, self._manifest)
         self._blobs = SnapshotStore(service.store, folder, name="approved-blobs.json")
         self._pending: dict[int, _Offer] = {}
@@ -92,6 +105,8 @@ class Approval:
             self._num_rollbacks = control.num_rollbacks
             self._pending.clear()
         kept = current(read_approved(self._folder))
+        if kept is None:  # the list may be lost, and then its checkpoints must not count as unused
+            self._blobs.spare_others(offer.ref.root for offer in self._pending.values())
         old = None if kept is None else kept.approved.parts
         for stage in range(self._manifest.pipeline.stages):
             newest = self._pending[stage].ref if stage in self._pending else None if old is None else old[stage]
@@ -154,6 +169,11 @@ class Approval:
         if self._manifest.custom:  # this node could not check those of public peers
             return
         if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in directory.departed.values()):
+            return
+        if control.approved is None and not self._allows_public_start:
+            if not self._has_asked_for_trusted and any(record.snapshots for record in trainers.values()):
+                self._has_asked_for_trusted = True
+                self._service.events.emit(TrustedPeerNeeded())
             return
         rivals = self._rivals(trainers.values())
         offered = [(r, ref) for r in trainers.values() for ref in r.snapshots if is_wanted(ref) or ref in rivals]

@@ -4,13 +4,14 @@ They change files in the home. The bootstrap node reads the control record from 
 """
 
 import contextlib
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bootstrap.store import SeenRecord, StatusStore
-from node.machine.home import Home, read_list
+from node.machine.home import Home, kept_manifest, read_list
 from node.organiser.invitation_book import InvitationBook, opened_book
 from node.state.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
 from node.swarm.control_file import ControlFile
@@ -22,6 +23,8 @@ from protocol.ledger import earliest_end
 from protocol.link import MAX_ADDRESSES, Link
 from protocol.manifest import Manifest
 from protocol.records import MAX_ROUND
+
+logger = logging.getLogger(__name__)
 
 ADDRESSES_FILE = "addresses.json"
 """The addresses for new links. The bootstrap node keeps them up to date."""
@@ -66,8 +69,17 @@ class Controls:
     @contextlib.contextmanager
     def book(self) -> Iterator[InvitationBook]:
         """The home's invitations; see `opened_book`."""
-        with opened_book(self._home.organiser_folder()) as book:
+        with opened_book(self._home.organiser_folder(), published_revocations=self._published_revocations) as book:
             yield book
+
+    def _published_revocations(self) -> list[str]:
+        """The revoked keys in the control records of all runs that this home leads."""
+        keys: list[str] = []
+        for folder in self._home.runs():
+            with contextlib.suppress(UserError):  # a run of an older version
+                control = ControlFile(folder, kept_manifest(folder).manifest).read()
+                keys += control.revoked if control.leader == self._identity.peer_id else []
+        return list(dict.fromkeys(keys))
 
     def publish(self) -> Ticket:
         """Bring the control record up to date when the bootstrap node starts; returns the ticket that the node prints."""
@@ -82,12 +94,22 @@ class Controls:
             default = default or self._issue(book, kind="trusted", name=DEFAULT_NAME)
             changed = control.model_copy(update={"revoked": self._revoked(book, control)})
             if control.started_at_s is None:
-                changed = changed.model_copy(update={"started_at_s": self._unix_time(), "is_paused": True})
+                changed = changed.model_copy(update=self._beginning())
             if self.manifest.is_open and control.open_ticket is None:
                 changed = changed.model_copy(update={"open_ticket": self._issue(book, kind="public", name=OPEN_NAME)})
             if changed != control:
                 self.file.sign(changed, self._identity)
             return default
+
+    def _beginning(self) -> dict[str, object]:
+        """The fields of the first control record. If there are checkpoints, the record was lost, and the run goes on."""
+        newest = current(read_approved(self.folder))
+        trained_s = 0.0 if newest is None else newest.approved.round * self.manifest.sync.round_s
+        return {
+            "approved": newest and newest.approved,
+            "started_at_s": self._unix_time() - trained_s,
+            "is_paused": True,
+        }
 
     def link(self, ticket: Ticket) -> str:
         """The link for a ticket.
@@ -113,8 +135,12 @@ class Controls:
         """The newest record of each peer that the bootstrap node has seen, the latest first."""
         if not (self.folder / "status.db").exists():
             return []
-        with StatusStore(self.folder / "status.db") as history:
-            return sorted(history.latest.values(), key=lambda seen: -seen.seen_at_s)
+        try:
+            with StatusStore(self.folder / "status.db") as history:
+                return sorted(history.latest.values(), key=lambda seen: -seen.seen_at_s)
+        except UserError as error:  # the organiser must still be able to revoke
+            logger.warning("%s", error)
+            return []
 
     def revoke(self, wanted: str) -> Ticket | str:
         """Revoke an invitation or exclude a peer; returns the invitation's ticket or the peer's id.

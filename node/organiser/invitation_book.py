@@ -6,16 +6,17 @@ each run's control record gets its revocations.
 
 import contextlib
 import fcntl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from protocol.errors import UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
 from protocol.invitations import Ticket
 
 _FILE = "invitations.json"
+_IF_LOST = "earlier links are no longer listed, but stay valid; the revocations were taken from the runs in this home"
 
 
 class InvitationBook(BaseModel):
@@ -37,29 +38,24 @@ class InvitationBook(BaseModel):
 
 
 @contextlib.contextmanager
-def opened_book(folder: Path) -> Iterator[InvitationBook]:
+def opened_book(folder: Path, *, published_revocations: Callable[[], list[str]]) -> Iterator[InvitationBook]:
     """The book in the organiser's folder. Other processes wait meanwhile, and changes are saved when the block ends.
 
+    Args:
+        published_revocations: gives the revoked keys for a new book, because an earlier one may have been lost.
+
     Raises:
-        UserError: the file is damaged, or cannot be read or written.
+        UserError: the file cannot be read or written.
     """
     path = folder / _FILE
     try:
         with path.with_suffix(".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            book = _read(path)
+            book = load_state(path, InvitationBook.model_validate_json, consequence=_IF_LOST)
+            book = book or InvitationBook(revoked=published_revocations())
             before = book.model_copy(deep=True)
             yield book
             if book != before:
-                write_atomically(path, [book.model_dump_json(indent=1).encode()])
+                write_state(path, book.model_dump_json(indent=1).encode())
     except OSError as error:
         raise UserError(f"cannot use {path}: {error.strerror}; check free space and permissions") from None
-
-
-def _read(path: Path) -> InvitationBook:
-    try:
-        return InvitationBook.model_validate_json(path.read_bytes())
-    except FileNotFoundError:
-        return InvitationBook()
-    except ValueError:
-        raise UserError(f"{path} is damaged; restore it from a backup, or move it away (links stay valid)") from None

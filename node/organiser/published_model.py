@@ -8,7 +8,7 @@ from model.formats.published_files import PublishedFiles
 from node.machine.home import base_path_file
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import write_state
 from protocol.manifest import InitialStateSpec, PublishedSpec
 
 
@@ -21,7 +21,7 @@ def with_description(
         model: what the organiser gave as `--model`.
         folder: has the model's files.
         context_tokens: the run's context, which may be longer than the model's was.
-        private: if the model is a folder, its path is noted here. The manifest is public, so it does not get the path.
+        private: the model's path or name is noted here. The manifest is public, so it does not get the path.
 
     Raises:
         UserError: the model's files cannot be used, or the path cannot be noted.
@@ -34,9 +34,9 @@ def with_description(
         blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
     )
     state = state.model_copy(update={"published": published})
-    if is_local and private is not None:
+    if private is not None:
         try:
-            write_atomically(base_path_file(private, state), [os.fsencode(folder.resolve())])
+            write_state(base_path_file(private, state), os.fsencode(folder.resolve() if is_local else model))
         except OSError as error:
             raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
     return state

@@ -21,7 +21,7 @@ from model.data.token_file import Piece, TokenFile, temporary_token_file
 from node.units import size
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import write_state
 from protocol.manifest import DataSpec, Manifest, SourceSpec
 
 SHARD_TOKENS = 1 << 19
@@ -226,7 +226,7 @@ def _store_heldout(draft: Manifest, held: Sequence[_Heldout], store: BlobStore, 
     secret = b"".join(each.private for each in held)
     if private is not None and _has_sequence(draft, secret):
         try:
-            write_atomically(private_text_file(private, blob), [secret])
+            write_state(private_text_file(private, blob), secret)
         except OSError as error:
             raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
     return blob

@@ -18,7 +18,7 @@ from node.organiser.sample_texts import write_samples
 from node.swarm.status_service import StatusService
 from protocol.control import Approved
 from protocol.errors import LlmNodeError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId
 
 logger = logging.getLogger(__name__)
@@ -40,8 +40,8 @@ class Sampler:
         self._compute = compute
         self._path = folder / "samples.json"
         self._sets: list[SampleSet] = []
-        with contextlib.suppress(OSError, ValueError):  # without the file, only the earlier samples are lost
-            self._sets = _FILE_FORMAT.validate_json(self._path.read_bytes())
+        with contextlib.suppress(OSError):
+            self._sets = load_state(self._path, _FILE_FORMAT.validate_json, consequence="older samples are lost") or []
         self._tried = self._sets[-1].checkpoint if self._sets else ""
         service.show(samples=_FILE_FORMAT.dump_python(self._sets, mode="json"))
 
@@ -76,7 +76,7 @@ class Sampler:
         self._sets = sets
         self._service.show(samples=_FILE_FORMAT.dump_python(sets, mode="json"))
         with contextlib.suppress(OSError):  # the node already warns of a full disk
-            write_atomically(self._path, [_FILE_FORMAT.dump_json(sets)], is_cache=True)
+            write_state(self._path, _FILE_FORMAT.dump_json(sets), is_cache=True)
 
 
 def thinned_samples(sets: list[SampleSet]) -> list[SampleSet]:

@@ -12,16 +12,20 @@ import logging
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
+from bootstrap.document import InvitationStatus
+from bootstrap.notices import divergence_notice, harm_notice
 from model.data.shards import Tokens, decode_tokens
-from node.events.control import KeyNeedsBackup
+from node.events.control import KeyNeedsBackup, NoticeRaised
 from node.events.log import EventLog
 from node.events.network import NoPublicAddress, RunPublished, SwarmChanged
 from node.machine.compute import Compute, ThreadCompute
-from node.machine.home import Home, keep_manifest, kept_manifest, read_certificate, read_list
+from node.machine.home import Home, blobs_of, keep_manifest, kept_manifest, read_certificate, read_list
 from node.organiser.approval import DEFAULT_BUDGET_BYTES, Approval
+from node.organiser.blob_repair import BlobRepair
 from node.organiser.controls import ADDRESSES_FILE, Controls
 from node.organiser.join_offer import JoinOfferer
 from node.organiser.new_run import with_initial_state
@@ -30,18 +34,20 @@ from node.organiser.sampler import Sampler
 from node.organiser.timekeeper import Timekeeper
 from node.pipeline.planning.plan_book import PlanBook
 from node.script.custom_weights import fetch_custom_weights
+from node.state.disk_check import repair_small_files
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources
 from node.swarm.status_service import StatusService
 from node.training.initial_model import fetch_initial_files, model_shapes
-from protocol.blobs import BlobStore
+from node.training.shard_supply import listed_shards
+from protocol.blobs import BlobDamagedError, BlobStore
 from protocol.checkup import Checkups
 from protocol.control import Control
 from protocol.directory import validate_entry
 from protocol.errors import UserError
 from protocol.gate import Gate
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, Identity, PeerId, hold_identity
 from protocol.libp2p.addresses import is_loopback, is_public, is_relayed, one_per_ip_version
 from protocol.libp2p.process import DaemonConfig
@@ -69,12 +75,14 @@ class ServeOptions:
         name: shown on the status page.
         budget_bytes: disk space for approved checkpoints.
         tensorboard: the folder for the run's curves, or None.
+        allows_public_start: whether the first checkpoint may come from a public peer.
     """
 
     http: tuple[str, int] | None = None
     name: str = ""
     budget_bytes: int = DEFAULT_BUDGET_BYTES
     tensorboard: Path | None = None
+    allows_public_start: bool = False
 
 
 async def serve_run(
@@ -90,18 +98,20 @@ async def serve_run(
     """
     with hold_identity(home.identity):
         identity = Identity.load_or_create(home.identity)
-        store = BlobStore(home.blobs)
-        store.remove_leftovers()
+        repair_small_files(home)
         if isinstance(source, Path):
             manifest = read_manifest(source)
-            _check_complete(manifest, store)
+            _check_model(manifest)
             signed = SignedManifest.sign(manifest, identity)
+            _take_prepared_blobs(home, manifest)
             _warn_of_new_weights(home, manifest)
         else:
             signed = source
             Controls(home, signed.manifest, identity).take_over()
         folder = home.run(signed.manifest.run_id)
         keep_manifest(folder, signed)
+        store = blobs_of(folder)
+        store.remove_leftovers()
         events.write_to(folder / "events.jsonl")
         transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
         Gate(transport)  # refuses all peers until the service has its own gate
@@ -152,6 +162,10 @@ async def serve(
                 is_first = not book.tickets
             ticket = controls.publish()
             service.control_gossip.read_file()
+            repair = BlobRepair(service, controls.folder)
+            await repair.start()
+            service.on_heartbeat(repair.replace_checkpoints)
+            service.on_heartbeat(repair.check_others)
             # A successor may have only the files of one stage.
             await (
                 fetch_custom_weights(manifest, service)
@@ -188,7 +202,12 @@ def _start_watchers(
     manifest = controls.manifest
     tokens = _private_tokens(home, manifest, service.store)
     approval = Approval(
-        service, folder=controls.folder, compute=compute, tokens=tokens, budget_bytes=options.budget_bytes
+        service,
+        folder=controls.folder,
+        compute=compute,
+        tokens=tokens,
+        budget_bytes=options.budget_bytes,
+        allows_public_start=options.allows_public_start,
     )
     service.on_heartbeat(Timekeeper(service, controls.file).poll)
     service.on_heartbeat(approval.poll)
@@ -216,11 +235,17 @@ def _private_tokens(home: Home, manifest: Manifest, store: BlobStore) -> Tokens:
     """The text on which checkpoints are checked; empty for a custom model."""
     if manifest.custom:
         return np.zeros(0, dtype=np.uint16)
-    try:
-        text = private_text_file(home.organiser_folder(), manifest.data.heldout).read_bytes()
-    except OSError:  # this home has not run `init`, or there was too little text
-        text = store.read(BlobId(manifest.data.heldout))
-    return decode_tokens(text, manifest.model.vocab_size)
+
+    def decode(text: bytes) -> Tokens:
+        if not text:
+            raise ValueError("no tokens")
+        return decode_tokens(text, manifest.model.vocab_size)
+
+    path = private_text_file(home.organiser_folder(), manifest.data.heldout)
+    with contextlib.suppress(OSError):
+        if (tokens := load_state(path, decode, consequence="checkpoints are checked on public text")) is not None:
+            return tokens
+    return decode(store.read(BlobId(manifest.data.heldout)))  # this home has not run `init`, or had too little text
 
 
 def _announce_approved(announcement: Announcement, control: Control, manifest: Manifest) -> None:
@@ -246,21 +271,24 @@ async def _store_link_addresses(service: StatusService, controls: Controls) -> N
     path = controls.folder / ADDRESSES_FILE
     if addresses[:MAX_ADDRESSES] != read_list(path):
         with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones
-            write_atomically(path, [json.dumps(addresses[:MAX_ADDRESSES]).encode()], is_cache=True)
+            write_state(path, json.dumps(addresses[:MAX_ADDRESSES]).encode(), is_cache=True)
 
 
 class _SwarmWatch:
-    """Emits `SwarmChanged` whenever the number of peers or the round changes."""
+    """Emits `SwarmChanged` whenever the number of peers or the round changes, and `NoticeRaised` for new problems."""
 
     def __init__(self, service: StatusService) -> None:
         self._service = service
         self._last: tuple[int, ...] = ()
+        self._has_diverged = False
+        self._harmful: set[str] = set()
+        """Each invitation is named only once, because its shares may stay near the limit."""
 
     async def poll(self) -> None:
         """Compare the current status with the last one."""
         status = self._service.status()
         swarm = status["swarm"]
-        state = (swarm["peers"], swarm["training"], swarm["round"])
+        state = (swarm["peers"], swarm["training"], swarm["round"], swarm["has_diverged"])
         if state != self._last:
             self._last = state
             self._service.events.emit(
@@ -271,8 +299,20 @@ class _SwarmWatch:
                     val_loss=swarm["val_loss"],
                     tokens_per_s=swarm["tokens_per_s"],
                     unit=status["run"]["unit"],
+                    has_diverged=swarm["has_diverged"],
                 )
             )
+        self._warn(status)
+
+    def _warn(self, status: dict[str, Any]) -> None:
+        events = self._service.events
+        if status["swarm"]["has_diverged"] and not self._has_diverged:
+            events.emit(NoticeRaised(text=divergence_notice(is_custom=status["run"]["is_custom"])))
+        self._has_diverged = status["swarm"]["has_diverged"]
+        for invitation in status["invitations"]:
+            if invitation["is_harmful"] and invitation["key"] not in self._harmful:
+                self._harmful.add(invitation["key"])
+                events.emit(NoticeRaised(text=harm_notice(InvitationStatus(**invitation))))
 
 
 def read_manifest(path: Path) -> Manifest:
@@ -308,13 +348,28 @@ def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
             )
 
 
-def _check_complete(manifest: Manifest, store: BlobStore) -> None:
-    missing = [blob for blob in manifest.blobs if not store.has(BlobId(blob))]
-    if missing:
-        raise UserError(
-            f"blob {missing[0][:12]}… of this run is not in {store.root}; use the same --home as for "
-            "`llm-node init`, or copy its blobs folder here"
-        )
+def _take_prepared_blobs(home: Home, manifest: Manifest) -> None:
+    """Add the blobs that `init` has made for this home's own manifest to the store of its run."""
+    prepared = BlobStore(home.prepared)
+    store = blobs_of(home.run(manifest.run_id))
+
+    def take(blob: BlobId) -> None:
+        with contextlib.suppress(BlobDamagedError):  # see blob_repair.py
+            store.take_from(prepared, blob)
+
+    for blob in map(BlobId, manifest.blobs):
+        take(blob)
+        if not store.files({blob}):
+            raise UserError(
+                f"blob {blob[:12]}… of this run is not in {prepared.root}; use the same --home as for "
+                "`llm-node init`, or copy its folder `prepared` here"
+            )
+    if not manifest.custom and manifest.data.index is not None:
+        for shard in listed_shards(store, BlobId(manifest.data.index)):
+            take(BlobId(shard))
+
+
+def _check_model(manifest: Manifest) -> None:
     if manifest.transformers:
         model_shapes(manifest, None)  # this checks the manifest, and takes seconds only once
     if manifest.initial_state.sha256 is not None and manifest.model.num_parameters <= CHECKED_PARAMETERS:

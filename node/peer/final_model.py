@@ -1,7 +1,7 @@
 """The end of a run: all peers and the organiser's node agree on the best model.
 
-1. The replicas average without training until they are close to each other. Each then keeps these weights or its EMA,
-   whichever has the lower held-out loss.
+1. The replicas average without training until they are close to each other, trusted ones only with trusted ones. Each
+   then keeps these weights or its EMA, whichever has the lower held-out loss.
 2. The trusted peer that reports the lowest loss publishes its weights. If it does not, the next one does.
 3. All others check and adopt these weights. If there are several, the approved ones win, then those that most trusted
    invitations list.
@@ -19,8 +19,9 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 
-from averaging.averager import ExchangeLimits
+from averaging.lane import ExchangeLimits
 from node.events.rounds import ExchangeEnded, FinalAveragingStarted, HandingOver
+from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.partners import Partners
 from node.state.offers import MIN_FINAL_S, final_patience_s
 from node.state.sharing import drawn_order
@@ -79,7 +80,7 @@ class FinalModel:
         last_round_ends_s = asyncio.get_running_loop().time() + session.clock.left_s(self._round - 1)
         patience_s = final_patience_s(session.manifest)
         await session.compute.run(self._state.end_training)
-        if partners and (trainers := self._view.trainers):
+        if partners and (trainers := self._of_own_kind()):
             session.events.emit(FinalAveragingStarted(peers=len(trainers)))
             await self._average_without_training(until_s=last_round_ends_s + patience_s)
         self._partners.averager.close()
@@ -97,6 +98,8 @@ class FinalModel:
         session, stage = self._session, self._session.announcement.stage
         if stage is None and not (session.manifest.sync.partners and session.leader_record):
             return False  # there is no common model, or no node that wants it
+        if stage is None and session.progress.has_diverged and self._offers.approved is None:
+            return False  # that node will refuse these weights, and has no earlier ones
         limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.leader_record else 0.0)
         session.events.emit(HandingOver(seconds=round(limit_s, 1)))
         with contextlib.suppress(TimeoutError):
@@ -126,7 +129,15 @@ class FinalModel:
     def _count_loss(self, loss: float | None) -> None:
         self.loss = loss
         if loss is not None:
-            self._session.progress.count_validation(loss, self._round)
+            session, losses = self._session, self._state.losses
+            session.progress.count_validation(loss, self._round)
+            losses.count_final_loss(loss, train_loss=session.progress.train_loss, manifest=session.manifest)
+            report_divergence(session, losses)
+
+    def _of_own_kind(self) -> dict[PeerId, PeerRecord]:
+        """The trainers for step 1. Without training, nothing shows whether the update of a public peer is useful."""
+        is_trusted = self._session.member.is_trusted
+        return {peer: record for peer, record in self._view.trainers.items() if record.is_trusted == is_trusted}
 
     async def _average_without_training(self, *, until_s: float) -> None:
         """Each peer counts by its speed, as in the rounds before. Otherwise slow peers would dilute the last training."""
@@ -134,7 +145,7 @@ class FinalModel:
         loop = asyncio.get_running_loop()
         # Averaging in pairs needs at least log2(number of peers) exchanges until every peer's weights have reached all
         # others.
-        num_exchanges = len(replica.slices) * (2 + math.ceil(math.log2(1 + len(self._view.trainers))))
+        num_exchanges = len(replica.slices) * (2 + math.ceil(math.log2(1 + len(self._of_own_kind()))))
         tokens = math.ceil(session.progress.tokens_per_s * session.manifest.period_s)
         round_s = session.manifest.sync.round_s
         for round in range(self._round, self._round + num_exchanges):
@@ -145,7 +156,7 @@ class FinalModel:
             )
             deadline_s = min(loop.time() + max(session.manifest.exchange_rounds * round_s, MIN_FINAL_S), until_s)
             limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=round_s)
-            results = await self._partners.exchange(update, self._view.trainers, limits=limits, by_speed=False)
+            results = await self._partners.exchange(update, self._of_own_kind(), limits=limits, is_final=True)
             for note in await self._partners.average(update, results, round=self._round):
                 session.events.emit(ExchangeEnded.of(note, session.service.directory.all_records))
 
@@ -249,6 +260,8 @@ class FinalModel:
             )
             return False
         await self._snapshots.adopt(found, round=ref.round)
+        if any(not record.has_diverged for record in vouchers):  # the run is fine, even if this peer was not
+            self._state.losses = LossHistory()
         self._count_loss(found.loss)
         await self._session.service.beat()
         return True

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from node.events.control import NewRunNotJoined
 from node.events.log import EventLog
+from node.events.network import ProxyInTheWay
 from node.machine.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.peer.certificates import choose_certificate
 from node.peer.options import PeerOptions
@@ -22,6 +23,7 @@ from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserErr
 from protocol.identity import PeerId
 from protocol.invitations import Certificate
 from protocol.libp2p.addresses import split_address
+from protocol.libp2p.proxy import proxy_problem
 from protocol.link import Link
 from protocol.manifest_transfer import fetch_manifest
 from protocol.membership import Membership
@@ -63,6 +65,12 @@ class Wanted:
         cached = [] if folder is None else [*read_list(folder / "peers.json"), *read_list(folder / "via.json")]
         return tuple(dict.fromkeys([*self.given, *filter(_is_address, cached)]))
 
+    @property
+    def cached_addresses(self) -> tuple[str, ...]:
+        """Those of `addresses` that the owner has never given."""
+        earlier = [] if self.folder is None else read_list(self.folder / "via.json")
+        return tuple(address for address in self.addresses if address not in (*self.given, *earlier))
+
     def certificates(self, peer: PeerId) -> list[Certificate]:
         """The certificate from the link, then the stored one."""
         from_link = None if self.link is None else self.link.ticket.certify(peer)
@@ -98,7 +106,7 @@ async def enter_run(
     Raises:
         UserError: no node of the run answers, or this peer is not invited.
     """
-    signed, source = await find_manifest(transport, wanted)
+    signed, source = await find_manifest(transport, wanted, events=events)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(ORGANISER_S):
             if (newer := await newer_run(transport, signed.manifest)) is not None:
@@ -122,15 +130,19 @@ async def enter_run(
     return signed, certificate
 
 
-async def find_manifest(transport: Transport, wanted: Wanted) -> tuple[SignedManifest, PeerId | None]:
+async def find_manifest(
+    transport: Transport, wanted: Wanted, *, events: EventLog
+) -> tuple[SignedManifest, PeerId | None]:
     """The manifest of the wanted run, and the node that has sent it; None if it is the stored one."""
     failures: list[str] = []
     wrong_clock: UserError | None = None
+    has_connected = False
     # Without a certificate, a volunteer behind a router cannot be reached. The relay in its address has the manifest too.
     relays = [address.partition("/p2p-circuit/")[0] for address in wanted.given]
     for address in dict.fromkeys([*wanted.addresses, *relays]):
         try:
             peer = await transport.connect(address)
+            has_connected = True
             signed = await fetch_manifest(transport, peer)
         except UserError as error:
             wrong_clock = error  # the clock of that node may be the wrong one, so try the next
@@ -152,19 +164,26 @@ async def find_manifest(transport: Transport, wanted: Wanted) -> tuple[SignedMan
             failures += [f"{address} (it is in another run)"] * (address in wanted.given)
     if wrong_clock is not None:
         raise wrong_clock
+    proxy = "" if has_connected else proxy_problem(wanted.addresses)
     if wanted.folder is not None:  # continue alone until others come back
+        if proxy:
+            events.emit(ProxyInTheWay(problem=proxy))
         return kept_manifest(wanted.folder), None
+    raise UserError(proxy or _not_found(wanted, failures))
+
+
+def _not_found(wanted: Wanted, failures: list[str]) -> str:
     if wanted.link is not None:
-        raise UserError(
+        return (
             f"no node of the run answers at {', '.join(failures)}; try later, or add a running peer's address "
             "with another --peer"
         )
     if wanted.given:
-        raise UserError(
+        return (
             f"no peer answers at {', '.join(failures)}; check the address, and whether that node is running and its "
             "port is open"
         )
-    raise UserError(f"{wanted.home.root} holds no run to continue; name one with --peer LINK")
+    return f"{wanted.home.root} holds no run to continue; name one with --peer LINK"
 
 
 def _is_address(text: str) -> bool:

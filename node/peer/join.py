@@ -14,7 +14,7 @@ from node.events.log import EventLog
 from node.events.network import Connecting, Listening
 from node.limits.monitor import LimitsMonitor
 from node.machine.compute import ThreadCompute
-from node.machine.home import Home, keep_manifest, read_list
+from node.machine.home import Home, blobs_of, keep_manifest, read_list
 from node.peer.choose_devices import choose_devices
 from node.peer.find_run import Wanted, enter_run
 from node.peer.old_runs import remove_old_runs
@@ -22,13 +22,13 @@ from node.peer.options import PeerOptions
 from node.peer.pausing import wait_for_quota
 from node.peer.peer import Peer
 from node.peer.summary import Summary
+from node.state.disk_check import check_blobs, check_large_files, repair_small_files
 from node.swarm.service import Resources
 from node.training.initial_model import model_shapes
 from node.training.privacy import check_noise
-from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
 from protocol.gate import Gate
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import write_state
 from protocol.identity import Identity, hold_identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
@@ -59,10 +59,11 @@ async def join(
     """
     with hold_identity(home.identity):
         identity = Identity.load_or_create(home.identity)
+        repair_small_files(home)
         await wait_for_quota(monitor, events)
         given = tuple(config.initial_peers)
         wanted = Wanted(home, given, link, peer_options)
-        config = replace(config, initial_peers=wanted.addresses)
+        config = replace(config, initial_peers=wanted.addresses, cached_peers=wanted.cached_addresses)
         transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
         monitor.watch(transport.traffic)
         events.emit(Connecting())
@@ -80,9 +81,10 @@ async def join(
             if signed.manifest.transformers and not peer_options.script:
                 await asyncio.to_thread(model_shapes, signed.manifest, None)  # the first call takes seconds
             options = peer_options if peer_options.script else choose_devices(signed.manifest, peer_options)
-            store = BlobStore(home.blobs)
+            store = blobs_of(folder)
             store.remove_leftovers()
             remove_old_runs(home, current=signed.manifest.run_id, own=identity.peer_id, events=events)
+            await check_blobs(store, signed.manifest.blobs)  # so that damaged ones are downloaded like missing ones
             resources = Resources(
                 identity=identity,
                 certificate=certificate,
@@ -96,7 +98,11 @@ async def join(
                 options = replace(options, age_s=age_s)
                 peer = Peer(signed, resources, compute=compute, options=options, monitor=monitor)
                 await on_start(peer)
-                return await peer.run()
+                checking = asyncio.create_task(check_large_files(store, folder, checked=signed.manifest.blobs))
+                try:
+                    return await peer.run()
+                finally:
+                    checking.cancel()
 
 
 def _remember_run(home: Home, signed: SignedManifest, via: tuple[str, ...]) -> Path:
@@ -105,5 +111,5 @@ def _remember_run(home: Home, signed: SignedManifest, via: tuple[str, ...]) -> P
     known = read_list(folder / "via.json")
     if not set(via) <= set(known):
         with contextlib.suppress(OSError):  # without this file, joining again needs --peer
-            write_atomically(folder / "via.json", [json.dumps([*dict.fromkeys([*via, *known])][:32]).encode()])
+            write_state(folder / "via.json", json.dumps([*dict.fromkeys([*via, *known])][:32]).encode())
     return folder

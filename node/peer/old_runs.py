@@ -6,7 +6,7 @@ import logging
 from node.events.disk import OldRunRemoved
 from node.events.log import EventLog
 from node.machine.home import Home
-from node.peer.stored_runs import StoredRun, StoredRuns
+from node.peer.stored_runs import StoredRun, stored_runs
 from protocol.errors import UserError
 from protocol.identity import Identity, PeerId, RunId, hold_identity
 
@@ -20,18 +20,15 @@ def remove_old_runs(home: Home, *, current: RunId, own: PeerId, events: EventLog
     """Delete all runs except the current one and the two others that were used last. Errors are only logged.
 
     Runs that `own` organises or leads are never deleted. Neither is a link, which shows that the user has moved the
-    folder to keep it. In an organiser's home all blobs stay.
+    folder to keep it.
 
     Call this while holding the home's identity, and after `keep_manifest` for the current run.
     """
     try:
         old = [folder for folder in home.runs() if folder.name != current][:-NUM_OTHER_RUNS]
-        if not old:
-            return
-        stored = StoredRuns(home)
-        for run in list(stored.runs):
+        for run in stored_runs(home):
             if run.folder in old and not run.is_led_by(own) and not run.folder.is_symlink():
-                freed_bytes = stored.remove(run, keeps_blobs=stored.keeps_inputs)
+                freed_bytes = run.remove()
                 events.emit(OldRunRemoved(run=run.folder.name, name=run.name, freed_bytes=freed_bytes))
     except (OSError, UserError) as error:
         logger.warning("could not remove old runs from %s: %s", home.root, error)
@@ -54,15 +51,15 @@ def remove_run(home: Home, wanted: str, *, force: bool) -> OldRunRemoved:
             is_running = False
         except UserError:
             is_running = True
-        stored = StoredRuns(home)
-        run = _find(stored.runs, wanted)
-        if is_running and run is stored.runs[-1]:
+        runs = stored_runs(home)
+        run = _find(runs, wanted)
+        if is_running and run is runs[-1]:
             raise UserError(f"a node is using the run {run.folder.name[:12]}; stop it first")
         if run.folder.is_symlink():
             raise UserError(f"{run.folder} is a link to another folder; move that folder back first")
         if not force:
-            _check_nothing_is_lost(stored, run, own_id(home))
-        return OldRunRemoved(run=run.folder.name, name=run.name, freed_bytes=stored.remove(run))
+            _check_nothing_is_lost(run, own_id(home))
+        return OldRunRemoved(run=run.folder.name, name=run.name, freed_bytes=run.remove())
 
 
 def own_id(home: Home) -> PeerId | None:
@@ -78,9 +75,9 @@ def _find(runs: list[StoredRun], wanted: str) -> StoredRun:
     return fitting[0]
 
 
-def _check_nothing_is_lost(stored: StoredRuns, run: StoredRun, own: PeerId | None) -> None:
+def _check_nothing_is_lost(run: StoredRun, own: PeerId | None) -> None:
     short = run.folder.name[:12]
-    if stored.has_model(run):
+    if run.has_model():
         raise UserError(
             f"the run {short} has a trained model, perhaps its only copy; save it with "
             f"`llm-node export FOLDER --run {short}` if you want it, then add --force"

@@ -15,6 +15,7 @@ import asyncio
 import functools
 import logging
 
+from bootstrap.notices import divergence_remedy
 from node.events.control import EndAnnounced, LengthReached, NewRunNotJoined, RollingBack
 from node.events.pipeline import StageTaken
 from node.events.rounds import NewRunFound
@@ -113,7 +114,7 @@ class Peer:
         """Take part in the run until it ends or this peer is stopped.
 
         Raises:
-            UserError: the owner must fix something, such as the data folder, a damaged checkpoint or the manifest.
+            UserError: the owner must fix something, such as the data folder or the manifest.
             TransportError: no other peer provides the data or weights that are needed to start.
         """
         self.progress.began_s = asyncio.get_running_loop().time() - self._options.age_s
@@ -212,6 +213,7 @@ class Peer:
             agreed=None if self._stint is None else self._stint.agreed,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
+            divergence=divergence_remedy(is_custom=bool(self.manifest.custom)) if progress.has_diverged else "",
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,
             has_missed_end=self._pausing.has_missed_end,

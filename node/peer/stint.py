@@ -13,6 +13,7 @@ from node.peer.final_model import FinalModel
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.workload import Workload
 from node.pipeline.assignment import Assignment
+from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.rounds.training_state import TrainingState
@@ -72,6 +73,7 @@ class Stint:
             session.announcement.num_rollbacks = num_rollbacks
             session.announcement.run_started_at_s = None
             session.progress.forget_losses()
+            report_divergence(session, LossHistory())
         learner = await workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
         learner.state.tokens = session.progress.tokens  # counted over all stints

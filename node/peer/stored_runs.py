@@ -1,112 +1,78 @@
-"""The runs in a home: which files belong to each, and how they are deleted.
+"""The runs in a home: what each holds, and how it is deleted.
 
-All runs share one blob store. A blob is deleted only if a deleted run names it and no remaining run does. So blobs of
-unknown origin stay. Manifests are read as plain JSON, because old runs may have a format that this version refuses.
+All files of a run are in its folder. Manifests are read as plain JSON, because old runs may have a format that this
+version refuses.
 """
 
 import contextlib
 import json
+import os
 import re
 import shutil
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.machine.home import Home
-from node.training.shard_supply import listed_shards
-from protocol.blobs import BlobStore, parse_blob_id
-from protocol.identity import SIGNATURE_BYTES, BlobId, PeerId
+from node.machine.home import Home, blobs_of
+from protocol.helpers.state_files import read_state
+from protocol.identity import SIGNATURE_BYTES, PeerId
 
 _HASH = re.compile(rb'"([0-9a-f]{64})"')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredRun:
-    """A run in this home. If its manifest is damaged, `organiser` is None and `inputs` is empty."""
+    """A run in this home. If its manifest is damaged, `organiser` is None.
+
+    The methods raise OSError or UserError if the disk fails.
+    """
 
     folder: Path
-    snapshots: frozenset[str]
-    """The blobs with weights that were trained in the run."""
-    inputs: frozenset[str] = frozenset()
-    """The blobs of its data, tokenizer and initial weights."""
     name: str = ""
     organiser: str | None = None
-    index: BlobId | None = None
-
-    @property
-    def blobs(self) -> frozenset[str]:
-        """All blobs that the run names."""
-        return self.snapshots | self.inputs
 
     def is_led_by(self, own: PeerId | None) -> bool:
         """Whether `own` organises or leads this run. A run with a damaged manifest may be its own."""
         return self.organiser in (own, None) or (self.folder / "approved.json").exists()
 
+    def size_bytes(self) -> int:
+        """The size of all its files."""
+        return sum(status.st_size for status in self._files())
 
-class StoredRuns:
-    """All runs of a home. The methods raise OSError or UserError if the disk fails."""
+    def freed_bytes(self) -> int:
+        """The space that `remove` would free. An organiser's data stays, because it has a second name in `prepared`."""
+        return sum(status.st_size for status in self._files() if status.st_nlink == 1)
 
-    def __init__(self, home: Home) -> None:
-        self._store = BlobStore(home.blobs)
-        self.runs = [_read_run(folder, self._store) for folder in home.runs()]
-        """The most recently used run is last."""
-        self.keeps_inputs = (home.root / "organiser").exists()
-        """In an organiser's home, the inputs may be the only copy. A run that is not published yet may also need them,
-        and its blobs are listed nowhere."""
-
-    def size_bytes(self, run: StoredRun) -> int:
-        """The size of a run, including the blobs that it shares with others."""
-        return self._size_bytes(run, run.blobs)
-
-    def freed_bytes(self, run: StoredRun) -> int:
-        """The space that `remove` would free."""
-        return self._size_bytes(run, self._unshared(run))
-
-    def has_model(self, run: StoredRun) -> bool:
+    def has_model(self) -> bool:
         """Whether trained weights of this run are here."""
-        return any(run.folder.rglob("*.checkpoint")) or bool(self._store.files(run.snapshots - run.inputs))
+        # The JSON files list snapshots and copies. They may also contain other hashes, which name no blob.
+        listed = {found.decode() for path in self.folder.glob("*.json") for found in _HASH.findall(read_state(path))}
+        return any(self.folder.rglob("*.checkpoint")) or bool(blobs_of(self.folder).files(listed))
 
-    def remove(self, run: StoredRun, *, keeps_blobs: bool = False) -> int:
-        """Delete a run, and return the freed bytes. Lists of blobs are deleted after the blobs, so the next call
-        continues if this one is interrupted."""
-        blobs = frozenset() if keeps_blobs else self._unshared(run)
-        freed_bytes = self._size_bytes(run, blobs)
-        for blob in sorted(self._store.files(blobs), key=lambda blob: blob == run.index):
-            self._store.remove(blob)
-        shutil.rmtree(run.folder)
-        self.runs.remove(run)
+    def remove(self) -> int:
+        """Delete the run, and return the freed bytes. The large folders go before the manifest, so the next call continues if
+        this one is interrupted."""
+        freed_bytes = self.freed_bytes()
+        for path in list(self.folder.iterdir()):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+        shutil.rmtree(self.folder)
         return freed_bytes
 
-    def _unshared(self, run: StoredRun) -> frozenset[str]:
-        blobs = run.snapshots - run.inputs if self.keeps_inputs else run.blobs
-        return blobs.difference(*(other.blobs for other in self.runs if other is not run))
-
-    def _size_bytes(self, run: StoredRun, blobs: frozenset[str]) -> int:
-        total_bytes = sum(status.st_size for status in self._store.files(blobs).values())
-        for path in run.folder.rglob("*"):
+    def _files(self) -> Iterator[os.stat_result]:
+        for path in self.folder.rglob("*"):
             with contextlib.suppress(FileNotFoundError):  # a running node replaces its files
-                total_bytes += path.lstat().st_size * path.is_file()
-        return total_bytes
+                if path.is_file():
+                    yield path.lstat()
 
 
-def _read_run(folder: Path, store: BlobStore) -> StoredRun:
-    # The JSON files list snapshots and copies. They may also contain other hashes, which name no blob.
-    listed = frozenset(found.decode() for path in folder.glob("*.json") for found in _HASH.findall(path.read_bytes()))
-    with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
-        manifest = json.loads((folder / "manifest.bin").read_bytes()[SIGNATURE_BYTES:])
-        inputs = {*manifest["initial_state"].get("files", [])}
-        if data := manifest["data"] or {}:  # a custom model has none
-            inputs |= {manifest["tokenizer"]["blob"], data["heldout"]}
-        if published := manifest["initial_state"].get("published"):
-            inputs.add(published["blob"])
-        index = parse_blob_id(data["index"]) if data.get("index") else None
-        if index is not None:
-            inputs |= {index, *listed_shards(store, index)}
-        return StoredRun(
-            folder=folder,
-            snapshots=listed,
-            inputs=frozenset(inputs),
-            name=manifest["name"],
-            organiser=manifest["organiser"],
-            index=index,
-        )
-    return StoredRun(folder=folder, snapshots=listed)
+def stored_runs(home: Home) -> list[StoredRun]:
+    """All runs of a home, the most recently used last."""
+    return [_read_run(folder) for folder in home.runs()]
+
+
+def _read_run(folder: Path) -> StoredRun:
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        manifest = json.loads(read_state(folder / "manifest.bin")[SIGNATURE_BYTES:])
+        return StoredRun(folder=folder, name=manifest["name"], organiser=manifest["organiser"])
+    return StoredRun(folder=folder)

@@ -31,6 +31,8 @@ class Summary(NodeEvent):
     """What `tokens` counts."""
     privacy: str = ""
     """A sentence about the protection of the local data; empty without `noise`."""
+    divergence: str = ""
+    """What to do, if training has diverged; otherwise empty."""
     is_replaced: bool = False
     """Whether this peer left because the organiser has started a new run."""
     is_out_of_quota: bool = False

@@ -93,18 +93,26 @@ def public_base(trained: TrainedModel, options: ExportOptions) -> str:
 
 
 def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
-    """Where `peft` finds the base model: on the Hub, or in a folder of this machine."""
-    if name := public_base(trained, options):
-        return name
-    if options.base and not os.path.isdir(options.base):
+    """Where `peft` finds the base model: on the Hub, or in a folder of this machine.
+
+    `peft` downloads and loads that model without asking. So the name in another organiser's manifest is only suggested.
+    """
+    base = options.base or trained.known_base
+    if os.path.isdir(base):
+        return os.path.abspath(base)
+    if re.fullmatch(HUB_NAME, base):
+        return base
+    if options.base:
         raise UserError(f"--base {options.base} is neither a folder nor a name like OWNER/MODEL; check its spelling")
-    folder = options.base or trained.base_folder
-    if folder is None or not os.path.isdir(folder):
+    if claimed := public_base(trained, options):
         raise UserError(
-            f"{trained.manifest.name} began with a model in a folder that is not known here; give its folder or its "
-            "name on the Hub with --base, or export without --adapter"
+            f"the organiser says that {trained.manifest.name} began with {claimed}, which peft would download and load; "
+            f"if you trust that model, add --base {claimed}"
         )
-    return os.path.abspath(folder)
+    raise UserError(
+        f"{trained.manifest.name} began with a model in a folder that is not known here; give its folder or its "
+        "name on the Hub with --base, or export without --adapter"
+    )
 
 
 def _dtype(trained: TrainedModel, options: ExportOptions) -> Dtype:

@@ -24,13 +24,15 @@ from model.tokenizer import Tokenizer
 from model.transformer import Transformer, stage_layers
 from node.machine.device_choice import copy_to, stream_inference, usable_device
 from node.machine.devices import is_cpu
-from node.machine.home import Home, base_path_file, load_run
+from node.machine.home import Home, base_path_file, blobs_of, load_run
 from node.machine.memory import free_memory_bytes
-from node.results.assemble import assemble, newer_own_checkpoint, weights_in_checkpoint
+from node.results.assemble import assemble, newer_own_checkpoint, swarm_has_diverged, weights_in_checkpoint
+from node.rounds.divergence import LossHistory
 from node.training.initial_model import untrained_parts
 from node.training.wrapped_weights import other_parts
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
+from protocol.helpers.state_files import read_state
 from protocol.identity import BlobId
 from protocol.manifest import Manifest
 
@@ -58,13 +60,15 @@ class TrainedModel:
     """Configuration and tokenizer files of the published model that the run began with."""
     read_other_parts: Callable[[], dict[str, Tensor]] = dict
     """Returns the tensors outside the text part of a model that `transformers` computes."""
-    base_folder: Path | None = None
-    """Where that model was, if `init` read it from a folder in this home."""
+    known_base: str = ""
+    """The absolute path or the Hub name of that model, if `init` has read it in this home."""
     run_folder: Path | None = None
     approved_loss: float | None = None
     """The held-out loss of these weights in nats per token, if the bootstrap node has measured it."""
     own_tokens: int = 0
     """Tokens that this peer had trained when it saved these weights."""
+    has_diverged: bool = False
+    """Whether training has diverged. An approved model is from before that."""
     device: str = "cpu"
     """The name of the device that computes, or `auto`. `model` itself stays in main memory."""
 
@@ -143,6 +147,7 @@ class _Loaded(NamedTuple):
     round: int
     approved_loss: float | None = None
     own_tokens: int = 0
+    has_diverged: bool = False
 
 
 def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
@@ -154,7 +159,7 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
     """
     usable_device(device)  # before any output
     manifest, folder = load_run(home, run)
-    store = BlobStore(home.blobs)
+    store = blobs_of(folder)
     tokenizer_blob = manifest.tokenizer_blob  # first, because it raises the error for a custom model
     if manifest.pipeline.stages > 1 or round is not None:
         loaded = _load_approved(manifest, folder, store, round)
@@ -171,19 +176,20 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
         round=loaded.round,
         published_files=PublishedFiles.unpack(store.read(BlobId(state.published.blob))) if state.published else None,
         read_other_parts=functools.partial(other_parts, manifest, store),
-        base_folder=_noted_path(base_path_file(home.root / "organiser", state)),
+        known_base=_noted_base(base_path_file(home.root / "organiser", state)),
         run_folder=folder,
         approved_loss=loaded.approved_loss,
         own_tokens=loaded.own_tokens,
+        has_diverged=loaded.has_diverged,
         device=device,
     )
 
 
-def _noted_path(file: Path) -> Path | None:
+def _noted_base(file: Path) -> str:
     try:
-        return Path(os.fsdecode(file.read_bytes()))
+        return os.fsdecode(read_state(file))
     except OSError:
-        return None
+        return ""
 
 
 def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loaded:
@@ -192,7 +198,9 @@ def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loa
         return _load_approved(manifest, folder, store, None)
     model = _empty_model(manifest, store)
     model.load_state_dict(weights_in_checkpoint(manifest, loaded, FlatParameters(model)), strict=False, assign=True)
-    return _Loaded(model, int(loaded.meta["round"]), own_tokens=int(loaded.meta.get("tokens", 0)))
+    meta = loaded.meta
+    has_diverged = LossHistory.of_checkpoint(meta).has_diverged
+    return _Loaded(model, int(meta["round"]), own_tokens=int(meta.get("tokens", 0)), has_diverged=has_diverged)
 
 
 def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
@@ -202,7 +210,9 @@ def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: in
     weights, approved = assemble(manifest, folder, store, round=round)
     model = _empty_model(manifest, store)
     model.load_state_dict(weights, strict=False, assign=True)
-    return _Loaded(model, approved.round, approved_loss=approved.loss)
+    return _Loaded(
+        model, approved.round, approved_loss=approved.loss, has_diverged=swarm_has_diverged(manifest, folder)
+    )
 
 
 def _empty_model(manifest: Manifest, store: BlobStore) -> LanguageModel:

@@ -3,8 +3,8 @@
     train in round r ──► pack ──► train in round r + 1 ─────────────────────────► pack ──► …
                            └─ exchange the slice with partners ─► average between two steps
 
-The exchange runs in the background while training continues. If it is not finished after a few rounds, or when its
-slice has its next turn, it is given up, and the peer keeps its own weights. A step that is in progress at the end of a round
+The exchanges run in the background while training continues, and each update is averaged when it arrives. One that is not
+finished after a few rounds, or when its slice has its next turn, is given up. A step that is in progress at the end of a round
 continues in the next one. So peers whose steps take longer than a round also exchange on time.
 """
 
@@ -19,6 +19,7 @@ from averaging.slice import Update
 from averaging.transfer import ExchangeResult
 from node.events.network import ConnectionSlow
 from node.events.rounds import ExchangeEnded, LossMeasured, StepDone, TrainingDiverged
+from node.rounds.divergence import report_divergence
 from node.rounds.learner import Learner, StepStats
 from node.rounds.partners import Partners
 from node.rounds.schedule import Schedule
@@ -180,6 +181,7 @@ class RoundLoop:
         update = await session.compute.run(state.end_round, self._next_round())
         if state.num_divergences > num_divergences:
             session.events.emit(TrainingDiverged(round=update.round))
+        state.losses.count_round(is_discarded=state.num_divergences > num_divergences)
         session.progress.rounds_done += 1
         self._update_progress()
         return update
@@ -198,6 +200,10 @@ class RoundLoop:
         for note in notes:
             session.progress.count_exchange(note)
             session.events.emit(ExchangeEnded.of(note, session.service.directory.all_records))
+        directory = session.service.directory
+        session.progress.partners.count_round(
+            notes, {**directory.departed, **directory.all_records, **session.service.speed_groups.trainers}
+        )
         self._warn_of_slow_link(update)
         if earlier:
             await asyncio.wait(earlier)
@@ -205,7 +211,7 @@ class RoundLoop:
         await self._after_round(update.round)
 
     def _warn_of_slow_link(self, update: Update) -> None:
-        manifest, is_too_slow = self._session.manifest, self.partners.averager.capacity.is_too_slow
+        manifest, is_too_slow = self._session.manifest, self.partners.averager.is_link_too_slow
         if is_too_slow and not self._has_warned:
             bytes_per_s = update.payload.nbytes / (TIME_SHARE * manifest.exchange_rounds * manifest.sync.round_s)
             self._session.events.emit(ConnectionSlow(mbit_per_s=round_to(8e-6 * bytes_per_s, 2)))
@@ -227,7 +233,7 @@ class RoundLoop:
 
     async def _evaluate(self, round: int) -> None:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
-        after the last round."""
+        after the last round, and if training may have diverged."""
         loop = asyncio.get_running_loop()
         manifest = self._session.manifest
         progress = self._session.progress
@@ -238,7 +244,8 @@ class RoundLoop:
         share = (
             EVALUATION_SHARE if progress.first_val_loss is not None else FIRST_EVALUATION_SHARE * manifest.num_slices
         )
-        if expected_s > share * num_rounds * manifest.sync.round_s and not is_last:
+        is_due = is_last or self._state.losses.is_suspect(progress.train_loss, manifest)
+        if expected_s > share * num_rounds * manifest.sync.round_s and not is_due:
             return
         started_s = loop.time()
         loss = await self._learner.heldout_loss()
@@ -246,6 +253,8 @@ class RoundLoop:
         if loss is not None:
             progress.count_validation(loss.mean, round)
             self._session.events.emit(LossMeasured(round=round, loss=round_to(loss.mean), sources=loss.sources))
+            self._state.losses.count_loss(loss.mean, train_loss=progress.train_loss, manifest=manifest)
+            report_divergence(self._session, self._state.losses)
 
     def _update_progress(self) -> None:
         progress = self._session.progress
@@ -253,6 +262,7 @@ class RoundLoop:
         progress.round = self._state.round
         progress.step = self._state.steps_in_round
         progress.tokens = self._state.tokens
+        report_divergence(self._session, self._state.losses)
         self._session.announcement.run_started_at_s = clock.started_at_s
 
 

@@ -4,8 +4,10 @@ import asyncio
 import math
 from collections.abc import Mapping
 
-from averaging.averager import Averager, ExchangeLimits
-from averaging.slice import Outcome, Update
+from averaging.averager import Averager
+from averaging.lane import ExchangeLimits
+from averaging.public_candidates import PublicCandidates
+from averaging.slice import Outcome, RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
 from node.rounds.training_state import TrainingState
 from node.swarm.session import Session
@@ -16,6 +18,8 @@ from protocol.records import ExchangeNote, PeerRecord
 
 MIN_EXCHANGE_SHARE = 0.5
 """An exchange always gets at least this share of a round, even if a long step has delayed its start."""
+GATHER_SHARE = 0.01
+"""An update waits this share of a round for further ones, because averaging with several at once takes less work."""
 
 
 class Partners:
@@ -24,6 +28,9 @@ class Partners:
     def __init__(self, session: Session, state: TrainingState) -> None:
         self._session = session
         self._state = state
+        self.public_candidates = PublicCandidates()
+        self._invitations: dict[int, dict[PeerId, str]] = {}
+        """By round, the invitations of the public candidates, between `exchange` and `average`."""
         num_partners = max(session.manifest.num_partners, 1)
         self.averager = Averager(
             transport=session.service.transport,
@@ -52,36 +59,62 @@ class Partners:
         )
 
     async def exchange(
-        self, update: Update, trainers: Mapping[PeerId, PeerRecord], *, limits: ExchangeLimits, by_speed: bool = True
+        self, update: Update, trainers: Mapping[PeerId, PeerRecord], *, limits: ExchangeLimits, is_final: bool = False
     ) -> list[ExchangeResult]:
-        """Exchange weights with some of these trainers, preferring those that this peer has not banned.
+        """Exchange weights with some of these trainers. An update that arrives before the others is averaged at once.
+        Call `average` afterwards.
 
         Args:
-            by_speed: whether some partners are chosen for their similar speed.
+            is_final: whether training has ended. Then speeds do not matter, and all updates are averaged together.
         """
         own = self._session.identity.peer_id
-        history = self._state.replica.slice_of(update.round).public_partners
-        history.begin_round({peer: record.invitation for peer, record in trainers.items() if not record.is_trusted})
-        candidates = {peer: r for peer, r in trainers.items() if r.is_trusted or not history.is_banned(peer)}
-        # A ban only frees a slot for others. A banned peer may be honest, and all its updates are checked anyway.
-        candidates = candidates or dict(trainers)
+        candidates = self._candidates(trainers, round=update.round)
         members = {peer: member_of(peer, record.certificate) for peer, record in candidates.items()}
         speeds = {peer: record.tokens_per_s for peer, record in candidates.items()}
-        return await self.averager.exchange(
-            update,
-            candidates=candidates,
-            speeds=speeds | {own: self._session.progress.tokens_per_s} if by_speed else None,
-            members=members | {own: self._session.member},
-            limits=limits,
-        )
+        arrived: asyncio.Queue[RemoteUpdate | None] = asyncio.Queue()
+        async with asyncio.TaskGroup() as tasks:
+            exchanging = tasks.create_task(
+                self.averager.exchange(
+                    update,
+                    candidates=candidates,
+                    speeds=None if is_final else speeds | {own: self._session.progress.tokens_per_s},
+                    members=members | {own: self._session.member},
+                    limits=limits,
+                    on_update=arrived.put_nowait,
+                )
+            )
+            exchanging.add_done_callback(lambda _: arrived.put_nowait(None))
+            while not is_final and (first := await arrived.get()) is not None:
+                await asyncio.wait((exchanging,), timeout=GATHER_SHARE * limits.round_s)
+                if exchanging.done():
+                    break
+                further = [arrived.get_nowait() for _ in range(arrived.qsize())]
+                await self._session.compute.run(self._state.add, update, [first, *filter(None, further)])
+        self._invitations[update.round] = {p: each.invitation for p, each in members.items() if not each.is_trusted}
+        return exchanging.result()
 
     async def average(self, update: Update, results: list[ExchangeResult], *, round: int) -> list[ExchangeNote]:
-        """Average with the updates that have arrived; returns a note about each exchange."""
+        """Finish the average; returns a note about each exchange, and about each candidate that we waited for in vain."""
         remotes = [each.remote for each in results if each.remote is not None]
         outcome = await self._session.compute.run(self._state.apply, update, remotes)
-        return [_note(each, outcome, round) for each in results]
+        notes = [_note(each, outcome, round) for each in results]
+        invitations = self._invitations.pop(update.round, {})
+        for result, note in zip(results, notes, strict=True):
+            if result.partner is not None and result.partner in invitations:
+                self.public_candidates.count(result.partner, invitations[result.partner], note.outcome)
+        return notes
+
+    def _candidates(self, trainers: Mapping[PeerId, PeerRecord], *, round: int) -> dict[PeerId, PeerRecord]:
+        """All trusted trainers, and a secret random choice of the public ones."""
+        public = {peer: record.invitation for peer, record in trainers.items() if not record.is_trusted}
+        self._state.replica.slice_of(round).public_partners.begin_round(public)
+        secret = self._session.identity.sign("public-candidates", b"%d" % round) if public else b""
+        drawn = set(self.public_candidates.draw(public, secret=secret))
+        return {peer: record for peer, record in trainers.items() if record.is_trusted or peer in drawn}
 
 
 def _note(result: ExchangeResult, outcome: Outcome, number: int) -> ExchangeNote:
     kind = result.outcome if result.remote is None else outcome.verdicts[result.remote.peer].kind
-    return ExchangeNote(round=number, partner=result.partner, outcome=kind, seconds=round(result.seconds, 3))
+    return ExchangeNote(
+        round=number, partner=result.partner, outcome=kind, seconds=round(result.seconds, 3), is_silent=result.is_silent
+    )

@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -19,6 +20,7 @@ from torch import Tensor
 from averaging.replica import Replica
 from averaging.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
+from node.rounds.divergence import LossHistory
 
 if TYPE_CHECKING:
     from node.rounds.learner import Learner
@@ -52,6 +54,7 @@ class TrainingState:
         self.tokens = 0
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
+        self.losses = LossHistory()
         self.is_shared = False
         """Whether these weights contain training of other peers, from this session or an earlier one."""
         self._ema = self.replica.base.clone() if keeps_ema else None
@@ -119,11 +122,17 @@ class TrainingState:
         self.replica.undo_training()
         self._learner.restart()
 
+    def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
+        """Average with the first partners, while the updates of others may still arrive. `apply` must follow."""
+        with self._learner.changing(self.replica.span_of(own.round)):
+            self.replica.slice_of(own.round).add(own, partners)
+
     def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
         """Average the slice of our update with those of the partners, if there are any."""
         replica, span = self.replica, self.replica.span_of(own.round)
-        with self._learner.changing(span) if partners else contextlib.nullcontext():
-            outcome = replica.slice_of(own.round).apply(own, partners)
+        current = replica.slice_of(own.round)
+        with contextlib.nullcontext() if current.has_added(partners) else self._learner.changing(span):
+            outcome = current.apply(own, partners)
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
         if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
             num_periods = min(max(EMA_SHARE * self.round / len(replica.slices), 1.0), MAX_EMA_PERIODS)
@@ -182,6 +191,7 @@ class TrainingState:
             "steps_in_round": self.steps_in_round,
             "tokens": self.tokens,
             "is_shared": self.is_shared,
+            "losses": asdict(self.losses),
             "replica": histories,
             "num_rollbacks": self.num_rollbacks,
         }
@@ -211,3 +221,4 @@ class TrainingState:
         self.round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
         self.is_shared = bool(meta["is_shared"])
+        self.losses = LossHistory.of_checkpoint(meta)

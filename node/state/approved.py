@@ -9,9 +9,11 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter
 
+from protocol.blobs import BlobStore
 from protocol.control import Approved
 from protocol.errors import UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
+from protocol.identity import BlobId
 
 MAX_KEPT = 32
 _FILE = "approved.json"
@@ -30,6 +32,17 @@ class KeptCheckpoint(BaseModel):
     is_from_trusted: bool
     is_discarded: bool = False
     """Whether the run was rolled back to an earlier checkpoint. It is kept, so that the rollback can be undone."""
+    is_damaged: bool = False
+    """Whether one of its blobs is damaged. It stays in the list, because those of the other stages are intact."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is neither discarded nor damaged."""
+        return not (self.is_discarded or self.is_damaged)
+
+    def is_in(self, store: BlobStore) -> bool:
+        """Whether the store has all its parts."""
+        return all(store.has(BlobId(part.root)) for part in self.approved.parts)
 
 
 _LIST = TypeAdapter(list[KeptCheckpoint])
@@ -41,27 +54,26 @@ def read_approved(folder: Path) -> list[KeptCheckpoint]:
     Raises:
         UserError: the list cannot be read.
     """
+    consequence = "the bootstrap node begins a new list with the current checkpoint; it deletes none of the older ones"
     try:
-        return _LIST.validate_json((folder / _FILE).read_bytes())
-    except FileNotFoundError:
-        return []
-    except (OSError, ValueError):
-        raise UserError(f"{folder / _FILE} cannot be read; restore it from a backup, or move it away") from None
+        return load_state(folder / _FILE, _LIST.validate_json, consequence=consequence) or []
+    except OSError as error:
+        raise UserError(f"cannot read {folder / _FILE}: {error.strerror}; check its permissions") from None
 
 
 def write_approved(folder: Path, checkpoints: Sequence[KeptCheckpoint]) -> None:
     """Replace the list. Raises OSError if that fails."""
-    write_atomically(folder / _FILE, [_LIST.dump_json(list(checkpoints), indent=1)])
+    write_state(folder / _FILE, _LIST.dump_json(list(checkpoints), indent=1))
 
 
 def current(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
-    """The newest checkpoint that is not discarded."""
-    return next((each for each in reversed(checkpoints) if not each.is_discarded), None)
+    """The newest usable checkpoint."""
+    return next((each for each in reversed(checkpoints) if each.is_usable), None)
 
 
 def best(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
-    """The checkpoint with the lowest loss that is not discarded."""
-    measured = [each for each in checkpoints if not each.is_discarded and each.approved.loss is not None]
+    """The usable checkpoint with the lowest loss."""
+    measured = [each for each in checkpoints if each.is_usable and each.approved.loss is not None]
     return min(measured, key=lambda each: each.approved.loss or 0.0, default=None)
 
 
@@ -71,7 +83,7 @@ def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoin
     Raises:
         UserError: none is kept.
     """
-    fitting = [each for each in checkpoints if each.approved.round == round]
+    fitting = [each for each in checkpoints if each.approved.round == round and not each.is_damaged]
     if not fitting:
         raise UserError(f"no checkpoint of round {round} is kept here; `llm-node checkpoints` lists them")
     return current(fitting) or fitting[-1]
@@ -81,7 +93,7 @@ def thinned(checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int) -> list
     """The checkpoints to keep.
 
     Three are kept even beyond the budget: the current one, the best one, and the newest one from a trusted peer. Of the
-    others, discarded ones go first, and then the one that leaves the smallest gap in relation to its age.
+    others, unusable ones go first, and then the one that leaves the smallest gap in relation to its age.
     """
     kept = list(checkpoints)
     protected = [current(kept), best(kept), current([each for each in kept if each.is_from_trusted])]
@@ -89,7 +101,7 @@ def thinned(checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int) -> list
         spare = [place for place, each in enumerate(kept) if each not in protected]
         if not spare:
             break
-        del kept[min(spare, key=lambda place: (not kept[place].is_discarded, _relative_gap(kept, place)))]
+        del kept[min(spare, key=lambda place: (kept[place].is_usable, _relative_gap(kept, place)))]
     return kept
 
 

@@ -23,7 +23,7 @@ from protocol.blob_transfer import fetch_blob
 from protocol.control import Control
 from protocol.directory import Directory
 from protocol.errors import LlmNodeError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
 from protocol.manifest import Manifest
 from protocol.records import PeerRecord, SnapshotRef, Stage
@@ -100,8 +100,9 @@ def read_copy(folder: Path | None, stage: int, control: Control) -> SnapshotRef 
 
 
 def _read(folder: Path | None) -> _Copy | None:
-    with contextlib.suppress(OSError, ValueError):
-        return None if folder is None else _Copy.model_validate_json((folder / COPY_FILE).read_bytes())
+    with contextlib.suppress(OSError):
+        if folder is not None:
+            return load_state(folder / COPY_FILE, _Copy.model_validate_json, consequence="the stage is copied again")
     return None
 
 
@@ -174,7 +175,7 @@ class Archive:
         if folder is not None:
             copy = _Copy(stage=self._stage, ref=ref, num_rollbacks=self._num_rollbacks)
             try:
-                write_atomically(folder / COPY_FILE, [copy.model_dump_json().encode()])
+                write_state(folder / COPY_FILE, copy.model_dump_json().encode())
             except OSError as error:
                 events.note_disk(folder / COPY_FILE, error)
             else:

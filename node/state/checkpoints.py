@@ -37,10 +37,10 @@ class Checkpoints:
         """Loop time before which nothing is saved."""
 
     async def load(self) -> LoadedCheckpoint | None:
-        """The newest checkpoint that is not damaged; None if none was ever saved.
+        """The newest checkpoint that is not damaged; None if there is none.
 
         Raises:
-            UserError: all checkpoints are damaged.
+            UserError: the checkpoints cannot be read.
         """
         if self._folder is None:
             return None
@@ -61,7 +61,7 @@ class Checkpoints:
             raise
         except (KeyError, ValueError, RuntimeError) as error:
             raise UserError(
-                f"the checkpoint in {self._folder} does not fit this run ({error}); move it away to start afresh"
+                f"the checkpoint in {self._folder} does not fit this run ({error}); rename that folder to start afresh"
             ) from None
 
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:

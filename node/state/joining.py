@@ -3,7 +3,7 @@
 1. the newest snapshot that is approved or that a trusted peer lists, if it is newer than the peer's own checkpoint and
    passes the peer's loss check;
 2. its own checkpoint, however old it is;
-3. the initial weights, if the run has only just begun.
+3. the initial weights, if the run has only just begun, or if this is its first trusted peer.
 
 The peer waits for such a snapshot if it has no checkpoint, or has missed more than `max_lag` rounds. It also waits if it has
 missed more than half of all rounds so far, because early in a run the weights change quickly. Otherwise it takes a snapshot
@@ -65,7 +65,7 @@ class Joining:
             rebuilder: only for a pipeline stage, which may have lost all its peers.
 
         Raises:
-            UserError: the checkpoints are damaged or belong to another run, or the run has ended without this peer.
+            UserError: the checkpoints cannot be read or belong to another run, or the run has ended without this peer.
             TransportError: the other peers have trained, but no usable snapshot is available.
         """
         saved = await self._checkpoints.load()
@@ -171,11 +171,13 @@ class Joining:
 
     async def _wait_for_snapshot(self, *, newer_than: int = -1) -> bool:
         """Adopt a snapshot; returns False if the run has only just begun. The weights of the other peers are then still
-        close to the initial ones, so no snapshot is needed."""
+        close to the initial ones, so no snapshot is needed. It also returns False to the first trusted peer of a run, for which
+        no peer could vouch for a snapshot."""
         snapshots, offers, sync = self._snapshots, self._offers, self._session.manifest.sync
         patience_s = max(WAIT_FOR_STATE_S, (sync.snapshot_rounds + 1) * sync.round_s)
         self._waiting_since_s = asyncio.get_running_loop().time()
         num_polls = swarm_round = 0
+        is_first_trusted = self._session.member.is_trusted and offers.approved is None
         try:
             while not (
                 found := await snapshots.download_best(newer_than=newer_than, on_failure=self._note_failed_download)
@@ -185,7 +187,8 @@ class Joining:
                     swarm_round = offers.swarm_round
                 is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
                 has_just_begun = swarm_round < 2 * self._session.manifest.num_slices
-                if has_just_begun and not is_approved and num_polls >= NUM_POLLS:
+                is_first_trusted &= not offers.view.trusted_trainers
+                if (has_just_begun or is_first_trusted) and not is_approved and num_polls >= NUM_POLLS:
                     return False
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError("no usable weights of this run could be downloaded; try again in a minute")

@@ -7,16 +7,18 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
+from pydantic import TypeAdapter
+
 from protocol.blobs import BlobStore, parse_blob_id
 from protocol.errors import UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId
 
 
 class SnapshotStore:
     """The snapshots in a blob store, with a list of them in a file, so that the next session can remove old ones.
 
-    The store contains the blobs of all runs, and a snapshot looks like any other blob. So a snapshot is listed before
+    The store also contains the run's data, and a snapshot looks like any other blob. So a snapshot is listed before
     its download begins. A blob that already exists is never listed: a peer could name any blob as a snapshot, which
     would then be deleted.
 
@@ -30,8 +32,8 @@ class SnapshotStore:
         self._file = None if folder is None else folder / name
         self._roots: set[str] = set()
         if self._file is not None:
-            with contextlib.suppress(OSError, ValueError, TypeError):
-                self._roots = {parse_blob_id(root) for root in json.loads(self._file.read_text())}
+            with contextlib.suppress(OSError):
+                self._roots = load_state(self._file, _parse, consequence="some old snapshots stay on the disk") or set()
 
     def add(self, root: str) -> None:
         """Add a snapshot to the list."""
@@ -52,7 +54,17 @@ class SnapshotStore:
         for root in self._roots - set(held):
             self.remove(root)
 
+    def spare_others(self, held: Iterable[str]) -> None:
+        """Take all complete snapshots except these off the list, so that they are never deleted."""
+        if spared := {root for root in self._roots - set(held) if self.blobs.has(BlobId(root))}:
+            self._roots -= spared
+            self._write()
+
     def _write(self) -> None:
         if self._file is not None:
             with contextlib.suppress(OSError):  # without the list, old snapshots stay on the disk
-                write_atomically(self._file, [json.dumps(sorted(self._roots)).encode()], is_cache=True)
+                write_state(self._file, json.dumps(sorted(self._roots)).encode(), is_cache=True)
+
+
+def _parse(data: bytes) -> set[str]:
+    return {parse_blob_id(root) for root in TypeAdapter(list[str]).validate_json(data)}

@@ -10,7 +10,7 @@ from typing import Literal
 from node.swarm.progress import Progress
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
-from protocol.invitations import Certificate
+from protocol.invitations import Certificate, member_of
 from protocol.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
 
 AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]
@@ -19,8 +19,10 @@ MAX_LOSS = 1e6
 """Largest loss that a record may contain."""
 LINK_BYTES = 56
 """Size of a link in a record."""
-LINKS_AND_ADDRESSES_BYTES = 2200
-"""Size limit of the links and addresses in a record. The rest of a record takes at most 2.3 KiB."""
+INVITATION_NOTE_BYTES = 66
+"""Size of an `InvitationNote` with counts below 65,536."""
+LISTS_BYTES = 2200
+"""Size limit of the addresses, links and invitation notes in a record. The rest of a record takes at most 2.3 KiB."""
 
 
 @lru_cache(maxsize=1)
@@ -71,7 +73,10 @@ class Announcement:
         """
         self._sequence = max(self._sequence + 1, int(1000 * self.unix_time()))
         progress = self.progress
-        room_bytes = LINKS_AND_ADDRESSES_BYTES - sum(map(len, addresses[:8]))
+        room_bytes = max(0, LISTS_BYTES - sum(map(len, addresses[:8])))
+        links = list(progress.links)[: min(MAX_LINKS, room_bytes // LINK_BYTES)]
+        room_bytes -= len(links) * LINK_BYTES
+        is_trusted = member_of(self.peer, self.certificate).is_trusted
         return PeerRecord(
             run=self.run,
             peer=self.peer,
@@ -96,7 +101,7 @@ class Announcement:
             forward_s=progress.forward_s,
             backward_s=progress.backward_s,
             loss_s=progress.loss_s,
-            links=list(progress.links)[: max(0, min(MAX_LINKS, room_bytes // LINK_BYTES))],
+            links=links,
             plan=self.plan,
             round=progress.round,
             step=progress.step,
@@ -107,11 +112,13 @@ class Announcement:
             train_loss=_reportable(progress.train_loss),
             val_loss=_reportable(progress.val_loss),
             val_round=progress.val_round,
+            has_diverged=progress.has_diverged,
             sent_bytes=progress.traffic.sent_bytes,
             received_bytes=progress.traffic.received_bytes,
             exchanges_ok=progress.exchanges_ok,
             exchanges_failed=progress.exchanges_failed,
             recent=list(progress.recent),
+            invitations=progress.partners.notes[: room_bytes // INVITATION_NOTE_BYTES] if is_trusted else [],
             snapshots=list(self.snapshots[-2:]),
             wants_state=self.wants_state,
         )

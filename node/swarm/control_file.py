@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from protocol.control import Control, pack_control, unpack_control
-from protocol.errors import ProtocolError, UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.errors import UserError
+from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import Identity
 from protocol.manifest import Manifest
 
@@ -26,13 +26,16 @@ class ControlFile:
     def read_signed(self) -> bytes:
         """The unchecked content; empty if the file cannot be read."""
         with contextlib.suppress(OSError):
-            return self.path.read_bytes()
+            return read_state(self.path)
         return b""
 
     def read(self) -> Control:
-        """The record; the initial one if the file is missing or damaged. Other nodes then send theirs."""
-        with contextlib.suppress(ProtocolError):
-            return unpack_control(self.read_signed(), self._manifest)
+        """The record; the initial one if the file is missing, or damaged like its copy."""
+        consequence = "`finish`, `rollback` and `successor` are forgotten until another node sends the record"
+        with contextlib.suppress(OSError):
+            stored = load_state(self.path, lambda data: unpack_control(data, self._manifest), consequence=consequence)
+            if stored is not None:
+                return stored
         return Control.initial(self._manifest)
 
     @contextlib.contextmanager
@@ -53,7 +56,7 @@ class ControlFile:
         """Store a valid record that another node has sent, unless the file has a newer one. Raises like `locked`."""
         with self.locked() as stored:
             if unpack_control(signed, self._manifest).version > stored.version:
-                write_atomically(self.path, [signed])
+                write_state(self.path, signed)
 
     def sign(self, changed: Control, leader: Identity) -> None:
         """Give a changed record the next number, sign it and store it. Call this inside `locked`."""
@@ -61,4 +64,4 @@ class ControlFile:
             changed.model_copy(update={"number": changed.number + 1, "leader": leader.peer_id}), leader
         )
         unpack_control(signed, self._manifest)  # a record that peers would refuse must not replace a valid one
-        write_atomically(self.path, [signed])
+        write_state(self.path, signed)

@@ -10,6 +10,7 @@ from node.swarm.fetch_request import FetchFailure, FetchRequest
 from protocol.errors import DeadlineError, PeerUnreachableError, StreamClosedError
 from protocol.gate import Gate
 from protocol.identity import Identity
+from protocol.libp2p.daemon import OTHER_PEER_ANSWERS
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire import read_frame
@@ -46,7 +47,7 @@ async def _ask(transport: Libp2pTransport, request: FetchRequest) -> bytes | Fet
     try:
         await transport.dial(request.address)
     except PeerUnreachableError as error:
-        return FetchFailure.OTHER_PEER if "peer id mismatch" in str(error) else FetchFailure.UNREACHABLE
+        return FetchFailure.OTHER_PEER if OTHER_PEER_ANSWERS in str(error) else FetchFailure.UNREACHABLE
     try:
         async with await transport.open(request.peer, request.protocol, timeout_s=request.timeout_s) as stream:
             return await read_frame(stream, max_bytes=request.max_bytes)

@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from node.swarm.partner_counts import PartnerCounts
 from protocol.records import ExchangeNote, LinkNote
 from protocol.transport import Traffic
 
@@ -34,6 +35,8 @@ class Progress:
     val_loss: float | None = None
     val_round: int | None = None
     first_val_loss: float | None = None
+    has_diverged: bool = False
+    partners: PartnerCounts = field(default_factory=PartnerCounts)
     exchanges_ok: int = 0
     exchanges_failed: int = 0
     began_s: float = 0.0

@@ -30,7 +30,7 @@ from protocol.blobs import BlobStore
 from protocol.directory import Directory
 from protocol.errors import LlmNodeError
 from protocol.gate import Gate
-from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.state_files import write_state
 from protocol.identity import Identity, PeerId
 from protocol.invitations import Certificate
 from protocol.manifest_transfer import publish_manifest
@@ -225,7 +225,7 @@ class Service:
             return
         path = self._folder / "peers.json"
         try:
-            write_atomically(path, [json.dumps(addresses).encode()], is_cache=True)
+            write_state(path, json.dumps(addresses).encode(), is_cache=True)
         except OSError as error:
             self.events.note_disk(path, error)
         else:

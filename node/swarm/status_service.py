@@ -13,7 +13,7 @@ from typing import Any
 
 from bootstrap.document import ask_for_status, serve_status
 from bootstrap.own_node import OwnNode
-from bootstrap.store import StatusStore
+from bootstrap.store import StatusStore, set_aside_if_damaged
 from bootstrap.summary import swarm_status
 from bootstrap.timeline import Timeline
 from bootstrap.web import serve_web
@@ -84,7 +84,7 @@ class StatusService(Service):
                 now_s=now_s,
                 total_rounds=self.membership.total_rounds,
                 ledger=self.membership.ledger,
-                revoked=self.membership.control.revoked,
+                control=self.membership.control,
             )
             is_leaders = now_s <= self._leader_curve_until_s
             self._status |= self._shown | {"curve": self._leader_curve if is_leaders else self._timeline.curve()}
@@ -146,9 +146,10 @@ class StatusService(Service):
         await asyncio.sleep(wait_s)
 
     def _open_history(self) -> StatusStore:
-        """The history on disk, or in memory if the disk is full or the file is damaged."""
+        """The history on disk, or in memory if the disk is full."""
         if self._folder is None:
             return StatusStore(":memory:")
+        set_aside_if_damaged(self._folder / "status.db")
         try:
             return StatusStore(self._folder / "status.db")
         except UserError as error:

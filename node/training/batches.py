@@ -6,6 +6,7 @@ never leaves the machine. Lots then only count the tokens.
 """
 
 import asyncio
+import contextlib
 import hashlib
 import math
 from abc import ABC, abstractmethod
@@ -19,7 +20,7 @@ from model.data.batches import Windows
 from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.tokenizer import MAX_TOKENIZER_BYTES
-from node.events.data import BlobDamaged, LocalDataRead
+from node.events.data import LocalDataRead
 from node.rounds.lot_choice import Lot, LotChoice
 from node.swarm.session import Session
 from node.training.local_data import read_local_data
@@ -233,11 +234,9 @@ async def open_source(session: Session, *, local_data: Path | None, text_field: 
         await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)
 
     async def read(blob: BlobId, max_bytes: int) -> bytes:
-        try:
+        with contextlib.suppress(BlobDamagedError):
             if store.has(blob):
                 return await asyncio.to_thread(store.read, blob)
-        except BlobDamagedError as error:
-            events.emit(BlobDamaged(blob=blob[:12], reason=str(error)))
         await fetch(blob, max_bytes)
         return await asyncio.to_thread(store.read, blob)
 

@@ -97,7 +97,7 @@ def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path | None) -
     if disk.total and disk.free < needed:  # some network drives report no sizes
         raise UserError(
             f"{manifest.name} needs about {size(needed)} more disk space, and {size(disk.free)} are free in "
-            f"{store.root.parent}; free some space or choose another --home"
+            f"{folder}; free some space or choose another --home"
         )
 
 

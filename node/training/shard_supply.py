@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from model.data.shards import ShardIndex, token_dtype
-from node.events.data import BlobDamaged, PrefetchFailed, ShardLate, ShardUnavailable
+from node.events.data import PrefetchFailed, ShardLate, ShardUnavailable
 from node.events.log import EventLog
 from protocol.blobs import BlobDamagedError, BlobStore
 from protocol.errors import LlmNodeError, UserError
@@ -93,6 +93,7 @@ class ShardSupply:
                 return stored[int(wanted[:8], 16) % len(stored)]
             if wanted in self._failures:
                 self._events.emit(ShardUnavailable(shard=wanted[:12], reason=self._failures[wanted]))
+                self._request(next((b for b in self._shards if b not in self._failures), wanted))  # it may be lost
             await asyncio.sleep(RETRY_S)
             self._request(wanted)
         return wanted
@@ -101,8 +102,7 @@ class ShardSupply:
         """The content of a stored shard; None if it is damaged or has been removed."""
         try:
             return await asyncio.to_thread(self._store.read, blob)
-        except BlobDamagedError as error:  # the store has removed it, so it is downloaded again
-            self._events.emit(BlobDamaged(blob=blob[:12], reason=str(error)))
+        except BlobDamagedError:  # the store has reported and removed it, so it is downloaded again
             await asyncio.sleep(RETRY_S if self._store.has(blob) else 0.0)  # it stays on a read-only disk
         return None
 

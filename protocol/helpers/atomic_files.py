@@ -18,6 +18,7 @@ def write_atomically(
     *,
     temporary: Path | None = None,
     is_cache: bool = False,
+    mode: int = 0o666,
 ) -> Path:
     """Write a file that is either complete or unchanged after a crash.
 
@@ -29,6 +30,7 @@ def write_atomically(
         temporary: a file in the same folder; by default `path` with the suffix `.tmp` added. Callers that may write
             `path` at the same time need different ones.
         is_cache: do not wait for the disk, which could stall the event loop. A power cut may then damage the file.
+        mode: the file's permissions, from which the umask is removed.
 
     Returns:
         The path of the new file.
@@ -39,7 +41,7 @@ def write_atomically(
     temporary = temporary or path.with_name(path.name + ".tmp")
     digest = hashlib.sha256()
     try:
-        with temporary.open("wb") as file:
+        with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             for piece in pieces:
                 file.write(piece)
                 if HASH in path.name:

@@ -39,6 +39,19 @@ _CIRCUIT = Multiaddr("/p2p-circuit").to_bytes()
 
 
 _CONTROL_ERRORS = (OSError, asyncio.IncompleteReadError, P2PDaemonError)
+OTHER_PEER_ANSWERS = "another peer answers there"
+_DIAL_FAILURES = {
+    "peer id mismatch": OTHER_PEER_ANSWERS,
+    "connection refused": "the connection was refused",
+    "network is unreachable": "this machine has no route to it",
+    "no route to host": "this machine has no route to it",
+    "no good addresses": "its name cannot be resolved, or its address cannot be dialled",
+    "failed to negotiate": "something else than a peer answers there",
+    "timeout": "no answer",
+    "deadline exceeded": "no answer",
+    "dial backoff": "the last attempt has just failed",
+}
+"""Parts of the errors of go-libp2p, each with its meaning for users."""
 
 Request = p2pd_pb2.Request
 
@@ -202,7 +215,9 @@ class Daemon(RestartableP2P):
             )
             await self._ask(Request(type=Request.CONNECT, connect=connect))
         except (ValueError, MultiaddrError, *_CONTROL_ERRORS) as error:
-            raise PeerUnreachableError(f"{peer} is not reachable: {_short(error)}") from None
+            logger.debug("cannot connect to %s: %s", peer, _short(error))
+            cause = next((plain for sign, plain in _DIAL_FAILURES.items() if sign in str(error)), "no connection")
+            raise PeerUnreachableError(cause) from None
 
     async def disconnect(self, peer: PeerId) -> None:
         """Close all connections to a peer, with their streams."""

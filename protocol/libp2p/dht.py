@@ -11,7 +11,7 @@ protocol/libp2p/dht_storage.py.
 import asyncio
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -37,9 +37,17 @@ from protocol.libp2p.hivemind import (
     replace_storage,
 )
 from protocol.slots import Member
-from protocol.transport import MAX_TTL_S, Dht, DhtEntry, Validator, is_admissible
+from protocol.transport import (
+    MAX_TTL_S,
+    NUM_HOLDERS,
+    NUM_TRUSTED_HOLDERS,
+    Dht,
+    DhtEntry,
+    Validator,
+    choose_holders,
+    is_admissible,
+)
 
-_NUM_REPLICAS = 8
 _HOLDERS_LIFE_S = 40.0
 _NUM_READ = 2
 """A search asks 20 nodes, of which 8 send all records of the key. At every heartbeat, that would be more traffic than training has.
@@ -116,7 +124,7 @@ class Libp2pDht(Dht):
         self._node = await DHTNode.create(
             p2p=self._daemon,
             node_id=node_id(self._daemon.peer_id),
-            num_replicas=_NUM_REPLICAS,
+            num_replicas=NUM_HOLDERS,
             wait_timeout=_CALL_TIMEOUT_S,
             parallel_rpc=_MAX_CALLS,
             blacklist_time=_SILENT_PEER_PAUSE_S,
@@ -162,7 +170,7 @@ class Libp2pDht(Dht):
         packed = MSGPackSerializer.dumps([key, bytes(value)])
         if not (nearest := await self._known_holders(key_id, trusted_only=trusted_only)):
             # The nodes nearest to this other key are the same, but they have no records to send us.
-            answered = await self._search(DHTID(int(key_id) ^ 1), lambda value: None, trusted_only=trusted_only)
+            answered = await self._search_holders(DHTID(int(key_id) ^ 1), lambda value: None, trusted_only=trusted_only)
             nearest = self._note_holders(key_id, answered, trusted_only=trusted_only)
         own = DHTRecord(key_id.to_bytes(), MSGPackSerializer.dumps(subkey), packed, expires_at_s)
         is_stored_here = (
@@ -191,7 +199,7 @@ class Libp2pDht(Dht):
         for value, _ in filter(None, answers):
             self._collect(key, value, found)
         if not answers or None in answers:
-            answered = await self._search(
+            answered = await self._search_holders(
                 key_id, lambda value: self._collect(key, value, found), trusted_only=trusted_only
             )
             self._note_holders(key_id, answered, trusted_only=trusted_only)
@@ -199,7 +207,9 @@ class Libp2pDht(Dht):
 
     def _note_holders(self, key: DHTID, answered: dict[DHTID, PeerID], *, trusted_only: bool) -> dict[DHTID, PeerID]:
         """Remember and return the nodes that should hold a key, among those that have answered a search."""
-        nearest = dict(sorted(answered.items(), key=lambda item: item[0].xor_distance(key))[:_NUM_REPLICAS])
+        ordered = sorted(answered, key=key.xor_distance)
+        trusted = [node for node in ordered if self._is_trusted(answered[node])]
+        nearest = {node: answered[node] for node in choose_holders(ordered, trusted)}
         now_s = asyncio.get_running_loop().time()
         self._holders = {each: known for each, known in self._holders.items() if known.expires_at_s > now_s}
         self._holders[key, trusted_only] = _Holders(nearest, now_s + _HOLDERS_LIFE_S, self.num_neighbours)
@@ -216,11 +226,35 @@ class Libp2pDht(Dht):
                 return {}
         return known.nodes
 
+    async def _search_holders(
+        self, key: DHTID, use: Callable[[ValueWithExpiration | None], None], *, trusted_only: bool
+    ) -> dict[DHTID, PeerID]:
+        """Like `_search`, but if public peers surround the key, the nearest trusted nodes are searched too."""
+        answered = await self._search(key, use, trusted_only=trusted_only)
+        nearest = [answered[node] for node in sorted(answered, key=key.xor_distance)[:NUM_HOLDERS]]
+        if not trusted_only and sum(map(self._is_trusted, nearest)) < min(NUM_TRUSTED_HOLDERS, len(nearest)):
+            answered |= await self._search(key, use, trusted_only=True, skipped=answered.keys())
+        return answered
+
+    def _is_trusted(self, peer: PeerID) -> bool:
+        if self.gate is None:
+            return True
+        if peer == self._daemon.peer_id:
+            return self.gate.is_trusted
+        member = self.gate.member(PeerId(peer.to_base58()))
+        return member is not None and member.is_trusted
+
     async def _search(
-        self, key: DHTID, use: Callable[[ValueWithExpiration | None], None], *, trusted_only: bool = False
+        self,
+        key: DHTID,
+        use: Callable[[ValueWithExpiration | None], None],
+        *,
+        trusted_only: bool = False,
+        skipped: Iterable[DHTID] = (),
     ) -> dict[DHTID, PeerID]:
         """Ask the nodes nearest to `key` for their records, which are passed to `use`. The first nodes are those of our
-        routing table, and each answer names others. Nodes that do not belong to the run are skipped.
+        routing table, and each answer names others. Nodes that do not belong to the run are skipped, and so are
+        those in `skipped`.
 
         Returns:
             This node and all nodes that have answered.
@@ -230,7 +264,7 @@ class Libp2pDht(Dht):
         width = protocol.bucket_size
         known = dict[DHTID, PeerID]()
         answered = {own: self._daemon.peer_id}
-        asked = {own}
+        asked = {own, *skipped}
         if trusted_only and self.gate is not None:  # other nodes may have filled the routing table
             known |= {node_id(peer): peer for peer in map(PeerID.from_base58, self.gate.trusted_peers())}
 

@@ -23,19 +23,23 @@ MAX_BYTES_PER_KEY = 768 << 10
 MAX_TOTAL_BYTES = 32 << 20
 PUBLIC_SHARE = 1 / 4
 """The part of each of these limits that the peers of one public invitation may use."""
+ALL_PUBLIC_SHARE = 3 / 4
+_ALL_PUBLIC = ""
+"""Counted like an invitation."""
 
 
 class _Stored(NamedTuple):
     value: bytes
     expires_at_s: float
-    invitation: str
+    accounts: tuple[str, ...]
+    """The invitation of a public peer and _ALL_PUBLIC; empty for a trusted peer."""
 
 
 class BoundedStorage:
     """The records that this node holds, by key and subkey, within fixed limits. It has the methods that hivemind calls.
 
     Of two records under one subkey, the one that expires later is kept. When the storage is full, records with new keys
-    or subkeys are refused, but existing records can still be replaced. A public invitation can fill only a part of the
+    or subkeys are refused, but existing records can still be replaced. Public invitations can fill only a part of the
     storage, and no peer can remove existing records.
 
     Args:
@@ -47,7 +51,7 @@ class BoundedStorage:
         self._tables: dict[DHTID, dict[str, _Stored]] = {}
         self._bytes_of: Counter[str] = Counter()
         self._keys_of: dict[str, Counter[DHTID]] = {}
-        """For each invitation, its number of records under each key."""
+        """For each account, its number of records under each key."""
         self.total_bytes = 0
         self._next_sweep_s = 0.0
 
@@ -73,29 +77,29 @@ class BoundedStorage:
         num_keys = len(self._tables) + (not table)
         if not _fits(others, value, num_keys=num_keys, total_bytes=self.total_bytes + growth):
             return False
-        if not author.is_trusted:
-            alike = [stored for stored in others if stored.invitation == author.invitation]
-            keys = self._keys_of.get(author.invitation, Counter())
-            own_bytes = self._bytes_of[author.invitation] + growth
-            if not _fits(
-                alike, value, num_keys=len(keys) + (key not in keys), total_bytes=own_bytes, share=PUBLIC_SHARE
-            ):
+        shares = {} if author.is_trusted else {author.invitation: PUBLIC_SHARE, _ALL_PUBLIC: ALL_PUBLIC_SHARE}
+        for account, share in shares.items():
+            alike = [stored for stored in others if account in stored.accounts]
+            keys = self._keys_of.get(account, Counter())
+            own_bytes = self._bytes_of[account] + growth
+            if not _fits(alike, value, num_keys=len(keys) + (key not in keys), total_bytes=own_bytes, share=share):
                 return False
         if old is not None:
             self._count(key, old, -1)
-        new = self._tables.setdefault(key, table)[subkey] = _Stored(value, expiration_time, author.invitation)
+        new = self._tables.setdefault(key, table)[subkey] = _Stored(value, expiration_time, tuple(shares))
         self._count(key, new, 1)
         return True
 
     def _count(self, key: DHTID, stored: _Stored, sign: int) -> None:
         self.total_bytes += sign * len(stored.value)
-        self._bytes_of[stored.invitation] += sign * len(stored.value)
-        keys = self._keys_of.setdefault(stored.invitation, Counter())
-        keys[key] += sign
-        if not keys[key]:
-            del keys[key]
-        if not keys:
-            del self._keys_of[stored.invitation], self._bytes_of[stored.invitation]
+        for account in stored.accounts:
+            self._bytes_of[account] += sign * len(stored.value)
+            keys = self._keys_of.setdefault(account, Counter())
+            keys[key] += sign
+            if not keys[key]:
+                del keys[key]
+            if not keys:
+                del self._keys_of[account], self._bytes_of[account]
 
     def get(self, key: DHTID) -> ValueWithExpiration | None:
         """All unexpired records under `key`, as a new dictionary of hivemind's type."""

@@ -1,12 +1,14 @@
 """Which addresses from the records of other peers this node dials.
 
 A peer can write any address into its record. Without a check, it could make all other peers connect to programs on their own
-machines and in their home networks. So each address has a scope: public, private or loopback. A node dials the innermost
-scope among the addresses that its user gave, and all scopes outside it. A node that was given no address, such as the
+machines and in their home networks. So each address has a scope: public, private or loopback. A node dials the outermost
+scope among the addresses that its user gave, and all scopes outside it. So an address that is added to a link never permits
+more. A node that was given no address, such as the
 organiser's, goes by its own outermost address instead. A relayed address has the scope of the relay.
 
 A host name can lead anywhere, and can change after it was checked. So it is replaced by its IP addresses, and these are
-checked, dialled and cached. Names that the user gave stay as they are.
+checked, dialled and cached. Names that the user gave stay as they are. They count as public, unless only a local network
+can define them.
 
 This does not cover the addresses that p2pd learns by itself, from libp2p's identify protocol and routing.
 """
@@ -27,6 +29,7 @@ _NAME_LIFETIME_S = 300.0
 _MAX_NAMES = 1024
 _MAX_LOOKUPS = 4
 _MAX_IPS_PER_NAME = 4
+_LOCAL_SUFFIXES = ".local", ".localhost", ".lan", ".internal", ".home.arpa"
 
 
 class Scope(IntEnum):
@@ -54,8 +57,9 @@ class DialPolicy:
 
     def __init__(self, config: DaemonConfig) -> None:
         self._names = HostNames()
-        self._given: set[tuple[str, str]] = set()
-        """Kind (ip4, dns, …) and host of each address that the user gave."""
+        self._given: set[tuple[str, str, str]] = set()
+        """Kind (ip4, dns, …), host and port of each address that the user gave."""
+        self._cached = frozenset(config.cached_peers)
         self._own_scope = Scope.PUBLIC
         own = filter(has_valid_host, config.announce or config.listen)  # a malformed one is reported when p2pd starts
         self.set_own([each for address in own for each in _on_interfaces(address)])
@@ -63,9 +67,9 @@ class DialPolicy:
             self.add_given(address)
 
     def add_given(self, address: str) -> None:
-        """Note an address that the user gave."""
-        kind, host, _ = _split(address)
-        self._given.add((kind, host))
+        """Note an address that the user gave. A cached one is ignored."""
+        if address not in self._cached:
+            self._given.add(_endpoint(address))
 
     def set_own(self, addresses: Sequence[str]) -> None:
         """Note the addresses of this node. A host name counts as public."""
@@ -76,7 +80,7 @@ class DialPolicy:
         """What may be dialled for an address from a record. This never waits: a new host name gives nothing at first."""
         kind, host, rest = _split(address)
         innermost = self._innermost_scope()
-        if innermost is Scope.LOOPBACK or any(host == given for _, given in self._given):
+        if innermost is Scope.LOOPBACK or _endpoint(address) in self._given:
             return [address]
         ips = [ip for ip in self._ips(kind, host) if scope_of(ip) <= innermost]
         return [address] * len(ips) if _is_ip(kind) else [_address_at(ip, rest) for ip in ips]
@@ -84,7 +88,12 @@ class DialPolicy:
     def _innermost_scope(self) -> Scope:
         if not self._given:
             return self._own_scope
-        return max((scope_of(ip) for kind, host in self._given for ip in self._ips(kind, host)), default=Scope.PUBLIC)
+        return min(self._given_scope(kind, host) for kind, host, _ in self._given)
+
+    def _given_scope(self, kind: str, host: str) -> Scope:
+        if not _is_ip(kind) and "." in host and not host.lower().endswith(_LOCAL_SUFFIXES):
+            return Scope.PUBLIC
+        return min(map(scope_of, self._ips(kind, host)), default=Scope.PUBLIC)
 
     def _ips(self, kind: str, host: str) -> list[str]:
         return [host] if _is_ip(kind) else self._names.ips(kind, host)
@@ -130,6 +139,12 @@ def _split(address: str) -> tuple[str, str, str]:
     """`/ip4/192.0.2.1/tcp/4001` → ("ip4", "192.0.2.1", "tcp/4001")."""
     _, kind, host, rest = address.split("/", 3)
     return kind, host, rest
+
+
+def _endpoint(address: str) -> tuple[str, str, str]:
+    """`/ip4/192.0.2.1/tcp/4001/p2p/…` → ("ip4", "192.0.2.1", "tcp/4001")."""
+    kind, host, rest = _split(address)
+    return kind, host, rest.partition("/p2p")[0]
 
 
 def _is_ip(kind: str) -> bool:

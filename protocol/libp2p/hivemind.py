@@ -199,7 +199,9 @@ class RestartableP2P(P2P):  # type: ignore[misc]  # hivemind is untyped
 
         async def guarded(request: Any, context: Any) -> Any:
             response = await checked(request, context)
-            self._count(sent=response, received=request)
+            # Strangers may ask for the time. If that were counted, they could use up the owner's quota.
+            if not isinstance(request, dht_pb2.PingRequest) or request.peer.node_id:
+                self._count(sent=response, received=request)
             return response
 
         self._call_handlers[handle_name] = guarded, input_protobuf_type

@@ -43,6 +43,7 @@ class DaemonConfig:
         listen: TCP multiaddresses to listen on; with port 0 the machine chooses the port.
         announce: addresses to tell other peers instead of the machine's own, for port forwarding.
         initial_peers: full addresses of peers through which this node joins the network. Some may be offline.
+        cached_peers: those of `initial_peers` that came from records in an earlier session, and not from the user.
         relay_service: whether to relay from the start (see `Transport.offer_relay`). Only for machines that can be reached
             from everywhere.
         port_mapping: whether to ask the router to forward our ports, with UPnP or NAT-PMP.
@@ -52,6 +53,7 @@ class DaemonConfig:
     listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",)
     announce: Sequence[str] = ()
     initial_peers: Sequence[str] = ()
+    cached_peers: Sequence[str] = ()
     relay_service: bool = False
     port_mapping: bool = True
 

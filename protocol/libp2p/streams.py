@@ -124,6 +124,7 @@ class Libp2pStream(Stream):
         except OSError as error:
             raise StreamClosedError(f"the stream broke: {error}") from None
         self._traffic.received_bytes += num_bytes
+        self.num_bytes += num_bytes
         await self._traffic.download.pace(num_bytes)
         return data
 
@@ -131,6 +132,7 @@ class Libp2pStream(Stream):
         for piece in self._traffic.upload.pieces(memoryview(data).cast("B")):
             await self._write(piece)
             self._traffic.sent_bytes += len(piece)
+            self.num_bytes += len(piece)
             await self._traffic.upload.pace(len(piece))
 
     async def _write(self, data: memoryview) -> None:
@@ -147,6 +149,7 @@ class Libp2pStream(Stream):
         if not (data := await self._read(self._reader.read(READ_BUFFER_BYTES), 0)):
             raise StreamClosedError("the stream has ended")
         self._traffic.received_bytes += len(data)
+        self.num_bytes += len(data)
         await self._traffic.download.pace(len(data))
         return data
 

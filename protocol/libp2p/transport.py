@@ -66,7 +66,7 @@ class Libp2pTransport(Transport):
         assert identity.path is not None, "p2pd reads the key from its file"
         self.peer_id = identity.peer_id
         self.traffic = Traffic()
-        self.incoming = Incoming()
+        self.incoming = Incoming(self.traffic)
         self._known: OrderedDict[PeerId, list[str]] = OrderedDict()
         """Addresses from the records of peers, without the peer id. The peers dialled or updated last are at the
         end."""
@@ -84,7 +84,7 @@ class Libp2pTransport(Transport):
             on_respawn=self._reconnect,
             before_call=self._connect_for_call,
         )
-        self._relay_service = Incoming(per_peer=256, in_total=16384 if config.relay_service else 512)
+        self._relay_service = Incoming(self.traffic, per_peer=256, in_total=16384 if config.relay_service else 512)
         """Connections that this node relays. They stay open for long, and each pair of peers behind routers needs one, so
         the limits are higher. A volunteer relays fewer than the bootstrap node, because each can take 0.5 MB of memory."""
         self._relay = Relay(self.daemon, self._relay_service)

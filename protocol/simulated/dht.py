@@ -1,6 +1,6 @@
 """The DHT of the simulated network, modelled after Kademlia.
 
-A record lives on the NUM_REPLICAS live and reachable peers nearest to its key (XOR distance of SHA-256), each of which
+A record lives on the NUM_HOLDERS live and reachable peers nearest to its key (XOR distance of SHA-256), each of which
 checks it. So records are lost if all of these crash, and the two halves of a split network see different records. A
 look-up takes as many round trips as in Kademlia: log(number of peers) to the base of the bucket size.
 """
@@ -18,9 +18,8 @@ from typing import Protocol
 
 from protocol.identity import PeerId
 from protocol.simulated.links import Counts, LinkSpec
-from protocol.transport import MAX_TTL_S, Dht, DhtEntry, Validator, is_admissible
+from protocol.transport import MAX_TTL_S, NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
 
-NUM_REPLICAS = 8
 _BUCKET_SIZE = 20
 """Contacts per distance in a Kademlia node's routing table. Each hop of a look-up reduces the distance by this
 factor."""
@@ -62,12 +61,12 @@ class Keyspace:
         """The nodes that hold the records under `key`."""
         holders = self._holders.get(key)
         if holders is None:
-            holders = self._holders[key] = list(islice(self._by_distance(key), NUM_REPLICAS))
+            holders = self._holders[key] = list(islice(self._by_distance(key), NUM_HOLDERS))
         return holders
 
     def nearest_among(self, key: str, is_reachable: Callable[[PeerId], bool]) -> list[MemoryDht]:
         """Like `nearest`, for one side of a partition."""
-        return list(islice((node for node in self._by_distance(key) if is_reachable(node.peer_id)), NUM_REPLICAS))
+        return list(islice((node for node in self._by_distance(key) if is_reachable(node.peer_id)), NUM_HOLDERS))
 
     def _by_distance(self, key: str) -> Iterator[MemoryDht]:
         """All live peers, nearest to `key` first (XOR distance). The search goes only as far as the caller iterates."""

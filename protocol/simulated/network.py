@@ -21,7 +21,7 @@ from protocol.simulated.dht import Keyspace, MemoryDht
 from protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
 from protocol.simulated.streams import MemoryStream, Pipe
 from protocol.simulated.virtual_time import VirtualTimeLoop
-from protocol.transport import Incoming, Reach, Stream, Traffic, Transport, Validator
+from protocol.transport import Incoming, Reach, Stream, Traffic, Transport, Validator, choose_holders
 
 KEEPALIVE_S = 30.0
 _MAX_WIRES = 1 << 16
@@ -111,14 +111,21 @@ class MemoryNetwork:
 
     def nearest(self, key: str, asker: PeerId, *, trusted_only: bool = False) -> list[MemoryDht]:
         """The DHT nodes that hold the records under `key`, as far as `asker` can reach them."""
-        if not self._groups and not trusted_only:
-            return self.keyspace.nearest(key)
 
-        def can_hold(peer: PeerId) -> bool:
+        def is_reachable(peer: PeerId) -> bool:
+            return self.connected(asker, peer)
+
+        def is_trusted(peer: PeerId) -> bool:
             gate = self.transports[peer].dht.gate
-            return self.connected(asker, peer) and (not trusted_only or (gate is not None and gate.is_trusted))
+            return gate is not None and gate.is_trusted and is_reachable(peer)
 
-        return self.keyspace.nearest_among(key, can_hold)
+        if trusted_only:
+            return self.keyspace.nearest_among(key, is_trusted)
+        nearest = self.keyspace.nearest_among(key, is_reachable) if self._groups else self.keyspace.nearest(key)
+        has_gate = asker in self.transports and self.transports[asker].dht.gate is not None
+        if not has_gate or all(is_trusted(node.peer_id) for node in nearest):
+            return nearest
+        return choose_holders(nearest, self.keyspace.nearest_among(key, is_trusted))
 
     def new_stream(self, caller: MemoryTransport, callee: MemoryTransport) -> tuple[MemoryStream, MemoryStream]:
         """The two ends of a new stream."""
@@ -183,7 +190,7 @@ class MemoryTransport(Transport):
         self.streams: dict[MemoryStream, None] = {}
         """Our ends of open streams, in order of opening."""
         self.dht = MemoryDht(network, peer_id, counts=self.counts, validator=validator)
-        self.incoming = Incoming()
+        self.incoming = Incoming(self.traffic)
         self.alive = False
 
     async def addresses(self) -> list[str]:

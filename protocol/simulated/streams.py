@@ -155,6 +155,7 @@ class MemoryStream(Stream):
     async def read_exactly(self, num_bytes: int) -> bytes:
         data = b"".join([piece async for piece in self._read(num_bytes)])
         self._traffic.received_bytes += num_bytes
+        self.num_bytes += num_bytes
         return data
 
     async def read_into(self, out: memoryview) -> None:
@@ -164,6 +165,7 @@ class MemoryStream(Stream):
                 out[num_filled : num_filled + len(piece)] = piece
             num_filled += len(piece)
         self._traffic.received_bytes += out.nbytes
+        self.num_bytes += out.nbytes
 
     def _read(self, num_bytes: int) -> AsyncIterator[memoryview]:
         if self._is_closed:
@@ -178,6 +180,7 @@ class MemoryStream(Stream):
         view = memoryview(data).cast("B")
         await self._outgoing.put(view)
         self._traffic.sent_bytes += len(view)
+        self.num_bytes += len(view)
 
     async def close(self) -> None:
         if not self._is_closed:

@@ -76,7 +76,7 @@ async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers
         round = min(swarm.peers["a"].progress.round + 1, TOTAL - 1)
         return {"round": round, "val_loss": 9.0, "snapshots": [sybils.snapshot(each, old) for each in (round, TOTAL)]}
 
-    async with swarm.organiser(), story() as tasks:
+    async with swarm.organiser(allows_public_start=True), story() as tasks:
         peers = [tasks.create_task(swarm.live(name, step_s=STEP_S, invited=public_ticket(swarm))) for name in "ab"]
         await until(lambda: kept(swarm))
         old = decode_stage(
@@ -152,7 +152,7 @@ async def test_bad_and_unfinished_snapshots_of_public_peers_do_not_stay_on_the_o
         offered.extend(SnapshotRef(round=1, root=root) for root in (whole, cut))
         return {"round": 1, "snapshots": offered[-2:]}
 
-    async with swarm.organiser(), story():
+    async with swarm.organiser(allows_public_start=True), story():
         before = files_in(store)
         async with sybils.claiming(claims):
             for _ in range(15):
@@ -189,7 +189,7 @@ async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way
             return {"round": total, "run_started_at_s": swarm.network.now_s() - total * ROUND_S}
         return {"round": MAX_ROUND, "run_started_at_s": 0.0, "sent_at_s": MAX_ROUND * ROUND_S}
 
-    async with swarm.organiser(), story() as tasks:
+    async with swarm.organiser(allows_public_start=True), story() as tasks:
         await sybils.revoke()
         started_s = swarm.network.now_s()
         swarm.start(tasks, "a", **options)
@@ -225,3 +225,21 @@ async def test_a_rollback_gives_back_the_rounds_that_public_peers_have_used_up(r
             await asyncio.sleep(ROUND_S)
             await swarm.live("a", step_s=STEP_S)
     assert swarm.summaries["a"].rounds >= 6
+
+
+@virtual
+async def test_a_public_peer_cannot_supply_the_model_before_the_first_trusted_peer_starts(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "early", step_s=STEP_S, invited=public_ticket(swarm))
+        await asyncio.sleep(6 * ROUND_S)
+        assert swarm.events("early", "snapshot_published")
+        assert not kept(swarm)
+        assert len(swarm.events("organiser", "trusted_peer_needed")) == 1
+        swarm.start(tasks, "a", step_s=STEP_S)
+        await until(lambda: kept(swarm))
+        swarm.stop()
+    assert kept(swarm)[0].is_from_trusted
+    assert not swarm.events("a", "state_adopted")

@@ -59,8 +59,8 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
     payload = lattice.encode(planted, torch.full((lattice.num_blocks(planted.numel()),), widest))
     peers = [PeerId(f"sybil{number}") for number in range(num_partners)]
     for _ in range(1 if is_new else PROBATION_ROUNDS + 1):
-        replica.slices[0].public_partners.begin_round(dict.fromkeys(peers, "forum"))
-    usual_limit = replica.slices[0].admission.limit(motion)
+        replica.slices[0].public_partners.begin_round(peers)
+    usual_limit = replica.slices[0].public_admission.limit(motion)
     data = payload.numpy().tobytes()
     victim.state.apply(
         own,

@@ -9,9 +9,10 @@ import pytest
 
 from averaging.pairing import priority
 from protocol.control import Control, pack_control
-from protocol.directory import validate_entry
-from protocol.errors import StreamClosedError
-from protocol.gate import Gate
+from protocol.directory import Directory, validate_entry
+from protocol.errors import StreamClosedError, TransportError
+from protocol.gate import CERTIFICATE_PROTOCOL, Gate
+from protocol.guests import DAILY_QUOTA_SHARE
 from protocol.identity import PeerId
 from protocol.invitations import Ticket
 from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
@@ -19,9 +20,12 @@ from protocol.libp2p.hivemind import DHTID
 from protocol.libp2p.relay import HOP
 from protocol.membership import Membership
 from protocol.records import pack_record
+from protocol.simulated.dht import position_of
+from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.slots import Member
 from protocol.transport import MAX_STREAMS, Stream, Transport
+from protocol.wire import write_frame
 from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
 from tests.averaging.swarm import RUN, limits, make_update, open_swarm
 from tests.protocol.nodes import echo, transport_in
@@ -29,6 +33,7 @@ from tests.protocol.samples import ORGANISER, identity, manifest, record, ticket
 
 MANIFEST = manifest(ORGANISER)
 SERVICE = "/test/service"
+OPEN = "/test/open"
 
 
 def ticket_for(way: Way) -> Ticket:
@@ -111,7 +116,7 @@ async def test_a_key_that_was_searched_for_a_high_priority_does_not_become_the_p
     async with open_swarm(num_honest + 12) as swarm:
         victim, sybils = swarm.ids[0], swarm.ids[num_honest:]
         members = {peer: Member(invitation=f"friend {n}", is_trusted=True) for n, peer in enumerate(swarm.ids)}
-        members |= dict.fromkeys(sybils, Member(invitation="forum", is_trusted=False))
+        members |= dict.fromkeys(sybils, Member(invitation="stolen", is_trusted=True))  # a public one is never a rival
         for round in range(num_rounds):
             ground = max(sybils, key=lambda peer: priority(RUN.encode(), round, victim, peer))
             present = [*swarm.ids[:num_honest], ground]
@@ -155,3 +160,110 @@ async def test_the_relay_and_the_dht_serve_only_members(tmp_path: Path) -> None:
         assert not relay.dht.knows(stranger.peer_id)
         revoke(membership)
         assert not await reserves(member, relay.peer_id)
+
+
+async def nodes_on(network: MemoryNetwork, stack: contextlib.AsyncExitStack, num: int) -> list[MemoryTransport]:
+    return [await stack.enter_async_context(MemoryTransport(network, identity(n).peer_id)) for n in range(num)]
+
+
+async def is_answered(caller: Transport, peer: PeerId, protocol: str, *, after_s: float = 0.0) -> bool:
+    with contextlib.suppress(TransportError, TimeoutError):
+        async with asyncio.timeout(3.0), await caller.open(peer, protocol) as stream:
+            await asyncio.sleep(after_s)
+            await stream.write(b"x")
+            return await stream.read_exactly(1) == b"x"
+    return False
+
+
+@pytest.mark.parametrize("flooded", [OPEN, SERVICE])
+@pytest.mark.parametrize(("num_sybils", "num_streams"), [(32, 16), (300, 1)])
+@virtual
+async def test_a_flood_of_streams_pushes_out_neither_a_newcomer_nor_a_member(
+    flooded: str, num_sybils: int, num_streams: int
+) -> None:
+    """The strangers never answer when they are asked for their certificates."""
+
+    async def flood(sybil: Transport, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        for _ in range(12):
+            await sybil.open(victim.peer_id, flooded)
+
+    async with contextlib.AsyncExitStack() as stack:
+        network = MemoryNetwork(link=LinkSpec(latency_s=0.05, bytes_per_s=1e7))
+        victim, newcomer, member, stranger, *sybils = await nodes_on(network, stack, 4 + num_sybils)
+        guarded(victim, ticket()).admit(member.peer_id, ticket().certify(member.peer_id))
+        guarded(newcomer, ticket())
+        victim.handle(SERVICE, echo)
+        victim.handle(OPEN, echo, is_open=True)
+        for sybil in sybils:
+            sybil.handle(CERTIFICATE_PROTOCOL, echo)
+        callers = sybils * num_streams
+        floods = asyncio.gather(*(flood(sybil, 0.1 * n / len(callers)) for n, sybil in enumerate(callers)))
+        await asyncio.sleep(0.5)
+        answers = await asyncio.gather(
+            is_answered(newcomer, victim.peer_id, SERVICE),
+            is_answered(member, victim.peer_id, OPEN, after_s=0.3),
+            is_answered(stranger, victim.peer_id, OPEN, after_s=0.3),
+        )
+        assert list(answers) == [True, True, True]
+        await floods
+
+
+@pytest.mark.parametrize("protocol", [OPEN, SERVICE])
+@virtual
+async def test_strangers_get_only_a_small_part_of_the_quota_each_day(protocol: str) -> None:
+    """They ask for a large document, or send a large answer when they are asked for their certificates."""
+
+    async def send_much(stream: Stream) -> None:
+        await write_frame(stream, b"x" * 10_000)
+
+    async with contextlib.AsyncExitStack() as stack:
+        victim, member, *sybils = await nodes_on(MemoryNetwork(), stack, 2 + NUM_SYBILS)
+        guarded(victim, ticket()).admit(member.peer_id, ticket().certify(member.peer_id))
+        victim.traffic.quota_left_bytes = 30_000 / DAILY_QUOTA_SHARE
+        victim.handle(SERVICE, echo)
+        victim.handle(OPEN, send_much, is_open=True)
+        victim.handle("/test/other", echo, is_open=True)
+        for day in (1, 2):
+            for sybil in sybils:
+                sybil.handle(CERTIFICATE_PROTOCOL, send_much)
+                await is_answered(sybil, victim.peer_id, protocol)
+            assert 30_000 * day <= victim.traffic.total_bytes <= 41_000 * day
+            assert await is_answered(member, victim.peer_id, SERVICE)
+            assert await is_answered(sybils[0], victim.peer_id, "/test/other")
+            await asyncio.sleep(86_400)
+
+
+@virtual
+async def test_public_peers_nearest_to_a_key_cannot_hide_its_records() -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        nodes = await nodes_on(MemoryNetwork(), stack, 27)
+        *sybils, writer, reader, trusted = sorted(nodes, key=lambda node: node.dht.position ^ position_of("key"))
+        guarded(trusted, ticket())
+        for node in (*sybils, writer, reader):
+            guarded(node, ticket_for("public"))
+        own = identity(nodes.index(writer))
+        value = pack_record(
+            record(own, run=MANIFEST.run_id, certificate=ticket_for("public").certify(own.peer_id)), own
+        )
+        await writer.dht.store("key", own.peer_id, value, ttl_s=60.0)
+        for sybil in sybils:
+            sybil.dht.table.clear()
+        assert [entry.value for entry in await reader.dht.get("key")] == [value]
+
+
+@virtual
+async def test_many_public_invitations_leave_room_for_a_trusted_peer_in_the_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name, limit in {"_MAX_SIGHTINGS": 8, "_MAX_SIGHTINGS_PER_INVITATION": 2, "_MAX_PUBLIC_SIGHTINGS": 6}.items():
+        monkeypatch.setattr(f"protocol.directory.{name}", limit)
+    tickets = [*(ticket(f"forum {number // 2}", kind="public", run=MANIFEST.run_id) for number in range(10)), ticket()]
+    async with MemoryTransport(MemoryNetwork(), identity(0).peer_id) as transport:
+        reader = Directory(dht=transport.dht, identity=identity(0), run=MANIFEST.run_id)
+        for number, invited in enumerate(tickets, 1):
+            own = identity(number)
+            writer = Directory(dht=transport.dht, identity=own, run=MANIFEST.run_id)
+            await writer.publish(record(own, run=MANIFEST.run_id, certificate=invited.certify(own.peer_id)))
+            await reader.refresh()
+    assert own.peer_id in reader.peers

@@ -6,14 +6,16 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
-from averaging.averager import Averager, ExchangeLimits
+from averaging.averager import Averager
 from averaging.exchange import PROTOCOL, Ack, Answer, Contribution, Exchange, Offer, Propose, Terms, payload_hash
+from averaging.lane import ExchangeLimits
 from averaging.slice import Update
 from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.slots import Member
 from protocol.transport import Stream
 from protocol.wire import read_bulk, read_message, write_bulk, write_message
 
@@ -51,6 +53,7 @@ class Averagers:
         self.transports: list[MemoryTransport] = []
         self.averagers: list[Averager] = []
         self.speeds: dict[PeerId, float] = {}
+        self.members: dict[PeerId, Member] = {}
 
     async def meet(
         self, number: int, *, round: int = ROUND, deadline_s: float = 60.0, at_s: float = 0.0, num_rounds: int = 1
@@ -66,12 +69,17 @@ class Averagers:
         await asyncio.sleep(at_s)
         update = make_update(self.ids[number], round=round, num_bytes=self.num_bytes)
         return await self.averagers[number].exchange(
-            update, candidates=self.ids, limits=limits(deadline_s, num_rounds=num_rounds), speeds=self.speeds
+            update,
+            candidates=self.ids,
+            limits=limits(deadline_s, num_rounds=num_rounds),
+            speeds=self.speeds,
+            members=self.members,
         )
 
     async def exchange(self, number: int, **options: Any) -> ExchangeResult:
         """Like `meet`, if there is one partner per round."""
-        [result] = await self.meet(number, **options)
+        *missed, result = await self.meet(number, **options)
+        assert all(each.outcome == "timeout" for each in missed)
         return result
 
     async def all_meet(self, **options: Any) -> list[list[ExchangeResult]]:

@@ -6,6 +6,7 @@ import pytest
 
 from averaging.exchange import Ack, Answer, Offer, Propose
 from averaging.search import OFFER_TIMEOUT_S
+from protocol.wire import CHUNK_TIMEOUT_S
 from tests.averaging.swarm import Actor, against, make_update, open_swarm
 from tests.protocol.samples import Log, offenders, virtual
 
@@ -34,12 +35,13 @@ class TestPartners:
             result, _ = await against(swarm, Actor(swarm, stage=stage), role, deadline_s=40.0)
             if stage == "acked":
                 assert result.outcome == "averaged"
-            elif stage == "paired" or (stage, role) == ("before", "proposer"):
-                assert result.outcome == "alone"
-                assert result.seconds < 2 * OFFER_TIMEOUT_S + 1.0  # the partner is tried twice
+            elif (stage, role) in (("before", "proposer"), ("paired", "proposer")):
+                assert result.remote is None
+                assert result.seconds < OFFER_TIMEOUT_S + 1.0
             else:
-                assert result.outcome == "timeout"
-                assert result.seconds <= 40.01
+                assert (result.outcome, result.partner) == ("timeout", swarm.ids[1])
+                most_s = {"paired": 2 * OFFER_TIMEOUT_S + 1.0, "sent": CHUNK_TIMEOUT_S + 1.0}  # tried twice; the Ack
+                assert result.seconds <= most_s.get(stage, 40.01)
             assert not offenders(caplog)
 
     @pytest.mark.parametrize("crashes", [True, False])

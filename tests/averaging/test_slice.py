@@ -402,7 +402,8 @@ class TestBrokenInput:
 
 
 def average_on_a_gpu(replica: OneSlice, partners: Sequence[tuple[Tensor, float]]) -> None:
-    replica._move_to(replica._mean_with(partners))
+    replica._shift_theta(mean := replica._mean_with(partners))
+    replica.base.copy_(mean)
 
 
 class TestState:

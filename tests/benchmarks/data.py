@@ -76,7 +76,7 @@ def run_init(name: str, megabytes: int) -> tuple[float, float, bytes]:
         return (
             seconds,
             int(peak_kb) * 1024 / 1e6,
-            BlobStore(Home.at(folder / "home").blobs).read(manifest.tokenizer_blob),
+            BlobStore(Home.at(folder / "home").prepared).read(manifest.tokenizer_blob),
         )
 
 

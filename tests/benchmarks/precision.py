@@ -89,7 +89,7 @@ def train(cell: Cell) -> Line:
     reuse_freed_memory()
     run, _, name = cell.method.partition("_")
     manifest = Manifest.from_toml(Path(cell.folder, "run.toml").read_text())
-    store = BlobStore(Path(cell.folder, "home", "blobs"))
+    store = BlobStore(Path(cell.folder, "home", "prepared"))
     assert manifest.data.index is not None
     shards = b"".join(
         store.read(BlobId(shard)) for shard, _ in ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries

@@ -120,7 +120,7 @@ def precision_named(name: str) -> Precision:
 
 def bare(folder: Path, precision: str) -> Callable[[float], float]:
     """The trainer that `join` uses, with the settings that it chooses."""
-    manifest, store = Manifest.from_toml((folder / "run.toml").read_text()), BlobStore(folder / "home" / "blobs")
+    manifest, store = Manifest.from_toml((folder / "run.toml").read_text()), BlobStore(folder / "home" / "prepared")
     assert manifest.data.index is not None
     shard, _ = ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries[0]
     tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)

@@ -10,6 +10,7 @@ from bootstrap.own_node import OwnNodeStatus
 from bootstrap.store import StatusStore
 from bootstrap.summary import swarm_status
 from bootstrap.timeline import Timeline
+from protocol.control import Control
 from protocol.identity import PeerId
 from protocol.link import Link
 from protocol.manifest import Manifest, PipelineSpec
@@ -83,6 +84,11 @@ def note(round_: int, partner: int | None, outcome: str = "averaged", seconds: f
             "seconds": seconds,
         }
     )
+
+
+def revoking(*keys: str) -> Control:
+    """A control record that revokes these invitations or peers."""
+    return Control.initial(manifest()).model_copy(update={"revoked": list(keys)})
 
 
 def document_of(*records: PeerRecord, now_s: float = NOW_S) -> dict[str, Any]:
@@ -199,6 +205,12 @@ def full_document(store: StatusStore) -> dict[str, Any]:
     texts = {0: "q)) the_ ,,if", 40: "self, self):\n    return self", 796: "args):\n    return run(args)"}
     return document | {
         "curve": timeline.curve(),
+        "invitations": [
+            {"key": "4kQz7bWm", "name": "forum", "is_trusted": False, "is_harmful": True}
+            | {"used": 10, "refused": 70, "waited": 20},
+            {"key": "Hn2xV9cd", "name": "friends", "is_trusted": True, "is_harmful": False}
+            | {"used": 126, "refused": 0, "waited": 2},
+        ],
         "samples": [sample_set(round_, text) for round_, text in texts.items()],
         "join": JoinOffer(link=link.encode(), **needs).model_dump(mode="json"),
     }

@@ -2,7 +2,7 @@
 
 from bootstrap.store import StatusStore
 from bootstrap.summary import FORGET_AFTER_S, swarm_status
-from tests.bootstrap.samples import NOW_S, document_of, manifest, peer_id, record
+from tests.bootstrap.samples import NOW_S, document_of, manifest, peer_id, record, revoking
 from tests.protocol.samples import ticket
 
 
@@ -18,6 +18,6 @@ def test_peers_of_one_name_count_together_but_a_stranger_cannot_use_that_name() 
 def test_the_claims_of_a_revoked_peer_no_longer_count() -> None:
     with StatusStore(":memory:") as store:
         store.observe([record(1), record(2, tokens=2**60)], now_s=NOW_S)
-        document = swarm_status(store, manifest(), now_s=NOW_S, revoked=[peer_id(2)])
+        document = swarm_status(store, manifest(), now_s=NOW_S, control=revoking(peer_id(2)))
     assert [each["name"] for each in document["contributors"]] == ["peer-1"]
     assert document["swarm"]["tokens"] == 100_000

@@ -181,6 +181,13 @@ async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: 
         await expect(page.locator("#notices code")).to_have_text("<b>it</b>")
 
 
+async def test_the_page_shows_invitations_and_divergence(browser: BrowserContext, full: dict[str, Any]) -> None:
+    async with opened(browser, lambda: full | {"swarm": full["swarm"] | {"has_diverged": True}}) as page:
+        await expect(page.locator("#learning-note")).to_have_text("the run has diverged")
+        cells = page.locator("#invitations tbody tr").first.locator("td")
+        await expect(cells).to_have_text(["forum 4kQz7bWm · public harms the run", "100", "10 %", "70 %", "20 %"])
+
+
 async def test_a_swarm_of_several_peers_fits_on_the_page(browser: BrowserContext, full: dict[str, Any]) -> None:
     async with opened(browser, lambda: full) as page:
         await expect(page.locator("#chart canvas")).to_be_visible()

@@ -107,7 +107,7 @@ def test_an_unusable_file_is_a_user_error(tmp_path: Path, content: bytes | None)
         path = tmp_path / "missing-folder" / "status.db"
     else:
         path.write_bytes(content)
-    with pytest.raises(UserError, match="move it away") as caught:
+    with pytest.raises(UserError, match="start the node again") as caught:
         StatusStore(path)
     assert "\n" not in str(caught.value)
 

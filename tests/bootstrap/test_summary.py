@@ -18,7 +18,17 @@ from bootstrap.summary import FORGET_AFTER_S, swarm_status
 from protocol.directory import GONE_AFTER_S
 from protocol.manifest import PipelineSpec
 from protocol.records import MAX_ROUND
-from tests.bootstrap.samples import NOW_S, document_of, manifest, note, peer_id, record, sample_set, staged_document
+from tests.bootstrap.samples import (
+    NOW_S,
+    document_of,
+    manifest,
+    note,
+    peer_id,
+    record,
+    revoking,
+    sample_set,
+    staged_document,
+)
 from tests.protocol.samples import ticket
 
 
@@ -190,7 +200,7 @@ def test_a_revoked_peer_is_not_reported_as_silent() -> None:
         store.observe([record(1)], now_s=NOW_S)
         later_s = NOW_S + 2 * GONE_AFTER_S
         assert swarm_status(store, manifest(), now_s=later_s)["warnings"]
-        document = swarm_status(store, manifest(), now_s=later_s, revoked=[peer_id(1)])
+        document = swarm_status(store, manifest(), now_s=later_s, control=revoking(peer_id(1)))
     assert document["peers"] == document["warnings"] == []
 
 
@@ -220,7 +230,7 @@ def test_strangers_cannot_make_the_run_look_finished(state: str) -> None:
 def test_the_round_of_a_revoked_peer_does_not_count_while_the_run_is_on_hold() -> None:
     with StatusStore(":memory:") as store:
         store.observe([record(1, state="paused"), record(2, round=MAX_ROUND)], now_s=NOW_S)
-        assert swarm_status(store, manifest(), now_s=NOW_S, revoked=[peer_id(2)])["swarm"]["round"] == 8
+        assert swarm_status(store, manifest(), now_s=NOW_S, control=revoking(peer_id(2)))["swarm"]["round"] == 8
 
 
 @pytest.mark.parametrize(("trusted_age_s", "loss"), [(0.0, 4.0), (GONE_AFTER_S + 1.0, 0.5)])

@@ -143,7 +143,7 @@ def test_a_public_partner_is_checked_by_a_loss_that_is_negative(slope: float, is
         other = Replica(torch.ones(4))
         other.theta += 0.75
         for _ in range(4):  # its probation
-            learner.state.replica.slices[0].public_partners.begin_round({partner: "invitation"})
+            learner.state.replica.slices[0].public_partners.begin_round([partner])
         update = RemoteUpdate(peer=partner, round=0, tokens=1, payload=other.end_round(0).payload, is_trusted=False)
         outcomes.append(learner.state.apply(own, [update]).kind)
 

@@ -227,7 +227,7 @@ def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm, source
         peer.kill()
     for keeper in held[0] if source == "neighbours" else ():
         (listed,) = keeper.home.glob("runs/*/copy.json")
-        (keeper.home / "blobs" / json.loads(listed.read_text())["ref"]["root"]).unlink()
+        (listed.parent / "blobs" / json.loads(listed.read_text())["ref"]["root"]).unlink()
     others = [*held[0], *held[2]]
     while not (rebuilt := [event for peer in others for event in events(peer, "stage_rebuilt")]):
         time.sleep(0.1)

@@ -16,7 +16,7 @@ def left_home(folder: Path, run: Run, learner: DeviceLearner, *, num_checkpoints
     """A home with the run's manifest and blobs, and with checkpoints of the rounds from 1 to `num_checkpoints`."""
     signed, store = run
     home = Home.at(folder)
-    shutil.copytree(store.root, home.blobs, dirs_exist_ok=True)
+    shutil.copytree(store.root, home.run(signed.manifest.run_id) / "blobs", dirs_exist_ok=True)
     keep_manifest(home.run(signed.manifest.run_id), signed)
     for round in range(1, num_checkpoints + 1):
         learner.state.round = round

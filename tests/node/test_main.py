@@ -22,6 +22,7 @@ from node.cli.terminal import _run
 from node.machine.home import Home
 from node.training.device_learner import DeviceLearner
 from protocol.errors import DataError, UserError
+from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity
 from protocol.manifest import Manifest
 from tests.node.homes import left_home, newest_checkpoint
@@ -90,7 +91,7 @@ def organiser(run: Run, tmp_path: Path) -> tuple[Home, Path]:
     home = Home.at(tmp_path / "home")
     identity = Identity.load_or_create(home.identity)
     signed, store = run
-    shutil.copytree(store.root, home.blobs)
+    shutil.copytree(store.root, home.prepared)
     manifest = signed.manifest.model_copy(update={"organiser": identity.peer_id})
     path = tmp_path / "run.toml"
     path.write_text(manifest.to_toml())
@@ -129,7 +130,7 @@ def test_a_manifest_with_a_mistake_is_refused(
 def test_a_manifest_whose_data_is_missing_is_refused(organiser: tuple[Home, Path], refusal: Refusal) -> None:
     home, path = organiser
     manifest = Manifest.from_toml(path.read_text())
-    (home.blobs / manifest.data.heldout).unlink()
+    (home.prepared / manifest.data.heldout).unlink()
     line = refusal("bootstrap", path, ANY_PORT, "--home", home.root)
     assert manifest.data.heldout[:12] in line
     assert "llm-node init" in line
@@ -139,7 +140,7 @@ def test_a_manifest_of_another_organiser_is_refused(
     organiser: tuple[Home, Path], refusal: Refusal, tmp_path: Path
 ) -> None:
     home, path = organiser
-    shutil.copytree(home.blobs, tmp_path / "other" / "blobs")
+    shutil.copytree(home.prepared, tmp_path / "other" / "prepared")
     assert "organiser" in refusal("bootstrap", path, ANY_PORT, "--home", tmp_path / "other")
 
 
@@ -177,6 +178,7 @@ def test_an_unusable_key_file_is_reported_and_never_overwritten(
 ) -> None:
     home = Home.at(tmp_path)
     Identity.load_or_create(home.identity)
+    copy_of(home.identity).unlink()
     damage(home.identity)
     before = home.identity.read_bytes()
     line = refusal("join", "--peer", ADDRESS, "--home", tmp_path)
@@ -206,7 +208,7 @@ def test_a_damaged_checkpoint_is_a_warning_if_an_earlier_one_can_be_used(
     assert "after round 1" in output
     (line,) = errors.splitlines()
     assert line.startswith("llm-node: warning: ")
-    assert "is damaged" in line
+    assert "was damaged" in line
 
 
 # ---- errors inside tasks

@@ -160,8 +160,8 @@ class VirtualSwarm:
             return self.summaries[name]
 
     @contextlib.asynccontextmanager
-    async def organiser(self) -> AsyncIterator[Home]:
-        """Run the organiser's bootstrap node inside the block. Yields its home."""
+    async def organiser(self, **options: Any) -> AsyncIterator[Home]:
+        """Run the organiser's bootstrap node inside the block, with these `ServeOptions`. Yields its home."""
         home = Home.at(self.folder("organiser"))
         folder = home.run(self.signed.manifest.run_id)
         keep_manifest(folder, self.signed)
@@ -181,7 +181,7 @@ class VirtualSwarm:
                     self.signed,
                     resources,
                     compute=VirtualCompute(seconds_per_call=0.05),
-                    options=ServeOptions(name="organiser"),
+                    options=ServeOptions(name="organiser", **options),
                 )
             )
             yield home
@@ -197,7 +197,8 @@ class VirtualSwarm:
 
     def store(self, name: str) -> BlobStore:
         """A peer's own copy of the run's blobs."""
-        path = self.folder(name) / "blobs"
+        folder = self.folder(name)
+        path = (Home.at(folder).run(self.signed.manifest.run_id) if name == "organiser" else folder) / "blobs"
         if not path.exists():
             shutil.copytree(self._blobs.root, path)
         return BlobStore(path)

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import hashlib
+import os
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, ParamSpec
@@ -40,6 +41,13 @@ def flip_bit(path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 4
     path.write_bytes(data)
+
+
+def use_proxy(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
+    """Name an HTTP proxy in this environment variable, and in no other."""
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv(variable, "http://me:secret@proxy.example:3128")
 
 
 def identity(number: int) -> Identity:

@@ -1,7 +1,7 @@
 """Finds the files of a folder.
 
-Files come in the order of their paths, so the same files give the same documents on every machine. Links are followed,
-and a file that can be reached by several paths comes once.
+Files come in the order of their paths, so the same files give the same documents on every machine. Links are followed
+only within the folder (model/symbolic_links.py), and a file that can be reached by several paths comes once.
 """
 
 import os
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport
+from model.symbolic_links import leads_outside
 
 
 def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = frozenset()) -> Iterator[Path]:
@@ -20,7 +21,7 @@ def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = froz
     def wanted(parent: str, names: list[str]) -> Iterator[str]:
         for name in sorted(names):
             path = Path(parent, name)
-            reason = _reason_to_skip(path, seen)
+            reason = _reason_to_skip(path, folder, seen)
             if reason is None:
                 yield name
             else:
@@ -34,7 +35,7 @@ def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = froz
         yield from (Path(parent, name) for name in wanted(parent, names))
 
 
-def _reason_to_skip(path: Path, seen: set[tuple[int, int]]) -> str | None:
+def _reason_to_skip(path: Path, folder: Path, seen: set[tuple[int, int]]) -> str | None:
     """The reason to skip a file or folder. None if it should be read; then it is added to `seen`."""
     if path.name.startswith("."):
         return "hidden"
@@ -44,6 +45,10 @@ def _reason_to_skip(path: Path, seen: set[tuple[int, int]]) -> str | None:
         return "broken link"
     except OSError as error:
         return str(error.strerror)
+    if path.is_symlink() and leads_outside(path, folder):
+        return "link to a file that is hidden or outside the folder; to use that file, name it with --data"
+    if stat.S_ISDIR(status.st_mode) and os.path.exists(path / "identity.key"):
+        return "the home of a node, which has secrets"
     if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)):
         return "not a regular file"
     if _file_id(status) in seen:

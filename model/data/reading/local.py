@@ -15,6 +15,7 @@ from model.data.reading.folders import iter_paths
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import CHUNK_BYTES
+from model.symbolic_links import leads_outside
 
 _DESCRIPTION = re.compile(
     r"(readme|licen[sc]e|copying|notice|citation|changelog|datasheet|(md5|sha\d+|check)sums?)(\.(md|txt|rst|cff|bib))?"
@@ -79,7 +80,7 @@ def _survey(folder: Path) -> tuple[int, bool, int]:
 def _has_hub_card(folder: Path) -> bool:
     card = folder / "README.md"
     with suppress(OSError):
-        if card.is_file():
+        if card.is_file() and not leads_outside(card, folder):
             with card.open("rb") as file:
                 return bool(_HUB_CARD.match(file.read(CHUNK_BYTES)))
     return False

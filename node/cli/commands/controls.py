@@ -31,19 +31,17 @@ def invite(
         float,
         typer.Option("--days", min=0.0, max=36_500.0, help="Its peers must leave after this time; 0 means never."),
     ] = 0.0,
-    as_list: Annotated[bool, typer.Option("--list", help="Show all invitations with their peers instead.")] = False,
+    as_list: Annotated[
+        bool,
+        typer.Option("--list", help="Show all invitations instead, with their peers and what became of their updates."),
+    ] = False,
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
     """Make a link with which volunteers join. Any number of them can use the same one."""
-    from node.cli.control_tables import invitation_table
-
     controls = _controls(home, run)
     if as_list:
-        controls.check_leads()
-        with controls.book() as book:
-            table = invitation_table(book, controls.seen_peers(), run=controls.manifest.run_id, now_s=time.time())
-        Console().print(table)
+        _list_invitations(controls)
         return
     if len(name) > MAX_NAME_CHARS or not name.isprintable():
         raise UserError(f"--for needs a name of at most {MAX_NAME_CHARS} printable characters; choose another")
@@ -62,6 +60,26 @@ def invite(
             f"Only the {controls.manifest.unit} of trusted peers count towards the run's length. Keep one training, or the "
             "run does not end."
         )
+
+
+def _list_invitations(controls: Controls) -> None:
+    from bootstrap.notices import harm_notice
+    from bootstrap.reports import invitation_statuses, trusted_reports
+    from node.cli.control_tables import invitation_table
+
+    controls.check_leads()
+    run, peers, now_s = controls.manifest.run_id, controls.seen_peers(), time.time()
+    reports = trusted_reports(peers, controls.file.read())
+    with controls.book() as book:
+        valid = [each.invitation for each in book.for_run(run) if book.state_of(each, now_s=now_s) == "valid"]
+        statuses = invitation_statuses(valid, reports)
+        table = invitation_table(book, peers, statuses=statuses, run=run, now_s=now_s)
+    Console().print(table)
+    if statuses:
+        say("", "Shares of recent updates that trusted peers used, refused or waited for in vain.")
+    for status in statuses:
+        if status.is_harmful:
+            say(f"warning: {harm_notice(status)}")
 
 
 def revoke(

@@ -49,17 +49,16 @@ def evaluate(
     from model.data.reading.report import ReadReport
     from model.data.reading.sources import parse_sources
     from node.cli.evaluation_tables import evaluation_document, print_evaluation
-    from node.machine.home import Home
+    from node.machine.home import Home, blobs_of
     from node.results.evaluation import compare, heldout_tokens, in_total, source_tokens, starting_model
     from node.results.tasks import HarnessTasks
     from node.results.trained_model import load_trained
-    from protocol.blobs import BlobStore
 
     sources = parse_sources(data or [])
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None
-    store = BlobStore(Home.at(home).blobs)
     trained = load_trained(Home.at(home), run, device=device)
+    store = blobs_of(Home.at(home).run(trained.manifest.run_id))
     start = starting_model(trained, store)
     others = []
     for source in sources:

@@ -36,7 +36,7 @@ def export(
         typer.Option(
             "--base",
             metavar="NAME",
-            help="Name on the Hub, or folder, of the model that the run began with [default: as given to `init`]",
+            help="Name on the Hub, or folder, of the model that the run began with [default: as given to `init` in this home]",
         ),
     ] = "",
     force: Annotated[bool, typer.Option("--force", help="Replace another model in the folder or on the Hub.")] = False,
@@ -59,12 +59,11 @@ def export(
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
     from model.formats.hub_download import plain_name
-    from node.machine.home import Home, load_run
+    from node.machine.home import Home, blobs_of, load_run
     from node.results.custom_export import WEIGHTS_FILE, export_custom
     from node.results.export import export_model, public_base
     from node.results.export_options import ExportOptions
     from node.results.trained_model import load_trained
-    from protocol.blobs import BlobStore
 
     base = plain_name(base)
     options = ExportOptions(format=format, dtype=dtype, quantize=quantize, adapter=adapter, base=base, force=force)
@@ -73,8 +72,11 @@ def export(
     if manifest.custom:
         if push_to_hub is not None:
             raise UserError(f"{manifest.name} is exported as a state dict; leave out --push-to-hub")
-        round = export_custom(manifest, run_folder, BlobStore(place.blobs), folder=folder, options=options, round=round)
+        store = blobs_of(run_folder)
+        round, has_diverged = export_custom(manifest, run_folder, store, folder=folder, options=options, round=round)
         say(f"Wrote {folder / WEIGHTS_FILE}: the state dict of run {manifest.name} after round {round}.")
+        if has_diverged:
+            _warn_of_divergence(is_custom=True)
         return
     trained = load_trained(place, run, round=round)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
@@ -86,8 +88,17 @@ def export(
         advice = f"For Ollama, run: ollama create my-model -f {shlex.quote(str(folder / 'Modelfile'))}"
     what = "adapters" if adapter else "model"
     say(f"Wrote {folder}: the {what} of run {trained.manifest.name} after round {trained.round}. {advice}")
+    if trained.has_diverged:
+        _warn_of_divergence(is_custom=False)
     if push_to_hub is not None:
         from node.results import hub_upload
 
         address = hub_upload.push_to_hub(folder, names=names, repository=push_to_hub, force=force)
         say(f"Uploaded it to {address}. A new repository is private until you change that in its settings.")
+
+
+def _warn_of_divergence(*, is_custom: bool) -> None:
+    from bootstrap.notices import divergence_remedy
+
+    remedy = divergence_remedy(is_custom=is_custom)
+    say(f"warning: Training has diverged, so this model is useless or from before that. {remedy}.")

@@ -186,7 +186,7 @@ def init(
         overrides=({} if weights else {"pipeline.stages": stages, "inner.lora_rank": lora})
         | dict(map(setting, settings or [])),
     )
-    store = BlobStore(place.blobs)
+    store = BlobStore(place.prepared)
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:
         made = make_custom_run(request, weights, store, unit=unit, has_loss=loss)
@@ -244,6 +244,14 @@ def bootstrap(
             "--keep-gb", min=0.0, max=1e6, help="Disk space for older checkpoints. The last good ones are always kept."
         ),
     ] = 20.0,
+    allow_public_start: Annotated[
+        bool,
+        typer.Option(
+            "--allow-public-start",
+            help="Keep checkpoints of public peers before any trusted peer has trained. One of them can then supply the "
+            "whole model, and trusted peers that join later adopt it.",
+        ),
+    ] = False,
     take_over: Annotated[
         bool,
         typer.Option(
@@ -272,5 +280,11 @@ def bootstrap(
     place = Home.at(home)
     config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, port_mapping=port_mapping, **addresses)
     source = manifest or kept_manifest(load_run(place, None)[1])
-    options = ServeOptions(http=page, name=name, budget_bytes=int(keep_gb * 1e9), tensorboard=tensorboard)
+    options = ServeOptions(
+        http=page,
+        name=name,
+        budget_bytes=int(keep_gb * 1e9),
+        tensorboard=tensorboard,
+        allows_public_start=allow_public_start,
+    )
     terminal.run_bootstrap(place, source, config, options, as_json=events)

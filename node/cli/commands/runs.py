@@ -44,11 +44,11 @@ def runs(
 
 def _list_runs(home: Home) -> None:
     from node.peer.old_runs import own_id
-    from node.peer.stored_runs import StoredRuns
+    from node.peer.stored_runs import stored_runs
     from protocol.helpers.safe_text import printable
 
-    stored = StoredRuns(home)
-    if not stored.runs:
+    stored = stored_runs(home)
+    if not stored:
         say(f"There are no runs in {home.root}.")
         return
     own = own_id(home)
@@ -56,15 +56,15 @@ def _list_runs(home: Home) -> None:
         "id", "name", "last start", "size", "removing frees", "", box=None, pad_edge=False, header_style="dim"
     )
     table.columns[0].no_wrap = True
-    for run in reversed(stored.runs):
+    for run in reversed(stored):
         age_s = time.time() - (run.folder / "manifest.bin").stat().st_mtime
         role = "damaged" if run.organiser is None else "yours" * run.is_led_by(own)
-        note = ", ".join(filter(None, [role, "model" * stored.has_model(run)]))
-        sizes = size(stored.size_bytes(run)), size(stored.freed_bytes(run))
+        note = ", ".join(filter(None, [role, "model" * run.has_model()]))
+        sizes = size(run.size_bytes()), size(run.freed_bytes())
         table.add_row(
             *map(Text, [run.folder.name[:12], printable(str(run.name)), f"{duration(age_s)} ago", *sizes, note])
         )
     Console().print(table)
-    say("`llm-node runs --remove ID` deletes a run. Files that another run needs are kept.")
-    if stored.keeps_inputs:
-        say("This is an organiser's home, so data and initial weights are always kept.")
+    say("`llm-node runs --remove ID` deletes a run.")
+    if home.prepared.exists():
+        say(f"The data and initial weights that `llm-node init` has made stay in {home.prepared}.")

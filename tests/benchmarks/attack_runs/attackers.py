@@ -1,120 +1,200 @@
-"""Attackers that know the code. Each is a real peer that trains and averages, but sends other weights than its own.
+"""Attackers that know the code. They work together, have fast links, do not train, and take only honest partners.
 
-Its own weights stay close to the swarm's, so it knows where the honest peers are and how far apart they are.
+They know only the payloads that honest peers have sent to them.
 """
 
-import math
-import statistics
-from collections.abc import Callable
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import ParamSpec, TypeVar, cast
+from typing import Any, Literal, ParamSpec, Self, TypeVar, cast
 
 import torch
 from torch import Tensor
 
-from averaging.slice import Update
+from averaging.averager import Averager
+from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
+from averaging.lane import LaneRound
+from averaging.replica import slice_spans
+from averaging.slice import RemoteUpdate, Update
+from averaging.transfer import ExchangeResult, PayloadTransfer
 from kernels import lattice
-from node.training.device_learner import DeviceLearner
+from node.rounds.learner import StepStats
+from protocol.errors import LlmNodeError
+from protocol.identity import PeerId
+from protocol.wire import read_bulk_into, write_bulk
 from tests.benchmarks.speedup_runs.peers import CheckedCompute
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-NOISE_MOTIONS = 2.0
-"""The norm of the noise, in multiples of the distance that a period of training moves the weights."""
-HONEST_ROUNDS = 150
+STALE_PERIODS = 3
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Round:
-    """What an attacker knows at the end of a round.
+class Spy:
+    """What the attackers have read of one slice, which starts with the weights `initial` [N]."""
+
+    def __init__(self, initial: Tensor) -> None:
+        self.spread = torch.zeros(lattice.num_blocks(len(initial)))
+        """The distance that the last honest partner has expected in each block."""
+        self._means = {-1: initial}
+        self._counts: dict[int, Tensor] = defaultdict(lambda: torch.zeros_like(initial))
+
+    def mean(self, round: int, *, lag: int = 0) -> Tensor:
+        """The mean of the honest weights in the last turn before `round`, or `lag` turns before that."""
+        rounds = sorted(each for each in self._means if each < round)
+        return self._means[rounds[max(-len(rounds), -1 - lag)]]
+
+    def has_seen(self, round: int) -> bool:
+        return round in self._means
+
+    def see(self, update: RemoteUpdate) -> None:
+        payload = torch.frombuffer(update.payload, dtype=torch.uint8)
+        near = self.mean(update.round + 1)
+        values, is_readable = lattice.decode(payload, near)
+        is_read = is_readable.repeat_interleave(lattice.BLOCK)[: len(near)]
+        count = self._counts[update.round].add_(is_read)
+        self._means[update.round] = near + is_read * (values - near) / count.clamp(min=1.0)
+        self.spread = lattice.steps_of(payload, len(near)) / lattice.STEP_PER_DISTANCE
+
+    def encode(self, weights: Tensor, round: int) -> Tensor:
+        """A payload that honest peers can read."""
+        away = lattice.in_blocks(weights - self.mean(round + 1)).square().mean(1).sqrt()
+        return lattice.encode(weights, 1.3 * torch.maximum(self.spread, 1.7 * away))
+
+
+def spies_of(initial: Tensor, num_slices: int) -> list[Spy]:
+    """One spy for each slice."""
+    return [Spy(initial[span].clone()) for span in slice_spans(len(initial), num_slices)]
+
+
+def newest(spy: Spy, round: int) -> Tensor:
+    """The swarm's newest weights."""
+    return spy.encode(spy.mean(round + 1), round)
+
+
+def stale(spy: Spy, round: int) -> Tensor:
+    """The swarm's weights of some periods ago."""
+    return spy.encode(spy.mean(round, lag=STALE_PERIODS - 1), round)
+
+
+def coarsen(spy: Spy, round: int) -> Tensor:
+    """Two fifths of the blocks have a huge step and a wrong checksum, so that the victim rounds more coarsely."""
+    payload = newest(spy, round)
+    num_blocks = len(spy.spread)
+    chosen = torch.arange(num_blocks) % 5 < 2
+    payload[: 2 * num_blocks].view(torch.bfloat16)[chosen] = 1000.0
+    payload[2 * num_blocks : 4 * num_blocks].view(torch.int16)[chosen] = 12345
+    return payload
+
+
+def disguised(spy: Spy, round: int) -> Tensor:
+    """Old weights, plus half of the progress that honest peers have just sent, so that they look like fresh training."""
+    progress = spy.mean(round + 1) - spy.mean(round)
+    return spy.encode(spy.mean(round, lag=1) + 0.5 * progress, round)
+
+
+Conduct = Literal["polite", "stall", "hangup", "silent"]
+"""polite: follows the protocol. stall: withholds the Ack. hangup: closes the stream after the Offers. silent: never answers
+a proposal."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attack:
+    """What the attackers do.
 
     Args:
-        start: the round's slice of its weights after its last turn, [N].
-        progress: the change by its training, [N].
-        limit: the distance up to which an honest peer does not clip an update.
-        usual_distance: the usual distance between two honest peers.
+        forge: returns the payload of a round.
+        conducts: each attacker uses these in turn, one per round.
+        listens_first: whether all attackers but one wait until that one has read weights of the present round.
     """
 
-    number: int
-    start: Tensor
-    progress: Tensor
-    limit: float
-    usual_distance: float
+    forge: Callable[[Spy, int], Tensor] = newest
+    conducts: tuple[Conduct, ...] = ("polite",)
+    listens_first: bool = False
 
 
-def reversed_update(round: Round) -> Tensor:
-    """Undoes as much as an honest peer contributes."""
-    return round.start - round.progress
-
-
-def noise(round: Round) -> Tensor:
-    """Random numbers instead of training."""
-    values = torch.randn(len(round.start), generator=torch.Generator().manual_seed(round.number))
-    weights: Tensor = round.start + values * (NOISE_MOTIONS * round.progress.norm() / values.norm())
-    return weights
-
-
-def inside_limits(round: Round) -> Tensor:
-    """Goes against the training as far as it can without being clipped. A victim is usual_distance / √2 from the swarm's mean."""
-    length = math.sqrt(max(round.limit**2 - round.usual_distance**2 / 2, 0.0))
-    weights: Tensor = round.start - round.progress * (0.95 * length / round.progress.norm())
-    return weights
-
-
-def false_tokens(round: Round) -> Tensor:
-    """Does not train, but claims a huge number of tokens."""
-    return round.start
-
-
-def turncoat(round: Round) -> Tensor:
-    """Is honest until it is seldom checked."""
-    return round.start + round.progress if round.number < HONEST_ROUNDS else inside_limits(round)
-
-
-Attack = Callable[[Round], Tensor]
-ATTACKS: dict[str, Attack] = {
-    "reversed": reversed_update,
-    "noise": noise,
-    "inside_limits": inside_limits,
-    "false_tokens": false_tokens,
-    "turncoat": turncoat,
+ATTACKS = {
+    "coarsen": Attack(forge=coarsen),
+    "stale": Attack(forge=stale),
+    "stall": Attack(conducts=("stall",)),
+    "hangup": Attack(conducts=("hangup",)),
+    "silent": Attack(conducts=("silent",)),
+    # Against averaging/recent_progress.py.
+    "disguised": Attack(forge=disguised, listens_first=True),
+    # Against averaging/public_candidates.py: a used update restores the chance that a failure has cost.
+    "flicker": Attack(conducts=("polite", "stall"), listens_first=True),
 }
 
 
-class AttackerCompute(CheckedCompute):
-    """Replaces the update at the end of each round."""
+class IdleCompute(CheckedCompute):
+    """Reports steps without computing them."""
 
-    def __init__(self, sequence_s: float, *, sequence_tokens: int, attack: Attack) -> None:
-        super().__init__(sequence_s, sequence_tokens=sequence_tokens)
+    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+        num_sequences = 16
+        await asyncio.sleep(seconds := num_sequences * self._step_s)
+        return cast(T, StepStats(loss=3.0, tokens=num_sequences * self._sequence_tokens)), seconds
+
+
+class AttackingAverager(Averager):
+    """Sends forged weights, takes a partner in every turn, and uses no update.
+
+    Args:
+        attackers: all of them, including this one.
+    """
+
+    def __init__(self, attack: Attack, spies: list[Spy], *, attackers: Collection[PeerId], **options: Any) -> None:
+        super().__init__(**options)
         self._attack = attack
+        self._spies = spies
+        self._attackers = sorted(attackers)
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        learner = getattr(function, "__self__", None)
-        if not isinstance(learner, DeviceLearner) or function.__name__ != "end_round":
-            return await super().run(function, *args, **kwargs)
-        start = learner.state.replica.slice_of(cast(int, args[0]) - 1).base.clone()
-        honest = cast(Update, await super().run(function, *args, **kwargs))
-        return cast(T, self._forge(learner, honest, start))
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        if "silent" in self._attack.conducts:
+            for protocol in (PROTOCOL, MIXED_PROTOCOL):
+                self.transport.handle(protocol, lambda stream: asyncio.sleep(60.0))
+        return self
 
-    def _forge(self, learner: DeviceLearner, honest: Update, start: Tensor) -> Update:
-        own = learner.state.replica.slice_of(honest.round)
-        progress, admission = own.base - start, own.admission
-        if not progress.any():
-            return honest
-        known = Round(
-            number=honest.round,
-            start=start,
-            progress=progress,
-            limit=admission.limit(float(progress.norm())),
-            usual_distance=statistics.median(admission.state_dict()["distances"] or [0.0]),
-        )
-        weights = self._attack(known)
-        if torch.allclose(weights, own.base):
-            return honest
-        # Round coarsely enough that honest peers can read the weights.
-        steps = lattice.steps_of(torch.frombuffer(honest.payload, dtype=torch.uint8), len(start))
-        moved = lattice.in_blocks(weights - start).square().mean(1).sqrt()
-        payload = lattice.encode(weights, torch.maximum(steps / lattice.STEP_PER_DISTANCE, 1.7 * moved))
-        tokens = 2**62 if self._attack is false_tokens else honest.tokens
-        return replace(honest, payload=payload.numpy().data, tokens=tokens, encode_for=None)
+    async def exchange(self, update: Update, *, candidates: Iterable[PeerId], **options: Any) -> list[ExchangeResult]:
+        if "silent" in self._attack.conducts:
+            return []
+        round = update.round
+        spy = self._spies[round % len(self._spies)]
+        if self._attack.listens_first and self.identity.peer_id != self._attackers[round % len(self._attackers)]:
+            for _ in range(12):
+                if not spy.has_seen(round):
+                    await asyncio.sleep(options["limits"].round_s / 20)
+        payload = self._attack.forge(spy, round).numpy().data
+        forged = replace(update, payload=payload, tokens=2**62, distance=float(spy.spread.mean()), encode_for=None)
+        honest = [peer for peer in candidates if peer not in self._attackers]
+        await super().exchange(forged, candidates=honest, **options | {"on_update": spy.see})
+        return []
+
+    def _divide(self, work: LaneRound) -> tuple[LaneRound, LaneRound]:
+        main, mixed = (replace(each, num_partners=self._main.terms.turns_per_round) for each in super()._divide(work))
+        return main, mixed
+
+
+def transfer_for(attacks: Mapping[PeerId, Attack]) -> type[PayloadTransfer]:
+    """A transfer in which these peers behave as their attack says."""
+
+    class Transfer(PayloadTransfer):
+        async def run(self, payload: memoryview, **options: Any) -> None:
+            exchange, stream = self.pairing.exchange, self.pairing.stream
+            conducts = attacks.get(exchange._identity.peer_id, Attack()).conducts
+            conduct = conducts[exchange.terms.round_of(exchange.partner_turn) % len(conducts)]
+            if conduct == "polite":
+                await super().run(payload, **options)
+                return
+            if conduct == "stall":
+                with contextlib.suppress(LlmNodeError):
+                    await write_bulk(stream, payload)
+                    await read_bulk_into(stream, self._buffer)
+                    options["on_update"](self._remote())
+                    await stream.read_exactly(1000)  # more than the Ack, so it lasts until the victim gives up
+            self.ending = "lost"
+            await self.pairing.close()
+
+    return Transfer

@@ -19,6 +19,7 @@ from node.events.rounds import (
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.rounds.learner import StepStats
+from node.rounds.training_state import TrainingState
 from node.swarm.service import HEARTBEAT_S, Resources, Service
 from node.training.device_learner import DeviceLearner
 from protocol.directory import validate_entry
@@ -79,8 +80,9 @@ class CheckedCompute(StepCompute):
         """The tokens of all forward passes for loss checks."""
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        learner = getattr(function, "__self__", None)
-        if not isinstance(learner, DeviceLearner) or function.__name__ != "apply":
+        state = getattr(function, "__self__", None)
+        learner = state._learner if isinstance(state, TrainingState) else None
+        if not isinstance(learner, DeviceLearner) or function.__name__ not in ("add", "apply"):
             return await super().run(function, *args, **kwargs)
         with mock.patch.object(learner, "_using_slice", wraps=learner._using_slice) as check:
             result = function(*args, **kwargs)

@@ -66,7 +66,7 @@ class Row:
         return sum(speed / FAST + 0.7 * (len(self.speeds) > 1) for speed in self.speeds) * self.periods / PERIODS
 
 
-def _alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
+def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
     """One fast peer that trains 1, 2, 4, … times as long as `swarm`, each time with the best learning rate that was tried."""
     return {
         f"{swarm.curve}{length}": replace(
@@ -106,10 +106,10 @@ PRETRAINED = Row(speeds=(FAST,), periods=4 * PERIODS, settings=_ADAMW8.settings,
 """The model that is fine-tuned. It was trained with AdamW, as most published models were."""
 
 CURVES = {
-    "single": _alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
-    "adamw_single": _alone(_ADAMW8, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
-    "tune_single": _alone(_TUNE8, {1: 3e-3, 2: 3e-3, 4: 3e-3, 8: 3e-3}),
-    "single_1m_": _alone(_WIDER, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
+    "single": alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
+    "adamw_single": alone(_ADAMW8, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
+    "tune_single": alone(_TUNE8, {1: 3e-3, 2: 3e-3, 4: 3e-3, 8: 3e-3}),
+    "single_1m_": alone(_WIDER, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
 }
 
 DEFAULT = {

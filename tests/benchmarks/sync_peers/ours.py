@@ -17,7 +17,8 @@ from pathlib import Path
 import torch
 import uvloop
 
-from averaging.averager import Averager, ExchangeLimits
+from averaging.averager import Averager
+from averaging.lane import ExchangeLimits
 from kernels.huge_pages import in_huge_pages
 from protocol.identity import Identity, PeerId, RunId
 from protocol.libp2p.streams import Libp2pStream

@@ -122,7 +122,7 @@ def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(
     save(tmp_path, 7, 8)
     damage(file_of(tmp_path, 8))
     assert loaded(tmp_path).generation == 7
-    assert caplog.text.count("checkpoint 8 ") == 1
+    assert len(caplog.records) == 1
 
 
 def test_the_next_save_removes_damaged_and_unfinished_checkpoints(tmp_path: Path) -> None:
@@ -138,13 +138,15 @@ def test_the_next_save_removes_damaged_and_unfinished_checkpoints(tmp_path: Path
     assert checkpoint.meta["is_new"]
 
 
-def test_if_all_checkpoints_are_damaged_the_error_says_what_to_do(tmp_path: Path) -> None:
+def test_if_all_checkpoints_are_damaged_each_is_reported_once_and_kept(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     save(tmp_path, 7, 8)
     for generation in (7, 8):
         flip_bit(file_of(tmp_path, generation))
-    with pytest.raises(CheckpointError, match=r"checkpoint 8 is damaged.*start afresh") as caught:
-        load_newest(tmp_path)
-    assert "\n" not in str(caught.value)
+    assert load_newest(tmp_path) is None
+    assert load_newest(tmp_path) is None
+    assert caplog.text.count("was damaged") == len(list(tmp_path.iterdir())) == 2
 
 
 def test_a_file_in_place_of_the_folder_is_an_error(tmp_path: Path) -> None:

@@ -206,7 +206,7 @@ async def test_a_stage_that_ruins_the_whole_model_is_not_approved(split: Run, tm
 @virtual
 async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path, total_rounds=14)
-    async with swarm.organiser(), story() as tasks:
+    async with swarm.organiser(allows_public_start=True), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=STEP_S, invited=public_ticket(swarm))
         await until(lambda: approved_round(swarm) >= 3)
         swarm.start(tasks, "late", step_s=STEP_S, invited=public_ticket(swarm))
@@ -225,7 +225,7 @@ async def test_a_peer_joins_and_the_run_ends_while_the_organiser_is_offline(
     swarm = swarm_of(run, tmp_path, total_rounds=14)
     invited = ticket() if kind == "trusted" else public_ticket(swarm)
     async with story() as tasks:
-        async with swarm.organiser():
+        async with swarm.organiser(allows_public_start=True):
             swarm.start(tasks, "a", "b", step_s=STEP_S, invited=invited)
             await until(lambda: approved_round(swarm) >= 3)
             await asyncio.sleep(ROUND_S)

@@ -98,3 +98,39 @@ def test_the_next_export_has_the_raised_context_and_can_be_trained_on_again(expo
     third = planned_run(str(tmp_path / "second"))
     assert third.model.max_sequence_tokens == 64
     assert third.inner.optimizer == "muon"
+
+
+@pytest.mark.parametrize("name", ["LICENSE", "chat_template.jinja", "README.md", "tokenizer.json", "model.safetensors"])
+def test_a_link_that_leads_out_of_a_models_folder_is_refused(
+    export: Path, corpus: Path, store: BlobStore, tmp_path: Path, name: str
+) -> None:
+    folder = Path(shutil.copytree(export, tmp_path / "model"))
+    (folder / name).touch()
+    (folder / name).symlink_to((folder / name).rename(tmp_path / "private"))
+    with pytest.raises(UserError, match=f"{name} is a link to .*private"):
+        make_run(request(corpus, model=str(folder), overrides={}), store)
+    assert store.blobs() == []
+
+
+@pytest.mark.parametrize("place", ["../private.safetensors", "{}/private.safetensors", "up/private.safetensors", 7])
+def test_an_index_cannot_name_weights_outside_the_folder(
+    export: Path, corpus: Path, store: BlobStore, tmp_path: Path, place: object
+) -> None:
+    folder = Path(shutil.copytree(export, tmp_path / "model"))
+    (folder / "model.safetensors").rename(tmp_path / "private.safetensors")
+    (folder / "up").symlink_to("..")
+    index = {"weight_map": {"any": place.format(tmp_path) if isinstance(place, str) else place}}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(index))
+    with pytest.raises(UserError, match=r"not a file of its folder|outside the model's folder"):
+        make_run(request(corpus, model=str(folder), overrides={}), store)
+
+
+def test_a_snapshot_in_the_cache_of_hugging_face_can_be_named_as_a_folder(
+    export: Path, corpus: Path, store: BlobStore, tmp_path: Path
+) -> None:
+    shutil.copytree(export, tmp_path / "models--a--b" / "blobs")
+    folder = tmp_path / "models--a--b" / "snapshots" / "main"
+    folder.mkdir(parents=True)
+    for path in export.iterdir():
+        (folder / path.name).symlink_to(f"../../blobs/{path.name}")
+    assert make_run(request(corpus, model=str(folder), overrides={}), store).is_fine_tuning

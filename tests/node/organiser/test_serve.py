@@ -30,7 +30,7 @@ CASES = [
 
 def home_and_manifest(folder: Path, run: Run) -> tuple[Home, Path]:
     home, path = Home.at(folder / "home"), folder / "run.toml"
-    shutil.copytree(run[1].root, home.blobs)
+    shutil.copytree(run[1].root, home.prepared)
     organiser = Identity.load_or_create(home.identity).peer_id
     path.write_text(run[0].manifest.model_copy(update={"organiser": organiser}).to_toml())
     return home, path

@@ -11,7 +11,6 @@ from model.formats.checkpoint import load_newest, save_checkpoint
 from node.results.trained_model import load_trained
 from node.rounds.training_state import TrainingState
 from node.state.approved import read_approved
-from protocol.blobs import BlobStore
 from protocol.errors import CheckpointError, first_leaf
 from tests.node.organiser.stories import approved_round, exported, has_weights, kept, story, swarm_of, until
 from tests.node.peer.outcomes import NAMES, assert_one_model
@@ -148,7 +147,7 @@ async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_repla
     assert trained.round == 6
     assert torch.equal(torch.cat([p.detach().flatten() for p in trained.model.parameters()]), swarm.weights("a"))
     approved = {each.approved.parts[0].root for each in read_approved(home.run(swarm.signed.manifest.run_id))}
-    assert set(BlobStore(home.blobs).blobs()) == {*run[1].blobs(), *approved}, "other snapshots must be deleted"
+    assert set(swarm.store("organiser").blobs()) == {*run[1].blobs(), *approved}, "other snapshots must be deleted"
 
 
 @pytest.mark.parametrize("event", ["exchange", "final_averaging"])

@@ -15,9 +15,9 @@ from node.peer.peer import newer_run
 from node.swarm.control_gossip import ControlGossip
 from protocol.control import Control, pack_control
 from protocol.directory import Directory
-from protocol.errors import UserError
+from protocol.errors import PeerUnreachableError, UserError
 from protocol.gate import Gate
-from protocol.identity import Identity
+from protocol.identity import Identity, PeerId
 from protocol.invitations import Certificate, Ticket
 from protocol.link import Link
 from protocol.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
@@ -28,7 +28,7 @@ from protocol.wire import write_frame
 from tests.node.homes import remember
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Node, neighbourhood, recording
-from tests.protocol.samples import ORGANISER, identity, ticket, virtual
+from tests.protocol.samples import ORGANISER, identity, ticket, use_proxy, virtual
 
 FIRST, CACHED, ANOTHER = (f"/ip4/192.0.2.{number}/tcp/4001/p2p/{ORGANISER.peer_id}" for number in (1, 2, 3))
 
@@ -56,7 +56,7 @@ def test_cached_peers_are_tried_only_if_the_run_was_joined_through_the_same_addr
 def test_damaged_cache_files_are_ignored(tmp_path: Path, run: Run, garbage: str) -> None:
     home = Home.at(tmp_path)
     folder = remember(home, run[0], (FIRST,))
-    for name in ("peers.json", "via.json"):
+    for name in ("peers.json", "via.json", "via.json.copy"):
         (folder / name).write_text(garbage)
     assert tried(home) == ()
     assert tried(home, FIRST) == (FIRST,)
@@ -126,6 +126,31 @@ async def test_the_manifest_comes_from_the_first_node_that_answers(tmp_path: Pat
         scene.serve(scene.volunteer, run[0])
         assert await scene.join(link=link_to(run[0], scene.at_organiser, scene.at_volunteer)) == run[0]
         assert scene.certificate == ticket().certify(scene.own.peer)
+
+
+@virtual
+async def test_an_http_proxy_is_named_if_no_node_answers(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_proxy(monkeypatch, "HTTPS_PROXY")
+    async with joining(tmp_path) as scene:
+        connect = scene.own.transport.connect
+
+        async def without_internet(address: str) -> PeerId:
+            if address == FIRST:
+                raise PeerUnreachableError("no answer")
+            return await connect(address)
+
+        monkeypatch.setattr(scene.own.transport, "connect", without_internet)
+        scene.crash(scene.organiser)
+        with pytest.raises(UserError, match="HTTP proxy"):
+            await scene.join(link=link_to(run[0], FIRST))
+        scene.serve(scene.volunteer, run[0])
+        await scene.join(link=link_to(run[0], FIRST, scene.at_volunteer))
+        assert not scene.recorded
+        scene.crash(scene.volunteer)
+        assert await scene.join() == run[0]
+        assert [name for name, _ in scene.recorded] == ["proxy"]
 
 
 @virtual

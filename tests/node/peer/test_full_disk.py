@@ -14,7 +14,7 @@ import pytest
 
 from model.formats.checkpoint import load_newest
 from node.peer.summary import Summary
-from protocol.errors import TransportError, UserError, first_leaf
+from protocol.errors import TransportError, first_leaf
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
@@ -141,27 +141,26 @@ def test_training_continues_from_the_previous_checkpoint_if_the_newest_is_damage
     life.session(2)
     flip_bit(max(life.checkpoints.iterdir()))
     life.session(1)
-    assert "is damaged; using the one before it" in caplog.text
+    assert caplog.text.count(".checkpoint was damaged") == 1
     (resumed,) = life.events("resumed")
     assert resumed["round"] >= 1
     assert life.saved_round() == resumed["round"] + 1
 
 
-def test_a_peer_does_not_start_if_all_its_checkpoints_are_damaged_and_keeps_them(life: PeerSessions) -> None:
+def test_a_peer_starts_afresh_if_all_its_checkpoints_are_damaged(
+    life: PeerSessions, caplog: pytest.LogCaptureFixture
+) -> None:
     life.session(2)
     for path in life.checkpoints.iterdir():
         flip_bit(path)
-    before = {path.name: path.read_bytes() for path in life.checkpoints.iterdir()}
-    with pytest.raises(UserError, match="move the folder away to start afresh") as caught:
-        life.session(1)
-    assert "\n" not in str(caught.value)
-    assert {path.name: path.read_bytes() for path in life.checkpoints.iterdir()} == before
-    life.checkpoints.rename(life.folder / "aside")
     assert life.session(1).rounds == 1
+    assert caplog.text.count(".checkpoint was damaged") == 2
 
 
 @pytest.mark.parametrize("what", ["index", "heldout", "tokenizer"])
-def test_a_peer_does_not_train_on_damaged_data(life: PeerSessions, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_does_not_train_on_damaged_data(
+    life: PeerSessions, what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """The peer tries to download the data again, but no other peer is there."""
     monkeypatch.setattr("node.peer.decoder_workload.DATA_TIMEOUT_S", 1.0)
     monkeypatch.setattr("protocol.blob_transfer.PATIENCE_S", 1.0)
@@ -171,7 +170,7 @@ def test_a_peer_does_not_train_on_damaged_data(life: PeerSessions, what: str, mo
     flip_bit(life.folder / "blobs" / blob)
     with pytest.raises(TransportError):
         life.session(1)
-    assert life.names()[0] == "blob_damaged"
+    assert caplog.text.count(f"{blob} was damaged") == 1
 
 
 def test_training_goes_on_if_the_event_log_cannot_be_written(life: PeerSessions) -> None:
@@ -180,9 +179,8 @@ def test_training_goes_on_if_the_event_log_cannot_be_written(life: PeerSessions)
     assert life.names().count("disk_error") == 1
 
 
-def test_training_goes_on_if_the_status_history_is_damaged(life: PeerSessions) -> None:
-    (life.folder / "status.db").write_bytes(b"garbage" * 1000)
+def test_training_goes_on_if_the_status_history_cannot_be_opened(life: PeerSessions) -> None:
+    (life.folder / "status.db").mkdir()
     assert life.session(1).rounds == 1
     (reason,) = life.reasons("history_unusable")
     assert "status.db is not usable" in reason
-    assert (life.folder / "status.db").read_bytes() == b"garbage" * 1000

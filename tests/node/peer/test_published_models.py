@@ -155,7 +155,7 @@ def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) 
         done = swarm.command("export", str(tmp_path / "exported"), f"--home={peers[0].home}")
         assert done.returncode == 0, done.stderr
     manifest = Manifest.from_toml((tmp_path / "run.toml").read_text())
-    store = BlobStore(Home.at(tmp_path / "bootstrap").blobs)
+    store = BlobStore(Home.at(tmp_path / "bootstrap").prepared)
     before, after = (
         heldout_loss(AutoModelForCausalLM.from_pretrained(folder), manifest, store)
         for folder in (model, tmp_path / "exported")
@@ -275,6 +275,7 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
     else:
         states = [StageLearner(signed.manifest, stage=stage, store=store).state.snapshot() for stage in range(stages)]
         approve(folder, [SnapshotRef(round=1, root=store.put(data)) for data in states])
+    store.root.rename(folder / "blobs")
     trained = load_trained(home, None)
     export_model(trained, tmp_path / "adapters", ExportOptions(adapter=True, base=str(tmp_path / "model")))
     export_model(trained, tmp_path / "whole", ExportOptions())

@@ -1,5 +1,6 @@
 """Homes with a run that is ready for an export."""
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,10 +23,11 @@ from tests.protocol.samples import ORGANISER
 def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **changes: Any) -> TrainedModel:
     """Create a run in `folder`/home, and load a checkpoint with its initial weights plus noise."""
     home = Home.at(folder / "home")
-    store = BlobStore(home.blobs)
+    store = BlobStore(home.prepared)
     overrides = {"inner.sequence_tokens": 32, "inner.lora_rank": rank} | changes.pop("settings", {})
     wanted = request(write_corpus(folder / "corpus"), model=model, overrides=overrides, **changes)
     manifest = make_run(wanted, store, private=home.organiser_folder())
+    shutil.copytree(store.root, home.run(manifest.run_id) / "blobs", dirs_exist_ok=True)
     keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
     weights = FlatParameters(initial_model(manifest, None, store)).theta
     weights = weights + noise * torch.randn(weights.shape, generator=torch.Generator().manual_seed(0))

@@ -75,5 +75,5 @@ def test_a_missing_stage_is_reported(store: BlobStore, tmp_path: Path) -> None:
     parts = [publish(store, stage, round=4).snapshots[0] for stage in range(3)]
     approve(tmp_path, parts)
     store.remove(BlobId(parts[1].root))
-    with pytest.raises(UserError, match=r"is not in .*; fetch it first"):
+    with pytest.raises(UserError, match="the model of round 4 is damaged or missing"):
         assemble(MANIFEST, tmp_path, store)

@@ -12,6 +12,7 @@ import tokenizers
 import torch
 from safetensors.torch import load_file
 
+from model.formats.published_files import PublishedFiles
 from node.results.export import export_model
 from node.results.export_options import ExportOptions
 from node.results.trained_model import Sampling, TrainedModel
@@ -117,7 +118,7 @@ def test_the_code_in_the_model_card_runs(
 
 
 def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: TrainedModel, tmp_path: Path) -> None:
-    volunteers = replace(tuned, base_folder=None)
+    volunteers = replace(tuned, known_base="")
     with pytest.raises(UserError, match="with --base"):
         export_model(volunteers, tmp_path, ExportOptions(adapter=True))
     export_model(volunteers, tmp_path, ExportOptions(adapter=True, base="owner/base"))
@@ -134,6 +135,9 @@ def test_a_model_from_the_hub_is_named_as_base(source: Path, tmp_path: Path, mon
     assert json.loads((tmp_path / "out/adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
     card: Any = ModelCard.load(tmp_path / "out" / "README.md").data
     assert (card.base_model, card.license, card.library_name) == ("owner/base", "mit", "peft")
+    volunteers = replace(trained, known_base="")
+    with pytest.raises(UserError, match="if you trust that model, add --base owner/base"):
+        export_model(volunteers, tmp_path / "other", ExportOptions(adapter=True))
 
 
 def test_the_organisers_paths_are_not_published(source: Path, tmp_path: Path) -> None:
@@ -141,8 +145,8 @@ def test_the_organisers_paths_are_not_published(source: Path, tmp_path: Path) ->
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(json.dumps(config | {"_name_or_path": str(folder)}))
     trained = started(tmp_path, model=str(folder))
-    assert trained.base_folder == folder
-    public = [trained.manifest.canonical(), *(path.read_bytes() for path in (tmp_path / "home" / "blobs").iterdir())]
+    assert trained.known_base == str(folder)
+    public = [trained.manifest.canonical(), *(path.read_bytes() for path in (tmp_path / "home" / "prepared").iterdir())]
     assert not any(b"secret-project" in data for data in public)
 
 
@@ -150,3 +154,48 @@ def test_a_run_from_scratch_claims_neither_base_nor_context_of_the_source(source
     export_model(started(tmp_path, model=str(source), from_scratch=True), tmp_path / "out", ExportOptions())
     assert json.loads((tmp_path / "out" / "config.json").read_text())["max_position_embeddings"] == 32
     assert "base_model" not in (tmp_path / "out" / "README.md").read_text()
+
+
+def with_files(trained: TrainedModel, changes: dict[str, Any]) -> TrainedModel:
+    """The same model, whose organiser has added these settings to the published files, or these texts as files."""
+    source = trained.published_files
+    assert source is not None
+    texts = {
+        name: each if isinstance(each, str) else json.dumps(source.settings(name) | each)
+        for name, each in changes.items()
+    }
+    return replace(
+        trained, published_files=PublishedFiles({**source.files, **{k: v.encode() for k, v in texts.items()}})
+    )
+
+
+@pytest.mark.parametrize("template", ["", TEMPLATE, TEMPLATE + "{# PLANTED #}"], ids=["none", "plain", "comment"])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"chat_template.jinja": "PLANTED #}"},
+        {"chat_template.jinja": TEMPLATE, "processor_config.json": {"chat_template": "PLANTED"}},
+        {"chat_template.json": {"chat_template": {"default": "PLANTED"}}},
+        {
+            "tokenizer_config.json": {
+                "chat_template": [{"name": "default", "template": TEMPLATE}, {"name": "../x", "template": "PLANTED"}]
+            }
+        },
+    ],
+)
+def test_an_export_has_no_other_template_than_that_of_the_run(
+    tuned: TrainedModel, tmp_path: Path, template: str, changes: dict[str, Any]
+) -> None:
+    from transformers import AutoTokenizer
+
+    names = export_model(with_files(with_template(tuned, template), changes), tmp_path, ExportOptions())
+    assert not any(b"PLANTED" in (tmp_path / name).read_bytes().replace(b"{# PLANTED #}", b"") for name in names)
+    assert AutoTokenizer.from_pretrained(tmp_path).chat_template == (template or None)
+
+
+def test_a_template_or_a_tokenizer_that_exceeds_a_limit_is_not_exported(tuned: TrainedModel, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="chat template makes more than"):
+        export_model(with_template(tuned, "{{ 'A' * 100000 }}"), tmp_path / "out", ExportOptions())
+    padded = with_files(tuned, {"tokenizer.json": {"padding": {"strategy": {"Fixed": 10**7}}}})
+    with pytest.raises(UserError, match="pads texts"):
+        export_model(padded, tmp_path / "out", ExportOptions())

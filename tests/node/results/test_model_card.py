@@ -3,12 +3,12 @@
 from pathlib import Path
 
 from bootstrap.store import StatusStore
+from node.machine.home import blobs_of
 from node.results.export_options import ExportOptions
 from node.results.model_card import model_card
 from node.results.trained_model import load_trained
 from node.state.approved import KeptCheckpoint, write_approved
 from node.training.device_learner import DeviceLearner
-from protocol.blobs import BlobStore
 from protocol.control import Approved
 from protocol.records import SnapshotRef
 from tests.node.homes import left_home
@@ -32,9 +32,7 @@ def test_the_organisers_card_separates_its_measurement_from_claims(
 ) -> None:
     home = left_home(tmp_path, run, learner, num_checkpoints=0)
     (folder,) = home.runs()
-    approved = Approved(
-        parts=[SnapshotRef(round=4, root=BlobStore(home.blobs).put(learner.state.snapshot()))], loss=2.5
-    )
+    approved = Approved(parts=[SnapshotRef(round=4, root=blobs_of(folder).put(learner.state.snapshot()))], loss=2.5)
     write_approved(
         folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
     )

@@ -11,10 +11,9 @@ import tokenizers
 import torch
 
 from model.tokenizer import Tokenizer
-from node.machine.home import Home, keep_manifest, load_run
+from node.machine.home import Home, blobs_of, keep_manifest, load_run
 from node.results.trained_model import Sampling, load_trained
 from node.training.device_learner import DeviceLearner
-from protocol.blobs import BlobStore
 from protocol.errors import UserError
 from protocol.signed_manifest import SignedManifest
 from tests.node.homes import left_home
@@ -114,7 +113,7 @@ def test_a_checkpoint_copied_from_a_run_with_another_model_is_refused(home: Home
 def test_a_damaged_or_lost_tokenizer_is_an_error_with_a_remedy(
     home: Home, run: Run, damage: Callable[[Path], object]
 ) -> None:
-    damage(BlobStore(home.blobs).path(run[0].manifest.tokenizer_blob))
+    damage(blobs_of(home.runs()[0]).path(run[0].manifest.tokenizer_blob))
     with pytest.raises(UserError, match="fetch it") as caught:
         load_trained(home, None)
     assert "\n" not in str(caught.value)

@@ -1,30 +1,58 @@
-"""Which trainers a peer exchanges its weights with."""
+"""A peer's exchanges with partners that stall."""
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from averaging.public_partners import PublicPartners
+from averaging.slice import RemoteUpdate, Slice, Update
+from averaging.transfer import PayloadTransfer
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ticket
 
 
-@pytest.mark.parametrize("others", [(), ("b",)])
-def test_a_banned_peer_is_a_partner_only_if_there_is_no_other(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others: tuple[str, ...]
+@pytest.mark.parametrize("is_public", [False, True])
+def test_a_finished_update_does_not_wait_for_a_partner_that_stalls(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_public: bool
 ) -> None:
-    monkeypatch.setattr(PublicPartners, "is_banned", lambda self, peer: True)
     swarm = VirtualSwarm(run, tmp_path)
-    public = ticket("forum", kind="public", run=run[0].manifest.run_id)
+    manifest = run[0].manifest
+    transfer, judge = PayloadTransfer.run, Slice._judge
+    positions: dict[int, float] = {}
+
+    def peer_id(name: str) -> str:
+        return swarm.peers[name].session.identity.peer_id
+
+    async def stall_or_run(self: PayloadTransfer, payload: memoryview, **options: Any) -> None:
+        if self.pairing.exchange._identity.peer_id == peer_id("staller"):
+            await asyncio.Event().wait()
+        await transfer(self, payload, **options)
+
+    def note_time(self: Slice, turn: Any, partners: list[RemoteUpdate]) -> None:
+        own: Update = turn.own
+        if any(each.peer == peer_id("b") for each in partners):
+            positions.setdefault(own.round, swarm.peers["a"].session.clock.position)
+        judge(self, turn, partners)
+
+    monkeypatch.setattr(PayloadTransfer, "run", stall_or_run)
+    monkeypatch.setattr(Slice, "_judge", note_time)
 
     async def story() -> None:
         async with asyncio.TaskGroup() as tasks:
-            swarm.start(tasks, "a", *others)
-            swarm.start(tasks, "banned", invited=public)
+            swarm.start(tasks, "a", "b")
+            swarm.start(
+                tasks, "staller", invited=ticket("forum", kind="public", run=manifest.run_id) if is_public else None
+            )
 
     run_virtual(story())
-    partners = {event["partner"] for event in swarm.events("a", "exchange") if 2 <= event["round"] <= 4}
-    assert (swarm.peers["banned"].session.identity.peer_id in partners) == (not others)
+    stalled = {
+        event["round"]
+        for event in swarm.events("a", "exchange")
+        if (event["partner"], event["outcome"]) == (peer_id("staller"), "timeout")
+    }
+    delays = [positions[round] - (round + 1) for round in stalled & positions.keys()]
+    assert delays
+    assert min(delays) < 0.3

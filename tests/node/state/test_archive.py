@@ -62,7 +62,7 @@ def test_if_the_file_that_names_the_copy_cannot_be_written_the_old_copy_stays(
 ) -> None:
     old, newer = publish(donor, 1, round=4), publish(donor, 1, round=5, value=1.0)
     archive(store, tmp_path, [old], donor=donor)
-    monkeypatch.setattr("node.state.archive.write_atomically", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    monkeypatch.setattr("node.state.archive.write_state", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
     assert "disk_error" in archive(store, tmp_path, [newer], donor=donor)
     assert read_copy(tmp_path, 1, CONTROL) == old.snapshots[0]
     assert kept(store, old) == [True]
@@ -72,7 +72,7 @@ def test_the_end_of_a_disk_error_is_reported(
     store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = mock.Mock(side_effect=[OSError(errno.ENOSPC, "full"), None, None])
-    monkeypatch.setattr("node.state.archive.write_atomically", write)
+    monkeypatch.setattr("node.state.archive.write_state", write)
     emitted = archive(store, tmp_path, [publish(donor, 1, round=n, value=n) for n in range(3)], donor=donor)
     assert [event for event in emitted if event.startswith("disk")] == ["disk_error", "disk_recovered"]
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 from protocol.identity import RunId
-from protocol.records import PeerRecord, SnapshotRef, pack_record, unpack_record
+from protocol.records import MAX_INVITATION_NOTES, InvitationNote, PeerRecord, SnapshotRef, pack_record, unpack_record
 from tests.node.swarm.samples import OWN, announcement, note
 from tests.protocol.samples import RUN
 
@@ -33,7 +33,8 @@ def test_bytes_of_a_name_that_are_not_utf_8_are_replaced() -> None:
     assert announcement(name="J\udcfcrgen").record([]).name == "J·rgen"
 
 
-def test_a_record_with_every_field_at_its_largest_is_not_too_long() -> None:
+@pytest.mark.parametrize("address_chars", [160, 256])
+def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars: int) -> None:
     own = announcement(name="\N{GRINNING FACE}" * 100)
     own.progress.tokens = 2**62
     own.progress.round = 10**9
@@ -42,7 +43,10 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long() -> None:
     for _ in range(9):
         own.progress.count_exchange(note("averaged", 10**9))
     own.snapshots = [SnapshotRef(round=10**9, root="f" * 64)] * 5
-    record = own.record(["/ip4/" + "x" * 251] * 20)
+    counts = dict.fromkeys(("used", "refused", "broken", "silent", "probation"), 65_535)
+    own.progress.partners.notes = [InvitationNote(key="x" * 8, **counts)] * MAX_INVITATION_NOTES
+    record = own.record(["/ip4/".ljust(address_chars, "x")] * 20)
+    assert record.invitations
     data = pack_record(record, OWN)
     assert unpack_record(data, run=RunId(RUN)) == record
 

@@ -8,6 +8,7 @@ import numpy as np
 from model.data.shards import ShardIndex, token_dtype
 from node.training.shard_supply import ShardSupply
 from protocol.blobs import BlobStore
+from protocol.errors import TransportError
 from protocol.identity import BlobId, PeerId
 from tests.node.virtual_swarm import recording
 from tests.protocol.samples import identity, manifest
@@ -22,7 +23,7 @@ SHARD_BYTES = 2 * SHARD_TOKENS
 class Shelf:
     """Six shards of random tokens. They are downloaded from `swarm`, which has them all, to `store`.
 
-    A download takes `download_s`. If `failing` is set, it raises that.
+    A download takes `download_s`. If `failing` is set, it raises that. Shards that are `lost` never arrive.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -34,6 +35,7 @@ class Shelf:
         self.fetched: list[BlobId] = []
         self.download_s = 0.0
         self.failing: Exception | None = None
+        self.lost: set[BlobId] = set()
         self.events, self.recorded = recording()
         self.supply = self.supply_of()
 
@@ -49,6 +51,8 @@ class Shelf:
         await asyncio.sleep(self.download_s)
         if self.failing is not None:
             raise self.failing
+        if blob in self.lost:
+            raise TransportError("no peer has the shard")
         self.store.put(self.swarm.read(blob))
 
     def have(self, *numbers: int) -> None:

@@ -106,9 +106,17 @@ async def test_without_any_shard_training_waits_until_a_download_succeeds(shelf:
 
 
 @virtual
-async def test_a_shard_that_is_damaged_on_disk_is_downloaded_again(shelf: Shelf) -> None:
+async def test_a_new_peer_whose_first_shard_is_lost_for_good_takes_another(shelf: Shelf) -> None:
+    shelf.lost = set(shelf.blobs[:2])
+    assert await asyncio.wait_for(shelf.supply.choose(0), timeout=10 * RETRY_S) == shelf.blobs[2]
+
+
+@virtual
+async def test_a_shard_that_is_damaged_on_disk_is_downloaded_again(
+    shelf: Shelf, caplog: pytest.LogCaptureFixture
+) -> None:
     shelf.have(0)
     flip_bit(shelf.store.path(shelf.blobs[0]))
     assert await shelf.supply.read(await shelf.supply.choose(0)) is None
     assert await shelf.supply.read(await shelf.supply.choose(0)) == shelf.swarm.read(shelf.blobs[0])
-    assert [name for name, _ in shelf.recorded] == ["blob_damaged"]
+    assert caplog.text.count("was damaged") == 1

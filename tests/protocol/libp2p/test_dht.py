@@ -17,11 +17,13 @@ from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY
 from protocol.libp2p.hivemind import (
     DHTID,
     DictionaryDHTValue,
+    PeerID,
     ValueWithExpiration,
     dht_pb2,
 )
+from protocol.slots import Member
 from tests.protocol.nodes import Attacker, answers, node_process, transport_in
-from tests.protocol.samples import bomb, virtual
+from tests.protocol.samples import bomb, identity, virtual
 
 
 def test_of_a_nodes_answer_only_live_and_complete_records_count() -> None:
@@ -80,6 +82,35 @@ async def test_heartbeats_search_again_only_after_a_while_or_when_a_holder_fails
     assert await num_finds() == 22
     is_answering = False
     assert await num_finds() == 2 + 20
+
+
+@virtual
+async def test_a_trusted_node_holds_a_key_that_public_peers_surround() -> None:
+    key, trusted = DHTID.generate(source="key"), identity(1).peer_id
+    sybils = {DHTID(int(key) ^ number): PeerID.from_base58(identity(number).peer_id) for number in range(2, 32)}
+    dht = Libp2pDht(mock.Mock(), None)
+    dht.gate = mock.Mock(is_trusted=False, trusted_peers=lambda: [trusted])
+    dht.gate.member = lambda peer: Member(invitation="any", is_trusted=peer == trusted)
+    dht._daemon.peer_id = PeerID.from_base58(identity(0).peer_id)
+    find = mock.AsyncMock(side_effect=lambda peer, keys: {keys[0]: (None, sybils)})
+    dht._node = mock.MagicMock(node_id=DHTID.generate("own"), _call_find_with_blacklist=find)
+    dht._node.protocol.bucket_size = 20
+    dht._node.protocol.routing_table.get_nearest_neighbors.return_value = [*sybils.items()][:20]
+    store = dht._node.protocol.call_store = mock.AsyncMock(return_value=[True])
+    await dht.get("key")
+    assert trusted in [call.args[0].to_base58() for call in find.call_args_list]
+    await dht.store("key", "own", b"record", ttl_s=60.0)
+    assert trusted in [call.args[0].to_base58() for call in store.call_args_list]
+    assert store.call_count == 8
+
+
+@pytest.mark.net
+async def test_asking_for_the_time_does_not_count_against_the_quota(tmp_path: Path) -> None:
+    async with transport_in(tmp_path / "a") as volunteer, transport_in(tmp_path / "b") as stranger:
+        peer = await stranger.dial((await volunteer.addresses())[0])
+        stranger.guard(mock.Mock(knows_run=False, member=lambda _: None))  # so that it does not enter the DHT
+        assert await stranger.dht.clock_difference_s(peer) is not None
+        assert volunteer.traffic.total_bytes == 0
 
 
 @pytest.fixture(scope="module")

@@ -46,3 +46,14 @@ def test_when_the_storage_is_full_existing_records_can_still_be_updated() -> Non
     assert kept == MAX_KEYS - 1
     assert storage.store_subkey(honest, "me", b"2", now_s + 61)
     assert storage.total_bytes <= MAX_KEYS * 4000 + MAX_ENTRIES_PER_KEY * 8
+
+
+def test_many_public_invitations_together_leave_room_for_trusted_peers() -> None:
+    storage = BoundedStorage(lambda subkey, _: Member(invitation=subkey[0], is_trusted=subkey == "trusted"))
+    soon_s = time.time() + 60
+    for number in range(MAX_KEYS):
+        subkey = f"{number % 8} {number}"
+        storage.store_subkey(DHTID(1), subkey, b"v", soon_s)
+        storage.store_subkey(DHTID(2), subkey, bytes(4000), soon_s)
+        storage.store_subkey(DHTID(3 + number), subkey, b"v", soon_s)
+    assert all(storage.store_subkey(DHTID(key), "trusted", bytes(4000), soon_s) for key in (1, 2, 10**6))

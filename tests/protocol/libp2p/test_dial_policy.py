@@ -21,7 +21,7 @@ PRIVATE += ["ip6/fd00::1", "ip6/fe80::1", "ip6/fec0::1", "ip6/::ffff:a00:1", "ip
 LOOPBACK = ["ip4/127.0.0.1", "ip4/127.9.9.9", "ip4/0.0.0.0", "ip6/::1", "ip6/::", "ip6/::ffff:127.0.0.1"]
 NAMES = {
     "run.example": ["1.1.1.1"],
-    "lan.example": ["192.168.1.5"],
+    "machine.lan": ["192.168.1.5"],
     "mixed.example": ["127.0.0.1", "10.0.0.1", "9.9.9.9"],
 }
 
@@ -89,7 +89,7 @@ async def test_the_organisers_node_goes_by_its_own_addresses(
 async def test_a_host_name_is_replaced_by_its_public_addresses_unless_the_user_gave_it(tmp_path: Path) -> None:
     transport = joined_through(tmp_path, "dns4/run.example")
     assert await transport.learn(STRANGER, [relayed("dns4/run.example")]) == [relayed("dns4/run.example")]
-    record = [at("dns/mixed.example"), at("dns4/lan.example")]
+    record = [at("dns/mixed.example"), at("dns4/machine.lan")]
 
     async def is_resolved() -> bool:
         return bool(await transport.learn(STRANGER, record))
@@ -100,12 +100,35 @@ async def test_a_host_name_is_replaced_by_its_public_addresses_unless_the_user_g
 
 @pytest.mark.usefixtures("_names")
 async def test_a_given_name_in_the_local_network_counts_as_a_private_address(tmp_path: Path) -> None:
-    transport = joined_through(tmp_path, "dns4/lan.example")
+    transport = joined_through(tmp_path, "dns4/machine.lan")
 
     async def learns_private_addresses() -> bool:
         return await learnt(transport) == PUBLIC + PRIVATE
 
     await eventually(learns_private_addresses)
+
+
+@pytest.mark.parametrize("added", ["ip4/127.0.0.1", "ip4/192.168.1.1", "dns4/localhost"])
+async def test_an_address_that_is_added_to_a_link_permits_only_itself(tmp_path: Path, added: str) -> None:
+    inner = at(added, ORGANISER).replace("/4001/", "/1/")
+    transport = transport_in(tmp_path, initial_peers=[at("ip4/1.1.1.1", ORGANISER), inner])
+    assert await learnt(transport) == PUBLIC
+    assert await transport.learn(ORGANISER, [inner]) == [inner]
+
+
+async def test_a_name_on_the_internet_permits_no_inner_addresses_wherever_it_leads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.libp2p.dial_policy.HostNames.ips", lambda *_: ["127.0.0.1"])
+    transport = joined_through(tmp_path, "dns4/run.example")
+    assert await learnt(transport) == PUBLIC
+    assert await transport.learn(STRANGER, [at("dns4/run.example").replace("/4001/", "/22/")]) == []
+
+
+async def test_a_cached_public_address_does_not_cut_a_peer_off_from_its_local_network(tmp_path: Path) -> None:
+    cached = [at("ip4/1.1.1.1")]
+    transport = transport_in(tmp_path, initial_peers=[at("ip4/10.7.7.7", ORGANISER), *cached], cached_peers=cached)
+    assert await learnt(transport) == PUBLIC + PRIVATE
 
 
 async def test_silent_name_servers_block_neither_the_node_nor_many_threads(

@@ -7,9 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from protocol.identity import PeerId
-from protocol.simulated.dht import NUM_REPLICAS, position_of
+from protocol.simulated.dht import position_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.transport import NUM_HOLDERS
 from tests.protocol.samples import fuzz, now_s, virtual
 from tests.protocol.simulated.peers import A, B, three_peers
 
@@ -51,7 +52,7 @@ async def test_the_peers_nearest_to_a_key_hold_its_records(num_peers: int, key: 
     for peer in set(peers) - set(alive):
         network.remove(peer)
     nearest = sorted(alive, key=lambda peer: peer.dht.position ^ position_of(key))
-    assert network.nearest(key, A) == [peer.dht for peer in nearest[:NUM_REPLICAS]]
+    assert network.nearest(key, A) == [peer.dht for peer in nearest[:NUM_HOLDERS]]
 
 
 @pytest.mark.parametrize(("num_peers", "num_hops"), [(1, 1), (20, 1), (21, 2), (401, 3)])

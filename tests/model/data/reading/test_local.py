@@ -39,21 +39,57 @@ def test_files_without_text_are_skipped_and_named(tmp_path: Path) -> None:
         assert named in summary
 
 
-def test_links_are_followed_and_each_file_is_read_once(tmp_path: Path) -> None:
-    """Data folders often contain links into a download cache."""
-    cache, folder = tmp_path / "cache", tmp_path / "data"
-    (cache / "more").mkdir(parents=True)
-    (cache / "0123abcd").write_text("from the cache")
-    (cache / "more" / "text").write_text("from a linked folder")
-    folder.mkdir()
-    (folder / "book.txt").symlink_to(cache / "0123abcd")
-    (folder / "copy.txt").symlink_to(cache / "0123abcd")
-    (folder / "more").symlink_to(cache / "more")
-    (cache / "more" / "loop").symlink_to(folder)
+def test_links_within_the_folder_are_followed_and_each_file_is_read_once(tmp_path: Path) -> None:
+    folder = tmp_path / "data"
+    (folder / "more").mkdir(parents=True)
+    (folder / "more" / "text").write_text("once")
+    (folder / "book.txt").symlink_to("more/text")
+    (folder / "more" / "loop").symlink_to(folder)
     (folder / "own.txt").symlink_to("own.txt")
+    (tmp_path / "named").symlink_to(folder)
+    texts, summary = read(tmp_path / "named")
+    assert texts == ["once"]
+    assert "skipped 2 files (first: more/loop): read already under another name" in summary
+    assert "skipped 1 file (own.txt): " in summary
+
+
+@pytest.mark.parametrize("place", ["data", "datasets--a--b/snapshots/main"])
+def test_links_to_hidden_and_outside_files_are_not_followed(tmp_path: Path, place: str) -> None:
+    folder = tmp_path / place
+    for path in (tmp_path / "keys" / "key", tmp_path / "blobs" / "key", folder / ".git" / "config"):
+        path.parent.mkdir(parents=True)
+        path.write_text("secret")
+    (folder / "a.txt").write_text("public")
+    if place != "data":
+        (tmp_path / "datasets--a--b" / "blobs").symlink_to(tmp_path / "keys")
+    targets = [*(tmp_path / name for name in ("keys/key", "keys", "blobs/key")), Path(".git/config"), Path("..")]
+    for number, target in enumerate(targets):
+        (folder / f"{number}.txt").symlink_to(target)
     texts, summary = read(folder)
-    assert texts == ["from the cache", "from a linked folder"]
-    assert "skipped 2 files (first: copy.txt): read already under another name\nskipped 1 file (own.txt): " in summary
+    assert texts == ["public"]
+    assert "skipped 5 files" in summary
+    assert "name it with --data" in summary
+
+
+def test_a_nodes_home_in_the_folder_is_not_read(tmp_path: Path) -> None:
+    (tmp_path / "home").mkdir()
+    for name in ("a.txt", "home/identity.key", "home/events.txt"):
+        (tmp_path / name).write_text(name)
+    assert read(tmp_path)[0] == ["a.txt"]
+
+
+def test_a_snapshot_in_the_cache_of_hugging_face_is_read(tmp_path: Path) -> None:
+    repository = tmp_path / "datasets--a--b"
+    folder = repository / "snapshots" / "main" / "train"
+    shared = tmp_path / "blobs" / "ab" / ("ab" * 32)
+    for each in (folder, repository / "blobs", shared.parent):
+        each.mkdir(parents=True)
+    shared.write_text("shared")
+    (repository / "blobs" / "1").write_text("own")
+    (repository / "blobs" / "2").symlink_to(shared)
+    for name in "12":
+        (folder / f"{name}.txt").symlink_to(f"../../../blobs/{name}")
+    assert read(folder)[0] == read(folder.parent)[0] == ["own", "shared"]
 
 
 def test_the_summary_names_only_some_of_many_skipped_files(tmp_path: Path) -> None:

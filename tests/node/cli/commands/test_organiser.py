@@ -115,7 +115,7 @@ def test_weights_hold_in_the_tokens_of_the_shards(tmp_path: Path) -> None:
             (tmp_path / name / f"{number}.txt").write_text(f"{word} " * (50 + number % 7) + str(number))
     options = f"--data={tmp_path}/small:0.3", f"--data={tmp_path}/large:0.7", "--set=model.vocab_size=261"
     manifest, shown = init(tmp_path, *options)
-    store = BlobStore(Home.at(tmp_path / "home").blobs)
+    store = BlobStore(Home.at(tmp_path / "home").prepared)
     shards = ShardIndex.unpack(store.read(BlobId(str(manifest.data.index)))).entries
     tokens = decode_tokens(b"".join(store.read(BlobId(blob)) for blob, _ in shards), 261)
     words = Counter(Tokenizer(store.read(manifest.tokenizer_blob)).decode(tokens.tolist()).split())
@@ -144,7 +144,7 @@ def test_every_shard_has_something_to_train(tmp_path: Path, monkeypatch: pytest.
     pairs = write_pairs(tmp_path / "long.jsonl", [("q? " * 20_000, "Yes"), ("q?", "Yes")])
     data = f"--data={write_conversations(tmp_path / 'train.jsonl')}", f"--data={pairs}"
     manifest, _ = init(tmp_path, *data, "--set=inner.sequence_tokens=64")
-    store = BlobStore(Home.at(tmp_path / "home").blobs)
+    store = BlobStore(Home.at(tmp_path / "home").prepared)
     for blob, _ in ShardIndex.unpack(store.read(BlobId(str(manifest.data.index)))).entries:
         assert Windows(decode_tokens(store.read(BlobId(blob)), 300), seed=0, sequence_tokens=64).num_sequences
 

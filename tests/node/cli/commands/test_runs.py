@@ -1,11 +1,12 @@
 """`llm-node runs` shows disk use, and removes a run without harming another one or losing a model by accident."""
 
-import json
 from pathlib import Path
 
 import pytest
 
+from node.machine.home import blobs_of
 from node.units import size
+from protocol.blobs import BlobStore
 from protocol.identity import Identity, hold_identity
 from tests.node.cli.runner import done, refused
 from tests.node.peer.test_old_runs import History
@@ -24,17 +25,17 @@ def forget_snapshots(folder: Path) -> None:
         path.unlink()
 
 
-def test_the_list_says_how_much_removing_frees(history: History) -> None:
-    big = history.store.put(bytes(2_000_000))
-    for folder in history.folders.values():
-        (folder / "shared.json").write_text(json.dumps([big]))
+def test_the_list_says_how_much_removing_frees_and_what_init_has_made_stays(history: History) -> None:
+    prepared = BlobStore(history.home.prepared)
+    big = prepared.put(bytes(2_000_000))
+    blobs_of(history.folders["old"]).take_from(prepared, big)
     latest, old = done("runs").splitlines()[1:3]
     assert latest.split()[:2] == [history.folders["latest"].name[:12], "latest"]
     total, freed = " ".join(old.split()[5:7]), " ".join(old.split()[7:9])
-    assert total == size(2_050_000)
+    assert total == size(2_051_000)
     assert freed.endswith("kB")
     assert done("runs", "--remove", "old", "--force").endswith(f"frees {freed}\n")
-    assert history.stored() == history.used_by("latest") | {big}
+    assert prepared.has(big)
     assert history.home.runs() == [history.folders["latest"]]
 
 
@@ -53,24 +54,21 @@ def test_while_a_node_runs_only_other_runs_can_be_removed(history: History) -> N
     with hold_identity(history.home.identity):
         assert "stop it first" in refused("runs", "--remove", "latest", "--force")
         done("runs", "--remove", "old", "--force")
-    assert history.stored() == history.used_by("latest")
+    assert history.home.runs() == [history.folders["latest"]]
 
 
-def test_an_organiser_needs_force_and_keeps_the_data(history: History) -> None:
-    history.home.organiser_folder()
-    history.add("own", "empty", organiser=Identity.load_or_create(history.home.identity))
-    forget_snapshots(history.folders["empty"])
-    assert "add --force" in refused("runs", "--remove", "empty")
-    trained = {history.store.put(b"own snapshot"), history.store.put(b"own copy")}
-    before = history.stored()
+def test_an_organiser_needs_force(history: History) -> None:
+    history.add("own", organiser=Identity.load_or_create(history.home.identity))
+    forget_snapshots(history.folders["own"])
+    assert "add --force" in refused("runs", "--remove", "own")
     done("runs", "--remove", "own", "--force")
-    assert history.stored() == before - trained
+    assert not history.folders["own"].exists()
 
 
 def test_a_folder_that_was_moved_away_is_never_removed(history: History, tmp_path: Path) -> None:
     history.folders["old"].symlink_to(history.folders["old"].rename(tmp_path / "kept"))
     assert "is a link" in refused("runs", "--remove", "old", "--force")
-    assert history.stored() == history.used_by("old", "latest")
+    assert blobs_of(history.folders["old"]).blobs()
 
 
 @pytest.mark.parametrize("wanted", ["", "unknown", ".."])

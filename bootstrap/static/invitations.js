@@ -1,0 +1,20 @@
+// For each invitation, the shares of its recent updates that trusted peers used, refused, or waited for in vain.
+
+import { byId, make, setPill, shortList } from "./dom.js";
+import { percent, whole } from "./format.js";
+
+function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, used, refused, waited }) {
+  const total = used + refused + waited;
+  const about = make("span", "quiet small", `${key} · ${isTrusted ? "trusted" : "public"}`);
+  const first = make("td", "", make("span", "name", name), " ", about);
+  if (isHarmful) first.append(" ", setPill(make("span", "pill"), "refused", "harms the run"));
+  const numbers = [whole(total), ...[used, refused, waited].map((n) => percent(n / Math.max(total, 1)))];
+  return make("tr", "", first, ...numbers.map((text) => make("td", "number", text)));
+}
+
+const show = shortList(byId("invitations").tBodies[0], byId("invitations-more"), 6, row);
+
+export function drawInvitations({ invitations }) {
+  byId("invitations-card").hidden = invitations.length === 0;
+  show(invitations);
+}

@@ -1,0 +1,138 @@
+"""Checks a stranger's tokenizer.json before the `tokenizers` library reads it.
+
+The file is a small program. Its steps can pad a text, repeat it, or double it forty times, and a failed allocation in the
+library ends the process. A trial would miss steps that react only to certain words. So the largest factor by which each
+step can lengthen a text is computed from the file, and the product of these factors is limited.
+"""
+
+import base64
+import json
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import tokenizers
+
+from protocol.errors import DataError
+
+MAX_GROWTH = 256
+"""Of a text on its way to tokens, and of tokens on their way to text."""
+MAX_TOKEN_CHARS = 4096
+MAX_PADDED_TOKENS = 1 << 17
+_MAX_STEPS = 64
+_UNREADABLE = "tokenizer.json cannot be read; train it again or fetch it again"
+_NEUTRAL_STEPS = (
+    "Split", "Digits", "Punctuation", "Whitespace", "WhitespaceSplit", "BertPreTokenizer", "CharDelimiterSplit", "UnicodeScripts",
+    "FixedLength", "Strip", "StripAccents", "Nmt", "ByteFallback", "Fuse",
+)  # fmt: skip
+_GROWTH = dict.fromkeys(_NEUTRAL_STEPS, 1) | {
+    "NFC": 3, "NFD": 4, "NFKC": 18, "NFKD": 18, "Lowercase": 2, "BertNormalizer": 12, "Metaspace": 2,
+    "BertProcessing": 3, "RobertaProcessing": 3, "WordPiece": 2, "BPEDecoder": 3, "CTC": 3,
+}  # fmt: skip
+"""The most characters or tokens that a step without free text makes from one. Those of Unicode's forms are from its standard."""
+
+
+def load_within_limits(data: bytes) -> Any:
+    """The library's tokenizer for the bytes of a tokenizer.json. It neither pads nor cuts texts.
+
+    Raises:
+        DataError: see `checked_document`.
+    """
+    # The library gets what was checked, because it may read a file with repeated keys differently.
+    text = json.dumps(checked_document(data) | {"padding": None, "truncation": None})
+    try:
+        return tokenizers.Tokenizer.from_buffer(text.encode())
+    except BaseException as error:
+        if isinstance(error, Exception) or type(error).__name__ == "PanicException":  # Rust's panic cannot be imported
+            raise DataError(_UNREADABLE) from None
+        raise
+
+
+def checked_document(data: bytes) -> dict[str, Any]:
+    """The content of a tokenizer.json.
+
+    Raises:
+        DataError: the file is damaged, or could need much memory for a short text.
+    """
+    try:
+        document: dict[str, Any] = json.loads(data)
+        problem = _problem(document)
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        raise DataError(_UNREADABLE) from None
+    if problem:
+        raise DataError(f"tokenizer.json {problem}, which could use up the memory; use another model or run")
+    return document
+
+
+def _problem(document: dict[str, Any]) -> str:
+    padding = document.get("padding") or {}
+    fixed = padding["strategy"]["Fixed"] if isinstance(padding.get("strategy"), dict) else 0
+    if max(fixed, padding.get("pad_to_multiple_of") or 0) > MAX_PADDED_TOKENS:
+        return f"pads texts to more than {MAX_PADDED_TOKENS:,} tokens"
+    tokens = (document["model"], document.get("added_tokens"), document.get("post_processor"), padding)
+    if _longest_text(tokens) > MAX_TOKEN_CHARS:
+        return f"has a token of more than {MAX_TOKEN_CHARS:,} characters"
+    for parts in (("normalizer", "pre_tokenizer", "post_processor"), ("decoder",)):
+        steps = [(part, step) for part in parts for step in _steps(document.get(part))]
+        if len(steps) > _MAX_STEPS or sum(step["type"] == "TemplateProcessing" for _, step in steps) > 1:
+            return "has too many steps"
+        if math.prod(_growth(part, step) for part, step in steps) > MAX_GROWTH:
+            return f"can make a text more than {MAX_GROWTH} times as long"
+    return ""
+
+
+def _longest_text(value: object) -> int:
+    """The length of the longest key or string at any depth."""
+    longest = 0
+    waiting = [value]
+    while waiting:
+        each = waiting.pop()
+        if isinstance(each, str):
+            longest = max(longest, len(each))
+        elif isinstance(each, dict):
+            waiting += [*each, *each.values()]
+        elif isinstance(each, list | tuple):
+            waiting += each
+    return longest
+
+
+def _steps(step: dict[str, Any] | None) -> Iterator[dict[str, Any]]:
+    if step is None:
+        return
+    lists = step.keys() & {"normalizers", "pretokenizers", "processors", "decoders"}
+    if lists and step["type"] != "Sequence":
+        raise ValueError("the library may take this for a sequence")
+    if not lists:
+        yield step
+    for name in lists:
+        for each in step[name]:
+            yield from _steps(each)
+
+
+def _growth(part: str, step: dict[str, Any]) -> float:
+    """Raises KeyError for an unknown step."""
+    if "single" in step:  # the library recognises a template by its fields, whatever its type says
+        special = step["special_tokens"]
+        lengths = [
+            len(special[piece["SpecialToken"]["id"]]["ids"]) if "SpecialToken" in piece else 1
+            for piece in step["single"]
+        ]
+        return max(1, sum(lengths)) if step["type"] == "TemplateProcessing" else math.inf
+    match step["type"]:
+        case "Replace":
+            if pattern := step["pattern"].get("String"):
+                return max(1.0, len(step["content"]) / len(pattern))
+            return 1 + len(step["content"])  # the pattern may match between all characters
+        case "Prepend":
+            return 1 + len(step["prepend"])
+        case "ByteLevel":
+            return 4 if part in ("normalizer", "pre_tokenizer") else 1
+        case "Precompiled":
+            return _longest_replacement(base64.b64decode(step["precompiled_charsmap"] or ""))
+    return _GROWTH[step["type"]]
+
+
+def _longest_replacement(table: bytes) -> int:
+    """SentencePiece's table has the size of a trie, the trie, and then the replacements, each ended by a zero byte."""
+    replacements = table[4 + int.from_bytes(table[:4], "little") :].decode(errors="replace")
+    return max(1, *map(len, replacements.split("\0")))

@@ -1,0 +1,121 @@
+"""Notices that training has diverged, from a peer's own measurements. So it also works without the organiser's node.
+
+    language model   the held-out loss is far above its best, or has risen above that of random guessing
+    custom model     it is far above the first one, in relation to its size and its fall so far
+    any model        it is not finite, or the rounds are discarded because the weights are not finite
+
+One such measurement may be a spike, so NUM_IN_A_ROW are needed, except at the end of a run. A held-out loss that rises
+while the training loss stays low is overfitting, which has another remedy (bootstrap/notices.py).
+
+Slow peers measure the held-out loss seldom. So a jump of the training loss, which costs nothing, asks for a measurement.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Self
+
+from node.events.rounds import RunDiverged, RunRecovered
+from node.swarm.session import Session
+from protocol.manifest import Manifest
+
+MAX_RISE_NATS = 1.0
+NOISE_NATS = 0.25
+"""A loss must rise this far above guessing. To recover, it must beat guessing, and come this near to its best."""
+MAX_TRAIN_RISE_NATS = 0.5
+"""With overfitting, the training loss stays this near to its lowest value."""
+MAX_CUSTOM_RISE = 5.0
+"""A custom loss may have any size and sign, and much noise. It may exceed the first one by this many times its scale."""
+NUM_IN_A_ROW = 3
+
+
+@dataclass(kw_only=True)
+class LossHistory:
+    """What the measurements of one learner say about divergence. It is part of the learner's checkpoint."""
+
+    first: float | None = None
+    best: float | None = None
+    lowest_train: float | None = None
+    last_train: float | None = None
+    """Training losses at the times of the measurements."""
+    too_high: float | None = None
+    """The last held-out loss that was too high; None if it was not finite, or if there is none."""
+    num_too_high: int = 0
+    num_discarded: int = 0
+    """Measurements that were too high, and rounds whose training was discarded; both in a row."""
+
+    @classmethod
+    def of_checkpoint(cls, meta: Mapping[str, Any]) -> Self:
+        """The history in the values of `TrainingState.checkpoint`."""
+        return cls(**meta.get("losses", {}))
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the last measurements or rounds were all bad."""
+        return max(self.num_too_high, self.num_discarded) >= NUM_IN_A_ROW
+
+    def is_suspect(self, train_loss: float | None, manifest: Manifest) -> bool:
+        """Whether the held-out loss should be measured now, even if that takes long."""
+        if self.has_diverged:
+            return False
+        if self.num_too_high:
+            return True
+        usual = manifest.guessing_loss if self.last_train is None or manifest.custom else self.last_train
+        return train_loss is not None and train_loss > usual + MAX_RISE_NATS
+
+    def count_round(self, *, is_discarded: bool) -> None:
+        """Count a round. It is discarded if the weights are not finite at its end."""
+        self.num_discarded = self.num_discarded + 1 if is_discarded else 0
+
+    def count_loss(self, loss: float, *, train_loss: float | None, manifest: Manifest) -> None:
+        """Count a held-out loss. A model that starts badly and improves has not diverged."""
+        is_best = math.isfinite(loss) and (self.best is None or loss < self.best)
+        if self._is_too_high(loss, train_loss, manifest):
+            self.num_too_high += not is_best
+            self.too_high = loss if math.isfinite(loss) else None
+        elif not self.has_diverged or self._has_recovered(loss, manifest):
+            self.num_too_high = 0
+            self.too_high = None
+        if is_best:
+            self.first = loss if self.first is None else self.first
+            self.best = loss
+        if train_loss is not None and (self.lowest_train is None or train_loss < self.lowest_train):
+            self.lowest_train = train_loss
+        self.last_train = train_loss
+
+    def count_final_loss(self, loss: float, *, train_loss: float | None, manifest: Manifest) -> None:
+        """Count the loss at the end of the run. A good one changes nothing, because it may be that of an earlier model."""
+        if self._is_too_high(loss, train_loss, manifest):
+            self.num_too_high = NUM_IN_A_ROW
+            self.too_high = loss if math.isfinite(loss) else None
+
+    def _has_recovered(self, loss: float, manifest: Manifest) -> bool:
+        """A diverged loss also falls with the learning rate at the end of a run, but the model stays bad."""
+        if manifest.custom or self.best is None:
+            return True
+        return loss < min(self.best + NOISE_NATS, manifest.guessing_loss)
+
+    def _is_too_high(self, loss: float, train_loss: float | None, manifest: Manifest) -> bool:
+        if not math.isfinite(loss) or loss > manifest.guessing_loss + MAX_RISE_NATS:
+            return True
+        if self.first is None or self.best is None:
+            return False
+        if manifest.custom:
+            return loss > self.first + MAX_CUSTOM_RISE * max(1.0, abs(self.first), self.first - self.best)
+        if loss > max(self.best, manifest.guessing_loss) + NOISE_NATS:
+            return True
+        if loss <= self.best + MAX_RISE_NATS:
+            return False
+        return train_loss is None or self.lowest_train is None or train_loss > self.lowest_train + MAX_TRAIN_RISE_NATS
+
+
+def report_divergence(session: Session, losses: LossHistory) -> None:
+    """Tell the owner and the swarm if training has diverged or recovered since the last call."""
+    if losses.has_diverged == session.progress.has_diverged:
+        return
+    session.progress.has_diverged = losses.has_diverged
+    if losses.has_diverged:
+        is_custom = session.manifest.custom is not None
+        session.events.emit(RunDiverged(loss=losses.too_high, is_custom=is_custom))
+    else:
+        session.events.emit(RunRecovered())

@@ -1,0 +1,142 @@
+"""A run that diverges is reported to volunteers and the organiser, and a healthy one is not."""
+
+import math
+import random
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from bootstrap.store import StatusStore
+from bootstrap.summary import swarm_status
+from node.cli.descriptions import summary_lines
+from node.machine.home import Home, keep_manifest
+from node.organiser.approval import Approval
+from node.rounds.divergence import LossHistory
+from node.rounds.schedule import Schedule
+from protocol.manifest import Manifest
+from protocol.simulated.virtual_time import run_virtual
+from tests.bootstrap.samples import custom_manifest, manifest
+from tests.node.cli.runner import done, refused
+from tests.node.organiser.stories import STEP_S, story, swarm_of
+from tests.node.runs import Run
+from tests.node.virtual_swarm import VirtualSwarm
+
+FALLING = [6.9, 5.0, 4.0, 3.0, 2.5]
+
+
+def verdicts(losses: Sequence[float], run: Manifest, *, train_loss: float | None = None) -> list[bool]:
+    """Whether training has diverged after each held-out loss. By default, the training loss is the same."""
+    history, found = LossHistory(), []
+    for loss in losses:
+        history.count_loss(loss, train_loss=train_loss or (loss if math.isfinite(loss) else None), manifest=run)
+        found.append(history.has_diverged)
+    return found
+
+
+@pytest.mark.parametrize(
+    "losses",
+    [
+        [6.9, 30.0, 53.0, 48.0],
+        [53.0, 60.0, 55.0, 70.0, 40.0],
+        [*FALLING, 6.0, 6.2, 5.9],
+        [3.0, *[math.nan] * 3],
+        [6.9, 7.5, 7.6, 7.4],
+        [6.9, 11.0, 12.0, 10.0, 7.1],
+    ],
+    ids=["explodes", "from the first step", "below guessing", "not finite", "above guessing", "falls at the end"],
+)
+def test_a_loss_that_stays_far_too_high_has_diverged(losses: list[float]) -> None:
+    assert verdicts(losses, manifest())[-1]
+    assert not verdicts([*losses, 2.5], manifest())[-1]
+
+
+def test_noise_spikes_a_bad_start_and_overfitting_are_no_divergence() -> None:
+    draw = random.Random(0)
+    assert not any(verdicts([2.5 + draw.gauss(0.0, 0.15) for _ in range(5000)], manifest()))
+    assert not any(verdicts([*FALLING, 9.0, 6.0, 2.6, math.inf, 2.5], manifest()))
+    assert not any(verdicts([30.0, 25.0, 20.0, 15.0, 10.0, 6.0], manifest()))
+    assert not any(verdicts([*FALLING, 3.0, 4.0, 4.5, 5.0, 5.5], manifest(), train_loss=0.1))
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "noise"), [(5e4, 2e4, 5e3), (0.0, -200.0, 5.0), (-3.0, -2.0, 0.5), (0.01, 0.5, 0.1)]
+)
+def test_a_custom_loss_may_have_any_size_and_sign(first: float, last: float, noise: float) -> None:
+    draw = random.Random(0)
+    losses = [first + (last - first) * step / 500 + draw.gauss(0.0, noise) for step in range(500)]
+    assert not any(verdicts(losses, custom_manifest()))
+    assert verdicts([*losses, *[1e6] * 3], custom_manifest())[-1]
+
+
+def test_rounds_that_are_all_discarded_have_diverged() -> None:
+    history = LossHistory()
+    for is_discarded in (True, True, False, True, True):
+        history.count_round(is_discarded=is_discarded)
+        assert not history.has_diverged
+    history.count_round(is_discarded=True)
+    assert history.has_diverged
+
+
+def test_a_peer_that_seldom_measures_notices_soon_and_leaves_when_no_model_can_be_approved(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.rounds.loop.EVALUATION_SHARE", 0.0)
+    monkeypatch.setattr(Schedule, "begin_step", lambda self: 400.0 if self._session.progress.tokens else 1.0)
+    monkeypatch.setattr(Approval, "_objection", lambda *_, **__: "its loss is too high")
+    swarm = trained(run, tmp_path, has_organiser=True)
+    names = [name for name, _ in swarm.recorded["a"]]
+    assert "step" in names[names.index("run_diverged") :]
+    assert "handing_over" not in names
+    assert "diverged before" in refused("export", tmp_path / "model", f"--home={swarm.folder('organiser')}")
+
+
+def trained(run: Run, folder: Path, *, has_organiser: bool) -> VirtualSwarm:
+    swarm = swarm_of(run, folder, total_rounds=7)
+
+    async def train() -> None:
+        async with story() as tasks:
+            swarm.start(tasks, "a", "b", step_s=STEP_S)
+
+    async def with_organiser() -> None:
+        async with swarm.organiser():
+            await train()
+
+    run_virtual(with_organiser() if has_organiser else train())
+    return swarm
+
+
+def export_of_peer(swarm: VirtualSwarm, folder: Path) -> str:
+    home = Home.at(folder / "home")
+    own = home.run(swarm.signed.manifest.run_id)
+    keep_manifest(own, swarm.signed)
+    (swarm.folder("a") / "checkpoints").rename(own / "checkpoints")
+    swarm.store("a").root.rename(own / "blobs")
+    return done("export", folder / "model", f"--home={home.root}")
+
+
+@pytest.mark.parametrize(("diverges", "has_organiser"), [(False, True), (True, True), (True, False)])
+def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, diverges: bool, has_organiser: bool
+) -> None:
+    def share_of_rate(self: Schedule) -> float:
+        """The organiser first gets a good checkpoint, with which the run then ends."""
+        return 400.0 if diverges and self._session.progress.round >= 2 else 1.0
+
+    monkeypatch.setattr(Schedule, "begin_step", share_of_rate)
+    monkeypatch.setattr("node.swarm.status_service.STATUS_AGE_S", -1.0)  # it is in real time
+    swarm = trained(run, tmp_path, has_organiser=has_organiser)
+    assert len(swarm.events("a", "run_diverged")) == diverges
+    texts = [summary_lines(swarm.summaries["a"])[-1], export_of_peer(swarm, tmp_path)]
+    assert ("The run is complete" in texts[0]) != diverges
+    if has_organiser:
+        with StatusStore(swarm.controls().folder / "status.db") as store:
+            page = swarm_status(store, swarm.signed.manifest, now_s=0.0)
+        texts += [
+            " ".join(page["notices"]),
+            " ".join(event["text"] for event in swarm.events("organiser", "notice")),
+            done("export", tmp_path / "approved", f"--home={swarm.folder('organiser')}"),
+        ]
+        assert swarm.events("organiser", "earlier_model") or not diverges
+        assert any((line["val_loss"] or 0.0) > 12.0 for line in swarm.events("organiser", "swarm")) == diverges
+    assert ["diverged" in text and "lower learning rate" in text for text in texts] == [diverges] * len(texts)
