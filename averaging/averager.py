@@ -111,7 +111,7 @@ class Averager:
             on_update: called with each partner's update as soon as its exchange is committed.
 
         Returns:
-            One result per partner, including lost ones, and one for each candidate that we have waited for in vain. If
+            One result per partner, including lost ones, and one for each candidate that has timed out. If
             there is neither, the result of the search. Nothing if this peer sits out the round.
         """
         me = self.transport.peer_id

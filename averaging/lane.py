@@ -66,7 +66,7 @@ class LaneRound:
         num_partners: the number of partners to look for.
         on_update: called with each partner's update as soon as its exchange is committed.
         may_send: our payloads wait while this is not set; None if they never wait.
-        reports_waiting: whether a candidate that we have waited for in vain gets a result.
+        reports_waiting: whether a candidate that has timed out gets a result.
     """
 
     update: Update
@@ -109,7 +109,7 @@ class Lane:
         """Exchange weights with some of the candidates. This may be called for the next round before it has returned.
 
         Returns:
-            One result for each candidate that we have waited for in vain, and then one per partner. If there is
+            One result for each candidate that has timed out, and then one per partner. If there is
             neither, the result of the search. Nothing if no partner was wanted.
         """
         loop = asyncio.get_running_loop()

@@ -27,7 +27,7 @@ stalled. lost: the stream broke, or the partner broke the protocol."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeResult:
-    """The result of one exchange, of waiting for a candidate in vain, or of a search that found no partner.
+    """The result of one exchange, of a proposal that timed out, or of a search that found no partner.
 
     Args:
         remote: the partner's update if averaged, else None.

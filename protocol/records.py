@@ -75,7 +75,7 @@ class ExchangeNote(Message):
     outcome: ExchangeOutcome
     seconds: Seconds
     is_silent: bool = False
-    """Whether we waited in vain for a short message, such as an answer or an Ack, and not for the weights."""
+    """Whether a short message timed out, such as an answer or an Ack, and not the weights."""
 
 
 class LinkNote(Message):
@@ -97,9 +97,9 @@ class InvitationNote(Message):
     used: Round
     refused: Round
     broken: Round
-    """Waits in vain that a slow link can explain."""
+    """Timeouts that a slow link can explain."""
     silent: Round
-    """The other waits in vain."""
+    """The other timeouts."""
     probation: Round
 
 

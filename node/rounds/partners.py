@@ -94,7 +94,7 @@ class Partners:
         return exchanging.result()
 
     async def average(self, update: Update, results: list[ExchangeResult], *, round: int) -> list[ExchangeNote]:
-        """Finish the average; returns a note about each exchange, and about each candidate that we waited for in vain."""
+        """Finish the average; returns a note about each exchange, and about each candidate that timed out."""
         remotes = [each.remote for each in results if each.remote is not None]
         outcome = await self._session.compute.run(self._state.apply, update, remotes)
         notes = [_note(each, outcome, round) for each in results]
