@@ -6,7 +6,7 @@ ARGS ?=
 # Keep compiled Python files even if the user's environment says otherwise. Without them, each test process starts slowly.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test test-all test-gpu check bench clean
+.PHONY: demo test test-slow test-all test-gpu check bench clean
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation. For running,
 # Python compiles the files that it needs. For tests, all cores compile all files.
@@ -39,13 +39,17 @@ demo: .venv/running            ## one bootstrap node and three peers train a sma
 
 # More processes than cores on small machines, because many tests wait for other processes. The tests of a file run in one
 # process, since they share what takes long to start. The order of the files is set in tests/conftest.py.
-test: .venv/testing            ## all tests except those marked slow or gpu; some minutes on 2 cores
-	@$(BIN)/python -m pytest -n 4 --dist=loadfile --no-loadscope-reorder $(ARGS)
+PARALLEL := -n 4 --dist=loadfile --no-loadscope-reorder
+test: .venv/testing            ## all tests except the slow ones and those for a GPU; some minutes on 2 cores
+	@$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
 
-test-all: .venv/testing        ## the slow tests too
+test-slow: .venv/testing       ## the tests marked slow; 20 minutes on 2 cores
+	@$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (very_slow or gpu)' $(ARGS)
+
+test-all: .venv/testing        ## the slow and the very slow tests too
 	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
 
-test-gpu: .venv/testing        ## the tests that need a real GPU; `make test` runs most of them on a stand-in
+test-gpu: .venv/testing        ## the tests that need a real GPU; `make test-slow` runs most of them on a stand-in
 	@$(BIN)/python -m pytest -m gpu $(ARGS)
 
 check: .venv/testing           ## code style, types, and imports between packages

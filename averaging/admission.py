@@ -67,11 +67,11 @@ class Verdict:
     """What to do with a partner's update.
 
     Args:
-        kind: averaged (unchanged), clipped (scaled down), refused, or probation (ignored, because the partner is new).
+        kind: averaged (unchanged), clipped (scaled down), or refused.
         weight: factor for the partner's share of the mean; 0 if refused.
     """
 
-    kind: Literal["averaged", "clipped", "refused", "probation"]
+    kind: Literal["averaged", "clipped", "refused"]
     weight: float
 
 

@@ -36,6 +36,11 @@ MIXED_PROTOCOL = "/llm-node/mixed-exchange/1"
 NONCE_BYTES = 16
 _OFFER_DOMAIN = "exchange-offer"
 _ACK_DOMAIN = "exchange-ack"
+_SIGNED_FIELDS = {
+    *("kind", "run", "turn", "sender", "receiver"),
+    *("sender_nonce", "receiver_nonce", "tokens", "num_bytes", "digest"),
+}
+"""Of an Offer. A later field must not be added here, because older peers would then compute another statement."""
 
 Nonce = Annotated[bytes, Field(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Digest = Annotated[bytes, Field(min_length=32, max_length=32)]
@@ -107,8 +112,8 @@ class Offer(Message):
     signature: Signature
 
     def statement(self) -> bytes:
-        """The bytes that are signed: every field but the signature, in the order above."""
-        return pack(self.model_dump(exclude={"signature"}))
+        """The bytes that are signed: the fields above but the signature, in their order."""
+        return pack(self.model_dump(include=_SIGNED_FIELDS))
 
     def statement_hash(self) -> bytes:
         """SHA-256 of the statement. The partner signs it in its Ack."""

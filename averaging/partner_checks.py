@@ -9,7 +9,6 @@ A public partner also counts less if it would undo our recent progress (recent_p
 """
 
 import functools
-import hashlib
 import math
 import random
 from collections.abc import Callable, Collection, Sequence
@@ -20,7 +19,7 @@ from torch import Tensor
 
 from averaging.admission import REFUSED, Admission, Verdict
 from averaging.public_partners import MAX_PUBLIC_SHARE, PublicPartners
-from averaging.recent_progress import Lag, RecentProgress
+from averaging.recent_progress import Lag, RecentProgress, secret_of
 from protocol.identity import PeerId
 
 _MANY_TOKENS = 2.0
@@ -116,8 +115,7 @@ class PartnerChecks:
         limit = self.public_admission.limit(self.motion)
         if not partner.is_readable or not partner.distance * limit:
             return True  # `Admission` gives it no influence
-        # The partner knows our weights only rounded, so it cannot predict this number.
-        secret = hashlib.sha256(self.base[:1024].numpy().tobytes() + partner.peer.encode()).digest()
+        secret = secret_of(self.base) + partner.peer.encode()
         is_due = random.Random(secret).random() < self.public_partners.check_share(partner.peer)
         if not is_due and partner.distance <= limit:
             return True

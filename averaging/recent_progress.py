@@ -5,7 +5,7 @@ after the slice's last turn, and u the way that they have moved in the two perio
 *lags* by −(w − m)·u / |u|². That is 0 if it is level with m, and 1 if it is where we were two periods ago.
 
     bound     an update that lags by more than MAX_LAG gets the weight MAX_LAG / lag, so more lag undoes no more progress
-    refusal   such an update is useless if it also lies on our own path, because then it contains nothing new
+    refusal   an update is useless if it lies behind us on our own path, because then it contains nothing new
 
 Lag alone is no reason to refuse. Two honest peers that have trained apart both seem to lag, and must be able to meet again.
 Large slices are measured on a secret sample of their blocks, so this needs almost no memory.
@@ -22,8 +22,10 @@ from torch import Tensor
 from kernels import lattice
 
 MAX_LAG = 0.25
-ON_PATH_COSINE = 0.7
-"""A partner lies on our path if the cosine between w − m and −u is larger than this."""
+ON_PATH_COSINES = (0.9, 0.75, 0.66)
+"""A partner lies on our path if the cosine between the way to it and the way back is larger than this. The values are for
+a path of one, two and three periods, including the present one. If all steps are independent noise, an honest partner that
+uses our updates has 0.71, 0.67 and 0.62."""
 NUM_PERIODS = 2
 SAMPLE_BLOCKS = 128
 
@@ -36,8 +38,14 @@ class Lag:
     is_old: bool = False
 
 
+def secret_of(weights: Tensor) -> bytes:
+    """A seed that partners cannot predict, since they get our weights only rounded. It depends on values from all parts of
+    `weights` (fp32 [N]), because some parts never change in training."""
+    return hashlib.sha256(weights[:: max(len(weights) // 1024, 1)].numpy().tobytes()).digest()
+
+
 class RecentProgress:
-    """The last positions of one slice. They are not saved, so a restarted peer has no limit in its first period."""
+    """The last positions of one slice. They are not saved, so a restarted peer has no bound in its first period."""
 
     def __init__(self) -> None:
         self._blocks: Tensor | None = None
@@ -48,8 +56,7 @@ class RecentProgress:
         """Note the weights after the last turn and now, fp32 [N] each. Without training between them, there is no limit."""
         num_blocks = len(end) // lattice.BLOCK
         if not self._starts and num_blocks > SAMPLE_BLOCKS:
-            secret = hashlib.sha256(end[:1024].numpy().tobytes()).digest()  # partners get these only rounded
-            self._blocks = torch.tensor(random.Random(secret).sample(range(num_blocks), SAMPLE_BLOCKS))
+            self._blocks = torch.tensor(random.Random(secret_of(end)).sample(range(num_blocks), SAMPLE_BLOCKS))
         self._starts.append(self._sample(start))
         if torch.equal(self._starts[-1], self._sample(end)):
             self.forget()
@@ -60,18 +67,22 @@ class RecentProgress:
 
     def lag_of(self, payload: Tensor, base: Tensor) -> Lag:
         """Measure a partner's payload. `base` has our weights in this exchange, which count for its unreadable blocks."""
-        if len(self._starts) < 2:
+        if not self._starts:
             return Lag()
         near = self._sample(base)
         values, is_readable = lattice.decode(self._sample_of_payload(payload, lattice.num_blocks(len(base))), near)
-        values = torch.where(is_readable.repeat_interleave(lattice.BLOCK)[: len(near)], values, near)
-        behind = (self._starts[-1] - values).double()
+        is_read = is_readable.repeat_interleave(lattice.BLOCK)[: len(near)]
+        values = torch.where(is_read, values, near)
+        is_old = self._is_on_path(back=(near - values).double(), path=((near - self._starts[0]) * is_read).double())
         path = (self._starts[-1] - self._starts[0]).double()
-        product = float(behind @ path)
+        behind = float((self._starts[-1] - values).double() @ path)
         allowed = MAX_LAG * float(path @ path)
-        if product <= allowed:
-            return Lag()
-        return Lag(weight=allowed / product, is_old=product > ON_PATH_COSINE * float(behind.norm() * path.norm()))
+        return Lag(weight=allowed / behind if behind > allowed else 1.0, is_old=is_old)
+
+    def _is_on_path(self, *, back: Tensor, path: Tensor) -> bool:
+        """Whether the partner lies well behind us on our path. `back` and `path` lead to us from it and from the path's start."""
+        cosine = ON_PATH_COSINES[len(self._starts) - 1]
+        return bool(back @ path > path.norm() * torch.maximum(MAX_LAG * path.norm(), cosine * back.norm()))
 
     def _sample(self, weights: Tensor) -> Tensor:
         if self._blocks is None:

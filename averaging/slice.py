@@ -46,6 +46,10 @@ OUTER_MOMENTUM = 0.85
 _LAG_WEIGHT = 0.5
 """Weight of a partner whose round is one before or after ours. That is possible only if there is a single slice."""
 
+_PUBLIC_SIZE = 0.25
+"""Beside a trusted partner, a public one counts as this share of a peer in the swarm's size. It may not have trained at
+all, and larger steps would then only add noise."""
+
 _PIECE = 1 << 20
 """Number of weights that are processed at a time. All at once would need memory for copies of the slice."""
 
@@ -245,8 +249,7 @@ class Slice:
             self._move_to_mean(parts)
 
         if own.tokens:  # if no step has ended since the last turn, the shares say nothing about the speeds
-            own_share = 1.0 - sum(shares.values())
-            self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
+            self.swarm_size.count_round(_sizes(accepted, shares))
         public_limit = self.public_admission.limit(self._motion)
         self._expected.adapt(turn.measured, accepted=accepted, proven=turn.proven, public_limit=public_limit)
         self.is_behind = self.is_behind and not accepted
@@ -292,12 +295,8 @@ class Slice:
 
     def _judge(self, turn: _Turn, partners: Sequence[RemoteUpdate]) -> None:
         """Measure and judge those partners that have no verdict yet."""
-        measured = []
-        for partner in sorted((each for each in partners if each.peer not in turn.verdicts), key=lambda p: p.peer):
-            if not partner.is_trusted and self.public_partners.is_on_probation(partner.peer):
-                turn.verdicts[partner.peer] = Verdict(kind="probation", weight=0.0)
-            else:
-                measured.append(self._measure(partner))
+        new = sorted((each for each in partners if each.peer not in turn.verdicts), key=lambda each: each.peer)
+        measured = [self._measure(each) for each in new]
         verdicts, proven = PartnerChecks(
             admission=self.admission,
             public_admission=self.public_admission,
@@ -358,6 +357,13 @@ class Slice:
         vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, mean))
         for theta, base, new in zip(*vectors, strict=True):
             outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
+
+
+def _sizes(accepted: Sequence[MeasuredUpdate], shares: Mapping[PeerId, float]) -> dict[PeerId, float]:
+    """How much each partner counts in the swarm's size, if we count as 1."""
+    own_share = 1.0 - sum(shares.values())
+    public_size = _PUBLIC_SIZE if any(each.is_trusted for each in accepted) else 1.0
+    return {each.peer: shares[each.peer] / own_share * (1.0 if each.is_trusted else public_size) for each in accepted}
 
 
 def _outcome(verdicts: Mapping[PeerId, Verdict], measured: Sequence[MeasuredUpdate]) -> Outcome:

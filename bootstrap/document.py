@@ -1,12 +1,13 @@
 """The status document. The page, `/api/v1/status`, `/metrics` and the stream `/llm-node/status/5` all show its content.
 
 bootstrap/summary.py builds the document, and `parse_document` checks a document from another peer. Both use the same
-strict schema. An example of a program that reads it is node/swarm/fetch.py. All lists have a maximum length, so
-that the document stays below MAX_DOCUMENT_BYTES in a very large swarm. Peers choose their own names, which are shown in
-browsers and terminals, so characters that are not printable are replaced.
+schema, which ignores the fields of later versions. An example of a program that reads it is node/swarm/fetch.py.
+All lists have a maximum length, so that the document stays below MAX_DOCUMENT_BYTES in a very large swarm. Peers choose
+their own names, which are shown in browsers and terminals, so characters that are not printable are replaced.
 """
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Callable
 from typing import Annotated, Any, Literal, NamedTuple, Self
@@ -14,12 +15,13 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from bootstrap.store import ValRound
-from protocol.errors import DeadlineError, ProtocolError
+from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
 from protocol.link import PREFIX, Link
 from protocol.records import ExchangeOutcome, Loss, PauseReason
 from protocol.transport import Stream, Transport
+from protocol.version import VERSION, checked_version, is_older, upgrade_here
 from protocol.wire import Hash, PeerIdText, read_frame, write_frame
 
 STATUS_PROTOCOL = "/llm-node/status/5"
@@ -41,7 +43,7 @@ _TIMEOUT_S = 30.0
 
 PeerState = Literal["joining", "training", "paused", "leaving", "serving", "silent"]
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`."""
-Reason = Literal[PauseReason, "silent", "refused", "probation", "behind", "connection", "duty", "throttled", "slow"]
+Reason = Literal[PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow"]
 """Why a peer adds less than the others. bootstrap/reasons.py has a sentence for each."""
 
 
@@ -57,6 +59,8 @@ def display_name(name: str, peer: str) -> str:
 Text = Annotated[str, Field(max_length=256), AfterValidator(printable)]
 ShortText = Annotated[str, Field(max_length=32), AfterValidator(printable)]
 Lines = Annotated[str, Field(max_length=MAX_SAMPLE_CHARS), AfterValidator(_printable_lines)]
+Version = Annotated[str, Field(max_length=256), AfterValidator(checked_version)]
+"""Of llm-node; empty if it is unknown."""
 Count = Annotated[int, Field(ge=0, lt=2**80)]
 """The limit allows the sum of 63-bit counts over all peers in a store."""
 Seconds = Annotated[float, Field(ge=0.0, le=1e11)]
@@ -64,7 +68,7 @@ Rate = Annotated[float, Field(ge=0.0, le=1e18)]
 
 
 class _Strict(BaseModel):
-    model_config = ConfigDict(strict=True, frozen=True, extra="forbid", allow_inf_nan=False)
+    model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
 
 
 class RunStatus(_Strict):
@@ -143,7 +147,7 @@ class PeerStatus(_Strict):
     name: Text
     role: Literal["trainer", "bootstrap"]
     state: PeerState
-    version: Text
+    version: Version
     stage: Count | None
     """The pipeline stage that the peer trains; None if it trains the whole model."""
     round: Count
@@ -275,6 +279,8 @@ class StatusDocument(_Strict):
     """The whole document."""
 
     format: Literal[1] = 1
+    version: Version = ""
+    """Of the node that has built this document."""
     generated_at_s: Seconds
     """Unix time by the collector's clock."""
     run: RunStatus
@@ -312,6 +318,12 @@ class StatusDocument(_Strict):
         return self
 
 
+class _AnyDocument(_Strict):
+    """What the documents of all versions have."""
+
+    version: Version
+
+
 def encode_document(document: dict[str, Any]) -> bytes:
     """UTF-8 JSON of a document that `swarm_status` has built."""
     data = json.dumps(document, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
@@ -326,6 +338,7 @@ def parse_document(data: bytes) -> dict[str, Any]:
         The document as a dictionary, in types that JSON can represent.
 
     Raises:
+        VersionError: not in this schema, and of another version.
         ProtocolError: too large, not JSON, or not in this schema.
     """
     if len(data) > MAX_DOCUMENT_BYTES:
@@ -333,9 +346,24 @@ def parse_document(data: bytes) -> dict[str, Any]:
     try:
         return StatusDocument.model_validate_json(data).model_dump(mode="json")
     except ValidationError as error:
+        _check_same_version(data)
         problem = error.errors(include_url=False, include_input=False, include_context=False)[0]
         where = ".".join(part if isinstance(part, str) and part.isidentifier() else "#" for part in problem["loc"][:4])
         raise ProtocolError(f"status document: {where or 'document'}: {problem['type']}") from None
+
+
+def _check_same_version(data: bytes) -> None:
+    """Raise VersionError if a document that cannot be read is of another version."""
+    version = ""
+    with contextlib.suppress(ValidationError):
+        version = _AnyDocument.model_validate_json(data).version
+    if is_older(VERSION, version):
+        raise VersionError(upgrade_here(f"that node's status is of version {version}"))
+    if version and is_older(version, VERSION):
+        raise VersionError(
+            f"that node has llm-node {version}, whose status {VERSION} cannot read; its owner must upgrade, and "
+            "llm-node upgrade shows the command there"
+        )
 
 
 def serve_status(transport: Transport, get_document: Callable[[], dict[str, Any]]) -> None:

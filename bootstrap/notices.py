@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from statistics import median
 from typing import TYPE_CHECKING
 
+from protocol.version import VERSION, is_older
+
 if TYPE_CHECKING:
     from bootstrap.document import InvitationStatus
     from bootstrap.store import RoundLoss
@@ -63,6 +65,30 @@ def harm_notice(invitation: InvitationStatus) -> str:
         f"Invitation {invitation.name or invitation.key} harms the run: trusted peers refused "
         f"{100 * invitation.refused / total:.0f} % of its updates, and waited in vain for "
         f"{100 * invitation.waited / total:.0f} %. The organiser can revoke it with `llm-node revoke {invitation.key}`."
+    )
+
+
+def version_notices(min_version: str, records: Sequence[PeerRecord]) -> list[str]:
+    """A notice if some of these peers are too old for the run. Only the organiser's signed `min_version` decides that."""
+    num_old = sum(bool(record.version) and is_older(record.version, min_version) for record in records)
+    if not num_old:
+        return []
+    owners = (
+        "One computer has an older version. Its owner"
+        if num_old == 1
+        else f"{num_old} computers have older versions. Their owners"
+    )
+    return [
+        f"The run needs llm-node {min_version} or newer. {owners} must upgrade; `llm-node upgrade` shows the command."
+    ]
+
+
+def leader_version_notice(*, is_newer: bool) -> str:
+    """The notice of a node that cannot read the leader's status. It has no paths, because strangers can read it."""
+    side = "This computer" if is_newer else "The organiser"
+    return (
+        f"This computer has llm-node {VERSION}, and cannot read the curve and the samples of the organiser's version. "
+        f"{side} must upgrade; `llm-node upgrade` shows the command."
     )
 
 

@@ -23,7 +23,6 @@ _SENTENCES: dict[Reason, str] = {
     "rate": "The run needs a faster connection than its owner allows.",
     "silent": "It has stopped reporting. It may have lost its network connection or its power.",
     "refused": "A partner reports that it refused this peer's weights, because they differ too much or raise the loss.",
-    "probation": "It is new and has a public invitation, so it only receives weights in its first rounds.",
     "behind": "It is several rounds behind, and trains alone until it has caught up.",
     "connection": "Its last exchanges failed. Its connection or that of its partners is too slow or breaks.",
     "duty": "Its owner lets it compute {duty} % of the time.",
@@ -64,8 +63,6 @@ def _newest_reports(records: Iterable[PeerRecord], *, swarm_round: int) -> dict[
 def _exchange_problem(record: PeerRecord, report: ExchangeNote | None, swarm_round: int) -> Reason | None:
     if report is not None and report.outcome == "refused":
         return "refused"
-    if report is not None and report.outcome == "probation" and not record.is_trusted:
-        return "probation"
     if swarm_round - record.round > 1:
         return "behind"
     if len(record.recent) >= 2 and all(note.outcome in ("timeout", "lost") for note in record.recent[-2:]):

@@ -17,7 +17,7 @@ MAX_LAG_ROUNDS = 2
 MIN_REFUSED = 12
 """Fewer refusals can be chance."""
 MIN_SILENT = 64
-"""Honest peers on slow links often answer too late, but one of their exchanges gets further before this many."""
+"""Honest peers on slow links often answer too late, but not this often without a single answer in time."""
 
 
 def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRecord]:
@@ -36,7 +36,7 @@ def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRe
 
 
 def diverged_majority(reports: Sequence[PeerRecord]) -> list[PeerRecord]:
-    """The peers that have diverged, if they are most of those that have measured a loss and trained last; else none."""
+    """The diverged peers if they are a majority; otherwise none. Only up-to-date peers with a measured loss count."""
     measured = [record for record in reports if record.has_diverged or record.val_loss is not None]
     last_round = max((record.round for record in measured), default=0)
     voters = [record for record in measured if record.round >= last_round - MAX_LAG_ROUNDS]
@@ -75,7 +75,7 @@ def _is_harmful(notes: list[InvitationNote]) -> bool:
     """Whether most updates are refused, or the peers never answer. A broken transfer may be that of a slow link."""
     num_refused = sum(note.refused for note in notes)
     num_silent = sum(note.silent for note in notes)
-    num_others = sum(note.used + note.broken + note.probation for note in notes)
+    num_others = sum(note.used + note.broken for note in notes)
     if num_refused >= MIN_REFUSED and num_refused > sum(note.used for note in notes):
         return True
     return num_silent >= MIN_SILENT and num_silent > num_others

@@ -11,6 +11,7 @@ For the same reason, the losses of public peers are stored only while no trusted
 """
 
 import contextlib
+import math
 import sqlite3
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -18,14 +19,13 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from protocol.directory import GONE_AFTER_S
-from protocol.errors import UserError
+from protocol.errors import UserError, one_line
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
 from protocol.records import ExchangeOutcome, Loss, PeerRecord, Round
 from protocol.wire import Count
 
 _SCHEMA = """
-DROP TABLE IF EXISTS records;  -- of earlier versions
 CREATE TABLE IF NOT EXISTS peers (peer TEXT PRIMARY KEY, seen_at_s REAL NOT NULL, record TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS val_losses (
     id INTEGER PRIMARY KEY, peer TEXT NOT NULL, round INTEGER NOT NULL, loss REAL NOT NULL,
@@ -108,6 +108,7 @@ class StatusStore:
         self.latest: dict[PeerId, SeenRecord] = {}
         """The newest record of each peer, for at most NUM_PEERS peers."""
         self._num_calls = 0
+        self._watching_since_s = math.inf
         self.problem: str | None = None
         """Why the last write failed, or None."""
         try:
@@ -119,7 +120,7 @@ class StatusStore:
                 raise
         except sqlite3.Error as error:
             remedy = "check free space and permissions, and start the node again"
-            raise UserError(f"status history {path} is not usable ({_first_line(error)}); {remedy}") from None
+            raise UserError(f"status history {path} is not usable ({one_line(error)}); {remedy}") from None
 
     def __enter__(self) -> Self:
         return self
@@ -138,6 +139,7 @@ class StatusStore:
             records: records of this run, which the directory has already checked.
             now_s: Unix time.
         """
+        self._watching_since_s = min(self._watching_since_s, now_s)
         fresh = []
         for record in records:
             known = self.latest.get(PeerId(record.peer))
@@ -156,6 +158,10 @@ class StatusStore:
         self._num_calls += 1
         if self._num_calls % PRUNE_EVERY == 0:
             self._prune()
+
+    def has_watched_long_enough(self, now_s: float) -> bool:
+        """Whether a silent peer is really missing. After a restart, all stored records are old until the peers find this node."""
+        return now_s - self._watching_since_s > GONE_AFTER_S
 
     def forget_rounds_after(self, round: int) -> None:
         """Delete the losses and exchanges of later rounds, because the run has been rolled back."""
@@ -229,7 +235,7 @@ class StatusStore:
             with self._db:
                 yield
         except sqlite3.Error as error:
-            self.problem = _first_line(error)
+            self.problem = one_line(error)
 
     def _read(self, query: str, parameters: tuple[float, ...]) -> list[Any]:
         """All rows; none after an error."""
@@ -280,7 +286,3 @@ def set_aside_if_damaged(path: Path) -> None:
     for suffix in ("", "-wal", "-shm"):
         set_aside(path.with_name(path.name + suffix))
     report_damage(path, "the history of the status page begins again")
-
-
-def _first_line(error: Exception) -> str:
-    return str(error).splitlines()[0] if str(error) else type(error).__name__

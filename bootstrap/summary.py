@@ -29,7 +29,7 @@ from bootstrap.document import (
     SwarmStatus,
     display_name,
 )
-from bootstrap.notices import divergence_notice, harm_notice, notices
+from bootstrap.notices import divergence_notice, harm_notice, notices, version_notices
 from bootstrap.reasons import with_reasons
 from bootstrap.reports import diverged_majority, invitation_statuses, trusted_reports
 from bootstrap.store import RoundLoss, SeenRecord, StatusStore, StoredExchange, ValRound
@@ -40,6 +40,7 @@ from protocol.ledger import Ledger
 from protocol.lots import Lots
 from protocol.manifest import Manifest
 from protocol.records import PeerRecord, reads_data
+from protocol.version import VERSION
 
 _NAMED_STAGES = 10
 """A warning lists at most this many stages."""
@@ -105,7 +106,9 @@ def swarm_status(
     diverged = diverged_majority(reports)
     invitations = invitation_statuses((r.certificate.invitation for r in records if r.certificate), reports)
     advice = [] if clock.run_left_s == 0.0 else _advice(manifest, training, [] if diverged else losses, invitations)
+    advice += version_notices(control.min_version, [peer.record for peer in peers])
     document = StatusDocument(
+        version=VERSION,
         generated_at_s=now_s,
         run=run,
         swarm=_with_divergence(_swarm(records, peers, manifest=manifest, clock=clock, credible=credible), diverged),
@@ -114,7 +117,7 @@ def swarm_status(
         exchanges=_exchanges(store.exchanges(limit=2 * MAX_EXCHANGES), store.latest),
         val_loss=_thinned(credible),
         notices=[divergence_notice(is_custom=run.is_custom), *advice] if diverged else advice,
-        warnings=_warnings(store, peers, manifest, swarm_round)[:MAX_WARNINGS],
+        warnings=_warnings(store, peers, manifest, swarm_round, now_s)[:MAX_WARNINGS],
         contributors=contributors(records, path_length=manifest.pipeline.path_length),
         invitations=invitations,
     )
@@ -324,7 +327,9 @@ def _thinned(points: list[ValRound]) -> list[ValRound]:
     return [points[i * (len(points) - 1) // (MAX_POINTS - 1)] for i in range(MAX_POINTS)]
 
 
-def _warnings(store: StatusStore, peers: list[_Listed], manifest: Manifest, swarm_round: int) -> list[str]:
+def _warnings(
+    store: StatusStore, peers: list[_Listed], manifest: Manifest, swarm_round: int, now_s: float
+) -> list[str]:
     found = []
     if store.problem is not None:
         found.append(f"The status history cannot be written ({store.problem}); check the disk. Training continues.")
@@ -333,7 +338,8 @@ def _warnings(store: StatusStore, peers: list[_Listed], manifest: Manifest, swar
         found.append(f"No peer holds stage {names} of the pipeline. Wait until a peer moves there, or add a peer.")
     max_loss = _credible_loss(manifest)
     for peer in peers:
-        found += _peer_warnings(peer, max_loss, swarm_round)
+        if peer.state != "silent" or store.has_watched_long_enough(now_s):
+            found += _peer_warnings(peer, max_loss, swarm_round)
     return found
 
 

@@ -114,8 +114,8 @@ class Compiler:
     """Compiles the `compilable` functions that this process calls often.
 
     Args:
-        folder: keeps the compiled code, so that a later start needs less time. It is deleted if compiling fails.
-            If several processes have the same folder, only one compiles at a time.
+        folder: keeps the compiled code, so that a later start needs less time. If compiling fails, it may be
+            damaged, so it is deleted for a second attempt. If several processes have the same folder, only one compiles at a time.
         has_memory: tells whether there is enough free memory now to compile.
     """
 
@@ -140,19 +140,27 @@ class Compiler:
 
     def _work(self, stopped: threading.Event, report: Callable[[int], object]) -> None:
         tried = set(_compiled)
+        is_second_attempt = False
         while not stopped.wait(POLL_S):
             if not (calls := [call for call in _frequent_calls() if call not in tried]):
                 continue
+            has_cache = self.folder.exists()
             try:
                 with self.folder.with_suffix(".lock").open("w") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     if self.has_memory() and self._compile(calls, stopped):
                         tried.update(calls)
+                        if is_second_attempt:
+                            logger.error("%s was damaged; the code was compiled again", self.folder)
+                        is_second_attempt = False
                         report(len(_compiled))
             except BlockingIOError:  # another process is compiling
                 continue
             except Exception as error:  # torch's compiler raises many kinds, and training can do without it
-                shutil.rmtree(self.folder, ignore_errors=True)  # damaged files may be the cause
+                shutil.rmtree(self.folder, ignore_errors=True)
+                if has_cache and not is_second_attempt:
+                    is_second_attempt = True
+                    continue
                 logger.warning(
                     "compiling failed (%.200s), so training is a little slower; install g++, or use --no-compile", error
                 )

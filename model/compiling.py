@@ -16,7 +16,7 @@ from typing import Any, TypeVar, TypeVarTuple, cast
 
 import torch
 
-from protocol.errors import is_out_of_memory
+from protocol.errors import is_out_of_memory, one_line
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,8 @@ class LayerCompiler:
             except Exception as error:  # the compiler raises many kinds; other errors are raised again below
                 if is_out_of_memory(error):
                     raise
-                self.failure = _reason(error)
+                # torch's own text begins with the name of its backend.
+                self.failure = one_line(getattr(error, "inner_exception", None) or error)
                 logger.warning(
                     "compiling failed (%s), so training is slower; install gcc and Python's headers, or use --no-compile",
                     self.failure,
@@ -70,8 +71,3 @@ def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
             return compiled(*arguments)
 
     return run
-
-
-def _reason(error: Exception) -> str:
-    cause = getattr(error, "inner_exception", None) or error  # torch's own text begins with the name of its backend
-    return str(cause).strip().partition("\n")[0][:200] or type(cause).__name__

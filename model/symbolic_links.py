@@ -1,7 +1,8 @@
 """Decides which symbolic links in a folder of data or of a model may be followed.
 
 Such a folder is often a download, and what is read from it is sent to all members of a run. A link in it could lead to
-the user's keys, or to a hidden file such as `.git/config`. So a link must lead to a visible file of the same folder.
+the user's keys, or to a hidden file such as `.git/config`. So a link must lead to a visible file of the same folder,
+and not into the home of a node.
 
 Hugging Face's cache is the exception. Each file of a snapshot there is a link to a blob, which is named by a hash:
 
@@ -18,12 +19,18 @@ _SHARED_BLOB = re.compile(r"[0-9a-f]{2}/[0-9a-f]{64}")
 
 
 def leads_outside(path: Path, folder: Path) -> bool:
-    """Whether `path`, which is named below `folder`, really is outside of it or hidden."""
+    """Whether `path`, which is named below `folder`, really is outside of it, hidden, or in a node's home there."""
     target = Path(os.path.realpath(path))
     root = Path(os.path.realpath(folder))
     if target.is_relative_to(root):
-        return any(part.startswith(".") for part in target.relative_to(root).parts)
+        below = [each for each in (target, *target.parents) if root in each.parents]
+        return any(each.name.startswith(".") or is_home(each) for each in below)
     return not _is_cached_blob(target, root)
+
+
+def is_home(path: Path) -> bool:
+    """Whether this is the folder of a node, which has its key and the secrets of links."""
+    return os.path.exists(path / "identity.key")
 
 
 def _is_cached_blob(target: Path, root: Path) -> bool:

@@ -3,9 +3,13 @@
 The file is a small program. Its steps can pad a text, repeat it, or double it forty times, and a failed allocation in the
 library ends the process. A trial would miss steps that react only to certain words. So the largest factor by which each
 step can lengthen a text is computed from the file, and the product of these factors is limited.
+
+The library recognises some steps by their fields, whatever their `type` says. So it first reads the steps without any
+tokens, which runs none of them, and the factors are computed from what it writes back.
 """
 
 import base64
+import itertools
 import json
 import math
 from collections.abc import Iterator
@@ -19,7 +23,12 @@ MAX_GROWTH = 256
 """Of a text on its way to tokens, and of tokens on their way to text."""
 MAX_TOKEN_CHARS = 4096
 MAX_PADDED_TOKENS = 1 << 17
+MAX_ADDED_BYTES = 4 << 20
+"""Of all added tokens together. To search for them, the library needs about 70 bytes of memory per byte."""
 _MAX_STEPS = 64
+_ENCODING = "normalizer", "pre_tokenizer", "post_processor"
+_DECODING = ("decoder",)
+_EMPTY_MODEL = {"type": "BPE", "vocab": {}, "merges": []}
 _UNREADABLE = "tokenizer.json cannot be read; train it again or fetch it again"
 _NEUTRAL_STEPS = (
     "Split", "Digits", "Punctuation", "Whitespace", "WhitespaceSplit", "BertPreTokenizer", "CharDelimiterSplit", "UnicodeScripts",
@@ -29,7 +38,7 @@ _GROWTH = dict.fromkeys(_NEUTRAL_STEPS, 1) | {
     "NFC": 3, "NFD": 4, "NFKC": 18, "NFKD": 18, "Lowercase": 2, "BertNormalizer": 12, "Metaspace": 2,
     "BertProcessing": 3, "RobertaProcessing": 3, "WordPiece": 2, "BPEDecoder": 3, "CTC": 3,
 }  # fmt: skip
-"""The most characters or tokens that a step without free text makes from one. Those of Unicode's forms are from its standard."""
+"""The largest factor of each step whose settings do not affect it. Those of NFC to NFKD are from the Unicode standard."""
 
 
 def load_within_limits(data: bytes) -> Any:
@@ -39,13 +48,7 @@ def load_within_limits(data: bytes) -> Any:
         DataError: see `checked_document`.
     """
     # The library gets what was checked, because it may read a file with repeated keys differently.
-    text = json.dumps(checked_document(data) | {"padding": None, "truncation": None})
-    try:
-        return tokenizers.Tokenizer.from_buffer(text.encode())
-    except BaseException as error:
-        if isinstance(error, Exception) or type(error).__name__ == "PanicException":  # Rust's panic cannot be imported
-            raise DataError(_UNREADABLE) from None
-        raise
+    return _load(checked_document(data) | {"padding": None, "truncation": None})
 
 
 def checked_document(data: bytes) -> dict[str, Any]:
@@ -64,6 +67,15 @@ def checked_document(data: bytes) -> dict[str, Any]:
     return document
 
 
+def _load(document: dict[str, Any]) -> Any:
+    try:
+        return tokenizers.Tokenizer.from_buffer(json.dumps(document).encode())
+    except BaseException as error:
+        if isinstance(error, Exception) or type(error).__name__ == "PanicException":  # Rust's panic cannot be imported
+            raise DataError(_UNREADABLE) from None
+        raise
+
+
 def _problem(document: dict[str, Any]) -> str:
     padding = document.get("padding") or {}
     fixed = padding["strategy"]["Fixed"] if isinstance(padding.get("strategy"), dict) else 0
@@ -72,13 +84,25 @@ def _problem(document: dict[str, Any]) -> str:
     tokens = (document["model"], document.get("added_tokens"), document.get("post_processor"), padding)
     if _longest_text(tokens) > MAX_TOKEN_CHARS:
         return f"has a token of more than {MAX_TOKEN_CHARS:,} characters"
-    for parts in (("normalizer", "pre_tokenizer", "post_processor"), ("decoder",)):
-        steps = [(part, step) for part in parts for step in _steps(document.get(part))]
+    only_steps = _load({part: document.get(part) for part in (*_ENCODING, *_DECODING)} | {"model": _EMPTY_MODEL})
+    understood = json.loads(only_steps.to_str())
+    for parts in (_ENCODING, _DECODING):
+        steps = [(part, step) for part in parts for step in _steps(understood[part])]
         if len(steps) > _MAX_STEPS or sum(step["type"] == "TemplateProcessing" for _, step in steps) > 1:
             return "has too many steps"
         if math.prod(_growth(part, step) for part, step in steps) > MAX_GROWTH:
             return f"can make a text more than {MAX_GROWTH} times as long"
+    sizes = _added_token_bytes(document.get("added_tokens") or [], only_steps.normalizer)
+    if any(total > MAX_ADDED_BYTES for total in itertools.accumulate(sizes)):
+        return f"has more than {MAX_ADDED_BYTES >> 20} MiB of added tokens"
     return ""
+
+
+def _added_token_bytes(tokens: list[dict[str, Any]], normalizer: Any) -> Iterator[int]:
+    """The size of each added token in the form in which the library searches for it."""
+    for token in tokens:
+        is_normalized = normalizer is not None and token["normalized"]
+        yield len((normalizer.normalize_str(token["content"]) if is_normalized else token["content"]).encode())
 
 
 def _longest_text(value: object) -> int:
@@ -97,28 +121,22 @@ def _longest_text(value: object) -> int:
 
 
 def _steps(step: dict[str, Any] | None) -> Iterator[dict[str, Any]]:
-    if step is None:
-        return
-    lists = step.keys() & {"normalizers", "pretokenizers", "processors", "decoders"}
-    if lists and step["type"] != "Sequence":
-        raise ValueError("the library may take this for a sequence")
-    if not lists:
-        yield step
-    for name in lists:
+    """The steps of one part, with those in nested sequences."""
+    if step is not None and step["type"] == "Sequence":
+        (name,) = step.keys() - {"type"}
         for each in step[name]:
             yield from _steps(each)
+    elif step is not None:
+        yield step
 
 
 def _growth(part: str, step: dict[str, Any]) -> float:
     """Raises KeyError for an unknown step."""
-    if "single" in step:  # the library recognises a template by its fields, whatever its type says
-        special = step["special_tokens"]
-        lengths = [
-            len(special[piece["SpecialToken"]["id"]]["ids"]) if "SpecialToken" in piece else 1
-            for piece in step["single"]
-        ]
-        return max(1, sum(lengths)) if step["type"] == "TemplateProcessing" else math.inf
     match step["type"]:
+        case "TemplateProcessing":
+            names = [piece["SpecialToken"]["id"] for piece in step["single"] if "SpecialToken" in piece]
+            num_texts = len(step["single"]) - len(names)
+            return max(1, num_texts + sum(len(step["special_tokens"][name]["ids"]) for name in names))
         case "Replace":
             if pattern := step["pattern"].get("String"):
                 return max(1.0, len(step["content"]) / len(pattern))

@@ -11,11 +11,12 @@ from typing import Annotated, Self
 
 from pydantic import Field
 
-from protocol.errors import ProtocolError
+from protocol.errors import ProtocolError, VersionError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.invitations import Signature, Ticket
 from protocol.manifest import Manifest
 from protocol.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
+from protocol.version import VERSION, VERSION_PATTERN, is_older, upgrade_here
 from protocol.wire import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, encode_message, pack
 
 MAX_REVOKED = 900
@@ -90,11 +91,23 @@ class Control(Message):
     """When this grows, all peers continue from `approved`."""
     open_ticket: Ticket | None = None
     """In an open run, the public invitation that every node hands out."""
+    min_version: Annotated[str, Field(pattern=VERSION_PATTERN)] = "1.0.0"
+    """Nodes with an older llm-node leave the run. A later version raises this when it uses a field that must not be ignored."""
 
     @classmethod
     def initial(cls, manifest: Manifest) -> Self:
         """What holds before any record has arrived."""
         return cls(run=manifest.run_id, leader=manifest.organiser)
+
+    @property
+    def is_understood(self) -> bool:
+        """Whether this version of llm-node may take part in the run."""
+        return not is_older(VERSION, self.min_version)
+
+    def check_understood(self) -> None:
+        """Raise VersionError unless `is_understood`."""
+        if not self.is_understood:
+            raise VersionError(upgrade_here(f"the run now needs version {self.min_version}"))
 
     @property
     def admits_strangers(self) -> bool:

@@ -4,6 +4,7 @@
     ├── UserError            the user's input or machine is at fault; the message is one line: cause, then remedy
     │   ├── OutOfMemoryError       not enough memory to train; perhaps another program has it for some time
     │   ├── DataError              text, tokens, a tokenizer or a setting cannot be used
+    │   ├── VersionError           this node or another one must be upgraded
     │   └── CheckpointError        weights or a checkpoint cannot be read or written, or are damaged
     ├── ProtocolError        another peer broke the rules
     └── TransportError       the network failed; no peer is to blame
@@ -17,6 +18,7 @@ Errors of other libraries are translated into this tree in one place per library
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 from protocol.helpers.safe_text import escaped
@@ -47,6 +49,10 @@ class NoGgufError(DataError):
 
 class CheckpointError(UserError):
     """Weights or a checkpoint cannot be read or written, or are damaged."""
+
+
+class VersionError(UserError):
+    """Two versions of llm-node cannot work together. The message says which side must upgrade, and how."""
 
 
 class ProtocolError(LlmNodeError):
@@ -84,6 +90,15 @@ def first_leaf(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
+
+
+def one_line(error: BaseException) -> str:
+    """The first line of another library's error, short and safe to print inside our own message.
+
+    A line that ends with a colon is joined with the next. Semicolons are replaced, because ours begin the remedy.
+    """
+    line = re.sub(r": *\n\s*", ": ", str(error).strip()).partition("\n")[0]
+    return escaped(line.replace(";", ","), max_chars=200) or type(error).__name__
 
 
 def first_problem(error: ValidationError, prefix: str, *, remedy: str = "; correct it") -> str:

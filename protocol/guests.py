@@ -12,7 +12,8 @@ MAX_GUESTS = 256
 MAX_GUESTS_PER_PEER = 16
 GUEST_TIMEOUT_S = 30.0
 DAILY_QUOTA_SHARE = 0.001
-"""Of the quota that is left, for the strangers on one protocol. So six protocols take less than a fifth in a month."""
+"""The share of the remaining quota that strangers may use per day and protocol. With six protocols, that is less than a
+fifth of the quota in a month."""
 _DAY_S = 86_400.0
 _USUAL_STREAMS = 4
 """A newcomer opens up to this many streams together."""
@@ -22,8 +23,9 @@ _MAX_REMEMBERED = 4096
 class Guests:
     """One group of streams, each of which ends after GUEST_TIMEOUT_S.
 
-    If the group is full, a stream is ended, so silent ones block no newcomer. It belongs to the peer with the most streams,
-    or else to the peer that first came the longest ago. So opening streams again and again does not push a newcomer out.
+    If the group is full, one stream is ended, so that silent streams block no newcomer. It is taken from the peer with the
+    most streams. If no peer has more than usual, it is taken from the peer that we have known longest. So an attacker
+    cannot push a newcomer out by opening streams again and again.
     """
 
     def __init__(self) -> None:
@@ -42,13 +44,13 @@ class Guests:
             if len(self._streams[peer]) > MAX_GUESTS_PER_PEER:
                 self._end_oldest(peer)
             elif sum(map(len, self._streams.values())) > MAX_GUESTS:
-                self._end_oldest(min(self._streams, key=self._claim))
+                self._end_oldest(min(self._streams, key=self._eviction_order))
             try:
                 yield
             finally:
                 self._forget(peer, limit)
 
-    def _claim(self, peer: PeerId) -> tuple[int, float]:
+    def _eviction_order(self, peer: PeerId) -> tuple[int, float]:
         return -max(len(self._streams[peer]), _USUAL_STREAMS), self._first_came_s.get(peer, -math.inf)
 
     def _end_oldest(self, peer: PeerId) -> None:

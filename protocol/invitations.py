@@ -54,6 +54,7 @@ class Invitation(_Signed):
 
 
 def _content(invitation: Invitation) -> bytes:
+    """What is signed. A later version may append a restriction where it is used. Older nodes then refuse that invitation."""
     return pack([invitation.key, invitation.name, invitation.kind, invitation.expires_at_s, invitation.run])
 
 

@@ -15,9 +15,11 @@ import base58
 from protocol.errors import ProtocolError
 from protocol.identity import Identity, RunId
 from protocol.invitations import Invitation, Ticket
+from protocol.version import upgrade_here
 from protocol.wire import Value, pack, unpack
 
 PREFIX = "llmnode1"
+_ANY_PREFIX = re.compile(r"llmnode[1-9]")
 MAX_ADDRESSES = 4
 _MAX_CHARS = 4096
 """Also protects the decoder of base58, whose time is quadratic in the length."""
@@ -57,13 +59,15 @@ class Link:
             ProtocolError: `text` is not a complete and correct link.
         """
         word = "".join(text.split())
-        digits = word.removeprefix(PREFIX)
-        if digits == word or len(word) > _MAX_CHARS or not _BASE58.fullmatch(digits):
+        prefix, digits = word[: len(PREFIX)], word[len(PREFIX) :]
+        if not _ANY_PREFIX.fullmatch(prefix) or len(word) > _MAX_CHARS or not _BASE58.fullmatch(digits):
             raise ProtocolError(_DAMAGED)
         data = base58.b58decode(digits)
         content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
         if checksum != _checksum(content):
             raise ProtocolError(_DAMAGED)
+        if prefix != PREFIX:
+            raise ProtocolError(upgrade_here("this link is of a newer version"))
         try:
             return cls._from_content(content)
         except (ValueError, TypeError):
@@ -72,8 +76,17 @@ class Link:
     @classmethod
     def _from_content(cls, content: bytes) -> Self:
         match unpack(content):
-            case [bytes(run), bytes(secret), str(name), bool(is_public), int(expiry_s), bytes(signature), list(places)]:
-                pass
+            case [
+                bytes(run),
+                bytes(secret),
+                str(name),
+                bool(is_public),
+                int(expiry_s),
+                bytes(signature),
+                list(places),
+                *_,
+            ]:
+                pass  # a later version may append values
             case _:
                 raise ValueError("wrong fields")
         if len(run) != hashlib.sha256().digest_size or len(places) > MAX_ADDRESSES:

@@ -1,9 +1,12 @@
 """The run manifest: the settings that must be the same for all peers of a run.
 
 The organiser edits a TOML file that `llm-node init` creates. The file is checked strictly and then converted to one
-canonical form: JSON with sorted keys, no spaces and every field present. The run id is the SHA-256 of these bytes, and
-the organiser's key signs them (protocol/signed_manifest.py). The manifest never changes. The sizes of weights and
-activations follow from it, so peers need not trust sizes that other peers send.
+canonical form: JSON with sorted keys and no spaces. The run id is the SHA-256 of these bytes, and the organiser's key signs
+them (protocol/signed_manifest.py). The manifest never changes. The sizes of weights and activations follow from it, so peers
+need not trust sizes that other peers send.
+
+Fields that have their default are left out. So a new field changes no run's id, and older versions can join all runs that do
+not use it. This also means that a default must never change. If new runs need another value, let `init` set it.
 
 `llm-node init --help` and the TOML file show the description of each field from this file.
 """
@@ -12,19 +15,26 @@ import hashlib
 import json
 import math
 import tomllib
+from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, Self, TypeVar, get_args
 
 import tomlkit
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationError, model_validator
 from pydantic.fields import FieldInfo
 from tomlkit.items import Table
 
 from protocol.errors import UserError, first_problem
 from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId, RunId
+from protocol.version import upgrade_here
 from protocol.wire import Hash, PeerIdText
 
-FORMAT: Final = 12
+FORMAT: Final = 13
+"""Changes only with the major version. New fields need no new format."""
+OLDER_FORMAT = (
+    "the run was made before version 1.0; its organiser must upgrade (see llm-node upgrade), and create the run again with "
+    "llm-node init"
+)
 MAX_SOURCES = 32
 MAX_SEQUENCE_TOKENS = 131_072
 MAX_WEIGHT_FILES = 257
@@ -287,6 +297,17 @@ class PipelineSpec(Section):
         """Number of stages that a micro-batch visits; at least 2 if the model is split."""
         return max(min(self.stages, 2), self.stages - round(self.stages * self.skip_ratio))
 
+    @property
+    def fixed_stages(self) -> int:
+        """Number of first stages that no micro-batch skips, because that would cost much loss. Each later stage gets at
+        least a quarter of the micro-batches."""
+        return max(1, self.path_length - (self.stages - self.path_length + 2) // 3)
+
+    def visit_share(self, stage: int) -> float:
+        """The share of all micro-batches that visit a stage."""
+        fixed = self.fixed_stages
+        return 1.0 if stage < fixed else (self.path_length - fixed) / (self.stages - fixed)
+
 
 class PublishedSpec(Section):
     """The published model that the weights come from."""
@@ -349,7 +370,7 @@ class Manifest(Section):
     the second, these properties raise UserError.
     """
 
-    format: Literal[12] = FORMAT
+    format: Literal[13] = FORMAT
     """Version of this file format."""
     name: Name
     """Name of the run: lower-case letters, digits, - and _, at most 64."""
@@ -366,6 +387,8 @@ class Manifest(Section):
     sync: SyncSpec = SyncSpec()
     pipeline: PipelineSpec = PipelineSpec()
     initial_state: InitialStateSpec
+    _received: bytes = PrivateAttr(default=b"")
+    """The canonical form as it was received, if this version would have written other bytes."""
 
     @property
     def model(self) -> ModelSpec | TransformersSpec:
@@ -516,13 +539,10 @@ class Manifest(Section):
     @classmethod
     def _format_is_known(cls, data: Any) -> Any:
         found = data.get("format", FORMAT) if isinstance(data, dict) else FORMAT
-        if isinstance(found, int) and found != FORMAT:
-            remedy = (
-                "the organiser must create the run again with llm-node init"
-                if found < FORMAT
-                else "install a newer llm-node"
-            )
-            raise ValueError(f"the run has format {found}, but this llm-node reads {FORMAT}; {remedy}")
+        if isinstance(found, int) and found < FORMAT:
+            raise ValueError(OLDER_FORMAT)
+        if isinstance(found, int) and found > FORMAT:
+            raise ValueError(upgrade_here("the run has a newer format"))
         return data
 
     @model_validator(mode="after")
@@ -598,24 +618,31 @@ class Manifest(Section):
 
     @classmethod
     def from_canonical(cls, data: bytes) -> Self:
-        """Parse the canonical form.
+        """Parse the canonical form. The run's id is the hash of exactly these bytes.
 
         Raises:
-            UserError: `data` is not exactly what `canonical` returns for a valid manifest.
+            UserError: this version does not understand a field or its value.
         """
         try:
             manifest = cls.model_validate_json(data)
         except ValidationError as error:
             raise UserError(first_problem(error, "manifest", remedy="")) from None
         if manifest.canonical() != data:
-            raise UserError("manifest is not in canonical form; its publisher must re-sign it")
+            manifest._received = data
         return manifest
 
     def canonical(self) -> bytes:
         """The canonical form: the bytes that are hashed and signed."""
-        return json.dumps(
-            self.model_dump(mode="json"), sort_keys=True, separators=(",", ":"), ensure_ascii=True
-        ).encode()
+        return self._received or canonical_json(
+            self.model_dump(mode="json", exclude_defaults=True) | {"format": FORMAT}
+        )
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """A changed copy is another run, so it does not keep the received bytes."""
+        copy = super().model_copy(update=update, deep=deep)
+        if update:
+            copy._received = b""
+        return copy
 
     def to_toml(self) -> str:
         """A TOML file with each field's description as a comment. `from_toml` reads it back to an equal manifest."""
@@ -639,6 +666,11 @@ class Manifest(Section):
     def tokenizer_blob(self) -> BlobId:
         """The blob id of the tokenizer."""
         return BlobId(self.tokenizer.blob)
+
+
+def canonical_json(fields: object) -> bytes:
+    """JSON with sorted keys, no spaces and only ASCII. Raises ValueError for numbers that are not finite."""
+    return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False).encode()
 
 
 def describe_fields() -> str:

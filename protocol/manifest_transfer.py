@@ -4,7 +4,7 @@ import asyncio
 
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, UserError
 from protocol.identity import PeerId
-from protocol.signed_manifest import SignedManifest
+from protocol.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.transport import Stream, Transport
 from protocol.wire import MAX_MESSAGE_BYTES, read_frame, write_frame
 
@@ -29,6 +29,7 @@ async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
     """Get the manifest of the run that `peer` takes part in, and check its signature. Tries again if a stream breaks.
 
     Raises:
+        UnreadableRunError: another version has made the manifest.
         ProtocolError: the peer sent no valid, signed manifest.
         PeerUnreachableError: the peer cannot be reached or serves no manifest.
         StreamClosedError: the stream ended early each time.
@@ -49,5 +50,7 @@ async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
         raise DeadlineError(f"the peer did not send its manifest within {FETCH_TIMEOUT_S:g} s") from None
     try:
         return SignedManifest.unpack(data)
+    except UnreadableRunError:
+        raise
     except UserError as error:
         raise ProtocolError(str(error), peer=peer) from None

@@ -54,11 +54,10 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """After all lots of the run were used, the number of rounds after which it ends; until then 0."""
 
 
-ExchangeOutcome = Literal["averaged", "clipped", "refused", "probation", "alone", "timeout", "lost"]
+ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
 """averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
-from ours, old, or failed the loss check; probation: the partner is a new public peer, so it only received our weights;
-alone: no partner was free; timeout: the deadline passed; lost: the stream broke, or the partner broke the
-protocol."""
+from ours, old, or failed the loss check; alone: no partner was free; timeout: the deadline passed; lost: the stream broke,
+or the partner broke the protocol."""
 
 
 PauseReason = Literal["owner", "schedule", "battery", "load", "quota", "disk", "rate"]
@@ -97,17 +96,13 @@ class InvitationNote(Message):
     used: Round
     refused: Round
     broken: Round
-    """Timeouts that a slow link can explain."""
+    """Updates that did not arrive, which a slow link can explain."""
     silent: Round
-    """The other timeouts."""
-    probation: Round
+    """Missing answers and Acks, if all exchanges with this invitation have ended that way."""
 
 
-class PeerRecord(Message, extra="ignore"):
-    """What one peer says about itself at one moment; at most 4.5 KiB when signed.
-
-    Unknown fields are ignored, so that peers see those with a newer version of llm-node.
-    """
+class PeerRecord(Message):
+    """What one peer says about itself at one moment. Signed, it has at most 4.5 of the 8 KiB that the DHT accepts."""
 
     run: Hash
     peer: PeerIdText
@@ -137,6 +132,7 @@ class PeerRecord(Message, extra="ignore"):
     name: Annotated[str, Field(max_length=32)] = ""
     """Chosen by the owner. Show it as plain text only."""
     version: Annotated[str, Field(max_length=32)] = ""
+    """Of llm-node. Show it only through `checked_version`."""
     addresses: list[Annotated[str, Field(max_length=256)]] = Field(default=[], max_length=8)
     """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
     sent_at_s: UnixTime

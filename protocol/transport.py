@@ -34,7 +34,8 @@ T = TypeVar("T")
 MAX_STREAMS_PER_PEER = 32
 MAX_STREAMS = 256
 MAX_KEY_CHARS = 256
-MAX_VALUE_BYTES = 4608
+MAX_VALUE_BYTES = 8192
+"""The largest record of version 1.0 has 4.5 KiB. The rest is for later fields, because old nodes must store them too."""
 MAX_TTL_S = 600.0
 NUM_HOLDERS = 8
 NUM_TRUSTED_HOLDERS = 2

@@ -42,12 +42,13 @@ Count = Annotated[int, Field(ge=0, lt=2**63)]
 
 
 class Message(BaseModel):
-    """Base class of everything that peers send as a message: exact types, no unknown keys, finite numbers, immutable.
+    """Base class of everything that peers send as a message: exact types, finite numbers, immutable.
 
-    Subclasses must limit the length of every text and list, and the range of every number.
+    Unknown fields are ignored, so that a later version can add some. So pass on a signed message as the bytes that were
+    received. Subclasses must limit the length of every text and list, and the range of every number.
     """
 
-    model_config = ConfigDict(strict=True, frozen=True, extra="forbid", allow_inf_nan=False)
+    model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
 
 
 M = TypeVar("M", bound=Message)

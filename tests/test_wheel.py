@@ -103,6 +103,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_the_wheel_has_every_file_and_the_extensions_below_one_name(wheel: Path) -> None:
     def sources(package: str) -> set[str]:
         paths = (path for path in (ROOT / package).rglob("*") if path.is_file() and path.name[0] != ".")
@@ -117,6 +118,7 @@ def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, tmp_p
     assert files_in(plain) == {name for name in files_in(wheel) if not name.endswith(".so")}
 
 
+@pytest.mark.slow
 def test_an_editable_installation_has_one_name_and_the_extensions(tmp_path: Path) -> None:
     source = copy_of_sources(tmp_path)
     programs = install(build("editable", source), tmp_path / "environment")
@@ -126,6 +128,7 @@ def test_an_editable_installation_has_one_name_and_the_extensions(tmp_path: Path
     assert all((source / name).is_file() for name in EXTENSIONS)
 
 
+@pytest.mark.slow
 def test_python_m_llm_node_and_its_children_ignore_the_modules_of_the_current_folder(
     programs: Path, project: Path
 ) -> None:
@@ -150,12 +153,14 @@ print(kernels.OWNER, model.OWNER)
 """
 
 
+@pytest.mark.slow
 def test_a_script_uses_the_api_and_keeps_its_own_modules(programs: Path, project: Path) -> None:
     (project / "train.py").write_text(SCRIPT)
     assert run(programs / "python", "train.py", folder=project).splitlines() == ["run.toml", "[]", "Hugging Face user"]
     assert (project / "run.toml").is_file()
 
 
+@pytest.mark.slow
 def test_mypy_finds_the_types_of_the_api(programs: Path, project: Path) -> None:
     (project / "typed.py").write_text("import llm_node\nreveal_type(llm_node.create_run)")
     # Checking torch and transformers would take a minute.
@@ -174,12 +179,14 @@ import bitsandbytes, transformers.integrations.hub_kernels  # bitsandbytes looks
 """
 
 
+@pytest.mark.slow
 def test_libraries_in_our_processes_do_not_take_our_kernels_for_those_of_hugging_face(
     programs: Path, project: Path
 ) -> None:
     assert "kernels" not in run(programs / "python", "-c", LIBRARIES, folder=project)
 
 
+@pytest.mark.slow
 def test_the_installed_wheel_trains_in_a_users_folder_even_with_a_long_tmpdir(programs: Path, project: Path) -> None:
     temporary = project / ("t" * 90)
     temporary.mkdir()

@@ -6,7 +6,7 @@ import { count, duration, markText, whole } from "./format.js";
 const NUM_LINES = 6;
 const OUTCOMES = {
   averaged: "averaged", clipped: "averaged, clipped", refused: "refused",
-  probation: "new public peer", alone: "no partner", timeout: "deadline passed", lost: "partner lost",
+  alone: "no partner", timeout: "deadline passed", lost: "partner lost",
 };
 
 function exchangeItem({ name, partner, partner_name: partnerName, round, outcome, seconds }) {

@@ -13,14 +13,15 @@ function link(peer) {
 // The texts of a row. They change less often than the peer's numbers.
 function texts(peer) {
   const work = peer.role === "trainer" ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
+  const losses = [loss(peer.train_loss), loss(peer.val_loss)];
   return {
     name: peerName(peer),
     id: shortId(peer.peer) + (peer.stage === null ? "" : ` · stage ${peer.stage}`) + ` · ${link(peer)}`,
-    about: peer.version ? `${peer.peer}, version ${peer.version}` : peer.peer,
+    about: peer.peer,
     state: peer.state,
     label: { silent: `silent for ${duration(peer.age_s)}`, leaving: "left" }[peer.state] ?? peer.state,
     why: peer.why,
-    numbers: [...work, loss(peer.train_loss), loss(peer.val_loss), bytes(peer.sent_bytes), bytes(peer.received_bytes)],
+    numbers: [...work, ...losses, bytes(peer.sent_bytes), bytes(peer.received_bytes), peer.version || UNKNOWN],
   };
 }
 

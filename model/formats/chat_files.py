@@ -41,7 +41,7 @@ def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_temp
     return files | {name: json_file(source.settings(name) | changed) for name, changed in changes.items()}
 
 
-def _check_template(chat_template: str) -> None:
+def check_template(chat_template: str) -> None:
     """Raise DataError if the template exceeds a limit on a short conversation. It may refuse the conversation."""
     messages = [{"role": role, "content": "Hello!"} for role in _SAMPLE_ROLES]
     with closing(ChatTemplate(chat_template)) as template:
@@ -67,5 +67,5 @@ def _with_only_template(files: Mapping[str, bytes], chat_template: str) -> dict[
         result.pop(CHAT_TEMPLATE_FILE, None)
         result |= {CHAT_TEMPLATE_FILE: chat_template.encode()} if chat_template else {}
     for template in dict.fromkeys(allowed):
-        _check_template(template)
+        check_template(template)
     return result

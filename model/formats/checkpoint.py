@@ -27,8 +27,7 @@ from protocol.helpers.atomic_files import HASH, write_atomically
 from protocol.helpers.state_files import report_damage, set_aside
 
 _LOG = logging.getLogger(__name__)
-_NAME = re.compile(r"\d{8}(-[0-9a-f]{64}\.checkpoint|\.json)")
-"""Checkpoints of earlier versions were a JSON file, which lists the files with tensors."""
+_NAME = re.compile(r"\d{8}-[0-9a-f]{64}\.checkpoint")
 _META = "~meta"
 """Name of the tensor that contains the caller's values in JSON. It comes last, so that all others stay aligned."""
 
@@ -149,19 +148,9 @@ def _checkpoints(folder: Path) -> list[Path]:
 
 def _load(path: Path) -> LoadedCheckpoint:
     generation = int(path.name[:8])
-    tensors = dict[str, Tensor]()
     try:
-        if path.suffix == ".json":
-            sha256, _, body = path.read_bytes().partition(b"\n")
-            if hashlib.sha256(body).hexdigest().encode() != sha256:
-                raise ValueError("the description is damaged")
-            description = json.loads(body)
-            for file in description["files"]:
-                tensors |= _tensors_in(path.with_name(file["name"]), file["sha256"])
-            meta = description["meta"]
-        else:
-            tensors = _tensors_in(path, path.stem[9:])
-            meta = json.loads(tensors.pop(_META).numpy().tobytes())
+        tensors = _tensors_in(path, path.stem[9:])
+        meta = json.loads(tensors.pop(_META).numpy().tobytes())
     except OSError as error:
         raise CheckpointError(f"checkpoint {generation} cannot be read: {error.strerror}") from None
     except ValueError:

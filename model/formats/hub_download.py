@@ -15,7 +15,7 @@ from pathlib import Path
 from model.formats.huggingface import CARD_FILE, WEIGHT_FILES, WEIGHT_INDEX, weight_files
 from model.formats.model_folder import ADAPTER_SETTINGS, check_file_names
 from model.formats.published_files import CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
-from protocol.errors import DataError
+from protocol.errors import DataError, one_line
 from protocol.manifest import HUB_NAME
 
 WAIT_WITH_CACHE_S = 3.0
@@ -162,7 +162,7 @@ def _failure(name: str, error: Exception, *, missing: str) -> DataError:
     if _is_refusal(error):
         return DataError(f"the Hub's server or a proxy refuses to send {name}; check its spelling, or name a folder")
     is_timeout = isinstance(error, TimeoutError) or "Timeout" in type(error).__name__
-    reason = "no answer" if is_timeout else (str(error) or type(error).__name__).splitlines()[0][:100]
+    reason = "no answer" if is_timeout else one_line(error)
     cache = f", and the copy in the cache has no {missing}" if missing else ""
     return DataError(
         f"cannot download {name} from the Hugging Face Hub ({reason}){cache}; check the connection and HTTPS_PROXY, "

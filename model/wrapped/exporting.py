@@ -13,10 +13,10 @@ from torch import Tensor
 from model.formats.weights import in_dtype
 from model.lora import MergedWeights
 from model.wrapped.importing import names_in_whole
-from model.wrapped.network import empty_model, one_line, parse_config, quiet_and_offline
+from model.wrapped.network import empty_model, parse_config, quiet_and_offline
 from model.wrapped.trial import try_building
 from model.wrapped.wrapped_model import WrappedModel
-from protocol.errors import DataError
+from protocol.errors import DataError, one_line
 from protocol.manifest import Dtype
 
 

@@ -22,7 +22,6 @@ from model.wrapped.network import (
     empty_model,
     model_class,
     name_of,
-    one_line,
     parse_config,
     quiet_and_offline,
     text_config,
@@ -30,7 +29,7 @@ from model.wrapped.network import (
 )
 from model.wrapped.trial import installed_version, run_trial, upgrade_command
 from model.wrapped.wrapped_model import PREFIX, WrappedModel
-from protocol.errors import DataError, first_problem
+from protocol.errors import DataError, first_problem, one_line
 from protocol.manifest import MAX_WEIGHT_FILES, TransformersSpec
 
 _FILE_BYTES = 256 << 20

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from model.formats.published_files import without_code
 from model.layers.linear import Linear
 from protocol.errors import DataError
-from protocol.helpers.safe_text import escaped
 
 _ROUTERS = {"gate", "router", "shared_expert_gate"}
 """Names of the layers that choose experts. They are not replaced, since int8 or an adapter would change that choice."""
@@ -154,11 +153,6 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
         if isinstance(part, nn.Embedding):
             part.register_forward_hook(_in_32_bits)
     return Network(module, _replace_linear_layers(module, plain_layers))
-
-
-def one_line(error: Exception) -> str:
-    """The message of an error of `transformers`, short and safe to print. It has no semicolon, which would begin a remedy."""
-    return escaped(" ".join(str(error).split())[:200].replace(";", ","))
 
 
 def cache_in(output: Any) -> dict[str, Any]:

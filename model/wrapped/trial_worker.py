@@ -26,14 +26,13 @@ from model.wrapped.network import (
     cache_in,
     empty_model,
     layers_of,
-    one_line,
     parse_config,
     quiet_and_offline,
     run_network,
     set_tensor,
 )
 from model.wrapped.trial import ActivationSize, Findings
-from protocol.errors import DataError, is_out_of_memory
+from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.manifest import MAX_SEQUENCE_TOKENS
 
 MEMORY_BYTES = 2 << 30

@@ -24,13 +24,12 @@ from model.wrapped.network import (
     cache_in,
     layers_of,
     name_of,
-    one_line,
     run_network,
     set_tensor,
     tied_names,
 )
 from model.wrapped.trial import check_spec
-from protocol.errors import DataError, is_out_of_memory
+from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.manifest import TransformersSpec
 
 PREFIX = "network."

@@ -23,10 +23,12 @@ from node.cli.commands.service import service_install, service_remove, service_s
 from node.cli.commands.simulate import simulate
 from node.cli.commands.status import status
 from node.cli.commands.trained_model import chat, generate
+from node.cli.commands.upgrade import upgrade
 from node.cli.output import say
 from node.cli.pasting import learn_commands
 from protocol.errors import UserError
 from protocol.manifest import describe_fields
+from protocol.version import VERSION
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -42,7 +44,7 @@ app.command()(bootstrap)
 app.command(cls=JoinCommand, context_settings={"auto_envvar_prefix": ENVIRONMENT_PREFIX})(join)
 for command in (doctor, status, generate, chat, evaluate, export, plan, demo, simulate):
     app.command()(command)
-for owners in (limits, pause, resume, runs):
+for owners in (limits, pause, resume, runs, upgrade):
     app.command(rich_help_panel="For the owner of a peer")(owners)
 for control in (invite, revoke, finish, checkpoints, rollback, successor):
     app.command(rich_help_panel="For the organiser of a published run")(control)
@@ -62,9 +64,7 @@ app.add_typer(service_app, name="service")
 
 def _show_version(is_wanted: bool) -> None:
     if is_wanted:
-        from node.swarm.announcement import software_version
-
-        say(f"llm-node {software_version()}")
+        say(f"llm-node {VERSION}")
         raise typer.Exit
 
 

@@ -17,25 +17,32 @@ _MAX_PEERS = 10
 """Peers that are listed per invitation."""
 
 
-def invitation_table(
-    book: InvitationBook, peers: Sequence[SeenRecord], *, statuses: Sequence[InvitationStatus], run: str, now_s: float
-) -> Table:
-    """Each invitation of the run, with what became of its updates, and the peers that have used it."""
-    table = _table("key", "for", "kind", "state", "used", "refused", "waited", "peers")
-    for column in table.columns[4:7]:
+def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus], *, run: str, now_s: float) -> Table:
+    """Each invitation of the run, with what became of its updates."""
+    table = _table("key", "for", "kind", "state", "updates", "used", "refused", "waited")
+    for column in table.columns:
+        column.no_wrap = column.header != "for"
+    for column in table.columns[4:]:
         column.justify = "right"
-    for column in (table.columns[0], table.columns[2], *table.columns[4:7]):
-        column.no_wrap = True
     by_key = {each.key: each for each in statuses}
     for ticket in book.for_run(run):
         invitation, state = ticket.invitation, book.state_of(ticket, now_s=now_s)
         if state == "valid" and invitation.expires_at_s:
             state = f"{duration(invitation.expires_at_s - now_s)} left"
+        key = invitation.key[-8:]
+        table.add_row(*map(Text, [key, invitation.name, invitation.kind, state, *_counts(by_key.get(key))]))
+    return table
+
+
+def invited_peer_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: str, now_s: float) -> Table:
+    """The peers that have used each invitation. One table with the invitations would not fit into 80 columns."""
+    table = _table("invitation", "peers")
+    for invitation in (ticket.invitation for ticket in book.for_run(run)):
         own = [seen for seen in peers if seen.record.invitation == invitation.key]
         lines = [_peer_line(seen, book, now_s) for seen in own[:_MAX_PEERS]]
         lines += [f"and {len(own) - _MAX_PEERS} more"] * (len(own) > _MAX_PEERS)
-        shares = _shares(by_key.get(key := invitation.key[-8:]))
-        table.add_row(*map(Text, [key, invitation.name, invitation.kind, state, *shares, "\n".join(lines) or "none"]))
+        if lines:
+            table.add_row(Text(invitation.name or invitation.key[-8:]), Text("\n".join(lines)))
     return table
 
 
@@ -54,10 +61,11 @@ def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> 
     return table
 
 
-def _shares(status: InvitationStatus | None) -> list[str]:
+def _counts(status: InvitationStatus | None) -> list[str]:
     if status is None:
-        return ["–"] * 3
-    return [f"{100 * count / status.num_updates:.0f} %" for count in (status.used, status.refused, status.waited)]
+        return ["–"] * 4
+    shares = (count / status.num_updates for count in (status.used, status.refused, status.waited))
+    return [f"{status.num_updates:,}", *(f"{100 * share:.0f} %" for share in shares)]
 
 
 def _peer_line(seen: SeenRecord, book: InvitationBook, now_s: float) -> str:

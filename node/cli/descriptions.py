@@ -83,7 +83,7 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(summary.privacy)
     if summary.divergence:
         ended = "The run has ended, but it diverged" if summary.finished else "Training has diverged"
-        lines.append(f"{ended}, so the model is useless or from before that. {summary.divergence}.")
+        lines.append(f"{ended}, so the model is either useless or an earlier checkpoint. {summary.divergence}.")
     elif summary.finished and summary.stage is not None:
         lines.append(f"The run is complete. This peer has stage {summary.stage}; the bootstrap node has all stages.")
     elif summary.finished:

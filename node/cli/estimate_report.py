@@ -2,9 +2,12 @@
 
 import math
 import textwrap
+from dataclasses import replace
 
 from node.estimate.forecast import Budget, Outlook, PeerNeeds, outlook, peer_needs
 from node.estimate.length import MIN_PERIODS, is_too_short, repetition_warning, shortness_warning, whole_run
+from node.estimate.peer_kinds import PEER_KINDS
+from node.estimate.stage_time import StageTime
 from node.organiser.run_length import DAY_S
 from node.units import count, duration, gibibytes, length_text, rate, size
 from protocol.manifest import Manifest
@@ -31,6 +34,7 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
         ),
         ("Speed", f"{kind.flops / 1e12:.3g} TFLOPS each ({kind.source})"),
         *_need_rows(needs),
+        *([("Stages", f"a peer {_stage_text(result.stage_time)}")] if result.stage_time else []),
         *_outlook_rows(manifest, result),
         *(("Warning", text) for text in estimate_warnings(manifest, budget, needs, result)),
     ]
@@ -48,6 +52,23 @@ def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
         ("Disk", f"up to {size(needs.disk_bytes)}; download at the start about {size(needs.download_bytes)}"),
         ("Traffic", f"up to {size(needs.daily_traffic_bytes)} a day each way; {uplink}"),
     ]
+
+
+def _stage_text(time: StageTime) -> str:
+    return (
+        f"computes about {100 * time.computing_share:.2g} % of the time: {time.computing_s:,.2f} s per micro-batch, "
+        f"and {time.sending_s:,.2f} s to send its {size(time.sent_bytes)}"
+    )
+
+
+def _stage_lines(manifest: Manifest, budget: Budget) -> list[str]:
+    """How much of the time the slowest and the fastest kind of peer would compute; empty if the model is not split."""
+    lines = [
+        f"At {rate(budget.uplink_bytes_per_s)}, {name} {_stage_text(time)}"
+        for name, kind in (("a small CPU", "cpu"), ("an RTX 4090", "rtx4090"))
+        if (time := outlook(manifest, replace(budget, kind=PEER_KINDS[kind])).stage_time)
+    ]
+    return [*lines, "On home connections, use --stages only if the model fits in no other way"] if lines else []
 
 
 def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
@@ -101,6 +122,7 @@ def short_estimate_lines(manifest: Manifest, *, source_epochs: float = 1.0) -> l
     lines = [
         f"A peer needs about {memory} and an uplink of {rate(needs.least_uplink_bytes_per_s)}",
         f"{budget.num_peers} small CPUs may train {trained}; see `llm-node estimate --help`",
+        *_stage_lines(manifest, budget),
     ]
     tokens = manifest.data.train_tokens
     if not manifest.is_fine_tuning and 0 < tokens < FAR_TOO_LITTLE * result.suitable_tokens:

@@ -17,7 +17,6 @@ OUTCOME_STYLE = {
     "averaged": "green",
     "clipped": "yellow",
     "alone": "dim",
-    "probation": "dim",
     "refused": "red",
     "timeout": "red",
     "lost": "red",

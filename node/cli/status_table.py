@@ -5,6 +5,7 @@ The names of peers are always `Text` objects, because rich would interpret squar
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,7 @@ from node.units import loss_text, speed_text
 _MAX_ROWS = 20
 _NAME_CHARS = 18
 _MAX_REASONS = 5
+_MAX_VERSIONS = 4
 _STATE_STYLES = {
     "training": "green",
     "paused": "yellow",
@@ -51,6 +53,7 @@ def render_status(document: Mapping[str, Any]) -> RenderableType:
     parts += [Text(), _peer_table(peers, run["unit"]) if has_peers else Text("no peers yet", style="dim")]
     if len(peers) > _MAX_ROWS:
         parts.append(Text(f"and {len(peers) - _MAX_ROWS} more peers", style="dim"))
+    parts += [_version_line(peers)] if peers else []
     parts += [_reason_line(peer) for peer in peers if peer["why"]][:_MAX_REASONS]
     parts += [Text(), Text("last exchanges", style="bold")]
     parts.append(_exchange_table(exchanges[:5]) if exchanges else Text("none yet", style="dim"))
@@ -76,6 +79,12 @@ def _swarm_line(swarm: Mapping[str, Any], run: Mapping[str, Any]) -> Text:
 
 def _reason_line(peer: Mapping[str, Any]) -> Text:
     return Text.assemble(display_name(peer["name"], peer["peer"]), (f": {peer['why']}", "dim"))
+
+
+def _version_line(peers: list[Mapping[str, Any]]) -> Text:
+    """The most common versions. The table has no room for another column."""
+    counts = Counter(peer["version"] or "unknown" for peer in peers).most_common(_MAX_VERSIONS)
+    return Text("versions: " + ", ".join(f"{version} ({number})" for version, number in counts), style="dim")
 
 
 def _stage_line(stages: list[Mapping[str, Any]]) -> Text:

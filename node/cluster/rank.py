@@ -22,7 +22,8 @@ from node.cluster.torchrun import RankPlace
 from node.machine.compute import lower_priority, release_freed_memory, reuse_freed_memory
 from node.machine.devices import all_gpus, is_cpu, select_device
 from node.training.layer_trial import ComputeMode, LayerTrial
-from protocol.errors import OutOfMemoryError, UserError, is_out_of_memory
+from protocol.errors import OutOfMemoryError, UserError, VersionError, is_out_of_memory, one_line
+from protocol.version import VERSION
 
 PATIENCE = timedelta(minutes=10)
 """How long a rank waits for another at the start, and within a command."""
@@ -37,7 +38,7 @@ class Rank:
     """This process as a part of a cluster. The constructor waits for all other ranks. A process can have only one at a time.
 
     Raises:
-        UserError: the ranks cannot reach each other.
+        UserError: the ranks cannot reach each other, or have different versions.
     """
 
     def __init__(self, place: RankPlace) -> None:
@@ -48,12 +49,20 @@ class Rank:
             dist.init_process_group(
                 "gloo", init_method=place.address, rank=place.rank, world_size=place.num_ranks, timeout=PATIENCE
             )
+            versions = [""] * place.num_ranks
+            dist.all_gather_object(versions, VERSION)
             self.command_group = dist.new_group(backend="gloo", timeout=_FOREVER if place.rank else PATIENCE)
         except RuntimeError as error:
             raise UserError(
-                f"rank {place.rank} cannot reach the other ranks ({_reason(error)}); if they have printed no error, set "
+                f"rank {place.rank} cannot reach the other ranks ({_first_sentence(error)}); if they have printed no error, set "
                 "GLOO_SOCKET_IFNAME to the network interface that connects the machines"
             ) from None
+        if len(set(versions)) > 1:  # commands name functions of the code
+            dist.destroy_process_group()
+            raise VersionError(
+                f"the ranks of a cluster need the same llm-node, but they have {' and '.join(sorted(set(versions)))}; "
+                "run llm-node upgrade on each machine"
+            )
 
     def load(self, plan: RankPlan) -> None:
         """Make room for this rank's copy or share of a model."""
@@ -107,23 +116,23 @@ class Rank:
         """The error for the owner if a command has failed with `error`; `error` itself if it is a bug."""
         if is_out_of_memory(error):
             return OutOfMemoryError(
-                f"memory ran out on rank {self._place.rank} ({_reason(error)}); join again with a smaller "
+                f"memory ran out on rank {self._place.rank} ({_first_sentence(error)}); join again with a smaller "
                 "--micro-batch-size, with --save-memory, or with more GPUs (with torchrun, --max-restarts starts it again)"
             )
         if isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error).lower()):
             return RankLostError(
-                f"another rank of this peer has ended or does not answer ({_reason(error)}); start all ranks again, and "
+                f"another rank of this peer has ended or does not answer ({_first_sentence(error)}); start all ranks again, and "
                 "the peer continues from its last checkpoint"
             )
         return error
 
 
-def _reason(error: Exception) -> str:
+def _first_sentence(error: Exception) -> str:
     """The first sentence of an error of torch, without the name of the source file before it."""
-    line = str(error).partition("\n")[0]
+    line = one_line(error)
     if line.startswith("["):
         line = line.partition("] ")[2]
-    return line.partition(". ")[0][:200] or type(error).__name__
+    return line.partition(". ")[0]
 
 
 def follow(place: RankPlace) -> None:

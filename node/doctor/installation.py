@@ -41,10 +41,10 @@ def check_packages() -> Finding:
             importlib.import_module(module)
         except Exception as error:  # a broken package can raise anything
             return Finding("packages", "failure", escaped(f"{name} cannot be loaded ({error})"), repair_remedy())
-    from node.swarm.announcement import software_version
+    from protocol.version import VERSION
 
     versions = f"Python {platform.python_version()}, torch {sys.modules['torch'].__version__}"
-    return Finding("packages", "ok", f"llm-node {software_version()}, {versions}")
+    return Finding("packages", "ok", f"llm-node {VERSION}, {versions}")
 
 
 def check_kernels() -> Finding:

@@ -28,10 +28,10 @@ from node.machine.devices import (
     total_bytes,
 )
 from node.training.choose_precision import candidates, likely_precision
-from node.training.layer_trial import ComputeMode, LayerTrial, first_line
+from node.training.layer_trial import ComputeMode, LayerTrial
 from node.training.speed_trial import TRIAL_PRESET, standard_trial
 from node.units import gibibytes
-from protocol.errors import is_out_of_memory
+from protocol.errors import is_out_of_memory, one_line
 
 _MAX_SLOWDOWN = 5.0
 """A dtype whose matrix product takes this many times as long as in fp32 is not tried."""
@@ -49,7 +49,7 @@ def report() -> Iterator[Finding]:
             yield from _of_device(device)
         except (RuntimeError, AssertionError) as error:
             remedy = "close the programs that use it" if is_out_of_memory(error) else "update its driver"
-            yield Finding("gpu", "warning", _without_paths(f"{device} fails: {first_line(error)}"), remedy)
+            yield Finding("gpu", "warning", _without_paths(f"{device} fails: {one_line(error)}"), remedy)
 
 
 def _versions(*packages: str) -> Iterator[str]:

@@ -22,6 +22,7 @@ from protocol.libp2p.transport import MAX_CLOCK_DIFFERENCE_S, Libp2pTransport
 from protocol.manifest import Manifest
 from protocol.manifest_transfer import fetch_manifest
 from protocol.membership import Membership
+from protocol.signed_manifest import UnreadableRunError
 
 SEARCH_S = 12.0
 NOTICEABLE_DIFFERENCE_S = 10.0
@@ -53,7 +54,7 @@ async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding
             try:
                 found = await answer
             except (UserError, ProtocolError) as error:
-                problems.append(escaped(str(error)))
+                problems.append(escaped(str(error), max_chars=1000))  # an upgrade command is long
             except LlmNodeError:
                 continue
             if found is not None and found.is_leader:
@@ -66,7 +67,12 @@ async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding
 
 async def _ask(transport: Libp2pTransport, address: str, wanted: Wanted) -> RunNode:
     peer = await transport.dial(address)
-    manifest = (await fetch_manifest(transport, peer)).manifest
+    try:
+        manifest = (await fetch_manifest(transport, peer)).manifest
+    except UnreadableRunError as error:
+        if wanted.run in (None, error.run):
+            raise
+        raise UserError("the node is now in another run; ask the organiser for a new link") from None
     if wanted.run not in (None, manifest.run_id):
         raise UserError(f"the node is now in another run, {manifest.name}; ask the organiser for a new link")
     membership = _stored_membership(manifest, wanted)

@@ -16,6 +16,7 @@ from node.estimate.scaling import (
     suitable_tokens,
 )
 from node.estimate.speedup import measured_speedup
+from node.estimate.stage_time import StageTime, stage_time
 from node.limits.monitor import WIRE_OVERHEAD
 from node.machine.devices import has_own_memory
 from node.organiser.defaults import nearest_preset
@@ -70,6 +71,7 @@ class Outlook:
     Attributes:
         tokens: trained by all peers together.
         is_uplink_bound: whether the stages wait for their activations.
+        stage_time: None if the model is not split.
         speedup: how much sooner the swarm reaches a loss than one peer; None if that was not measured for such a run.
         speedup_basis: where that figure comes from, or what was not measured.
         suitable_tokens, best_num_parameters, best_preset: for training from scratch (node/estimate/scaling.py). Without a
@@ -78,6 +80,7 @@ class Outlook:
 
     tokens: float
     is_uplink_bound: bool
+    stage_time: StageTime | None
     speedup: float | None
     speedup_basis: str
     suitable_tokens: float
@@ -129,6 +132,7 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,
         is_uplink_bound=not math.isclose(num_busy, num_stages),
+        stage_time=_stage_time(manifest, budget) if num_stages > 1 else None,
         speedup=speedup.factor,
         speedup_basis=speedup.basis,
         suitable_tokens=suitable_tokens(manifest.model.num_parameters),
@@ -139,13 +143,22 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
 
 
 def _tokens_per_s(manifest: Manifest, budget: Budget) -> float:
-    """The speed of one peer, or of one pipeline. Activations get at most what averaging leaves of the uplink."""
+    """The speed of one peer, or of one pipeline."""
     computed = manifest.pipeline.stages * budget.kind.flops / _flops_per_token(manifest)
     if manifest.pipeline.stages == 1:
         return computed
+    return min(computed, _activation_bytes_per_s(manifest, budget) / _activation_bytes_per_token(manifest))
+
+
+def _activation_bytes_per_s(manifest: Manifest, budget: Budget) -> float:
+    """Activations get at most what averaging leaves of the uplink."""
     uplink = budget.uplink_bytes_per_s / WIRE_OVERHEAD
-    left = max(uplink - daily_traffic(manifest, tokens_per_s=0.0).total_bytes / _DAY_S, (1 - TIME_SHARE) * uplink)
-    return min(computed, left / _activation_bytes_per_token(manifest))
+    return max(uplink - daily_traffic(manifest, tokens_per_s=0.0).total_bytes / _DAY_S, (1 - TIME_SHARE) * uplink)
+
+
+def _stage_time(manifest: Manifest, budget: Budget) -> StageTime:
+    token_s = _flops_per_token(manifest) / budget.kind.flops
+    return stage_time(manifest, token_s=token_s, uplink_bytes_per_s=_activation_bytes_per_s(manifest, budget))
 
 
 def _flops_per_token(manifest: Manifest) -> float:

@@ -6,6 +6,7 @@ from model.layers.precision import Precision
 from node.machine.devices import TYPICAL_GPU, all_devices, best_device, num_cores
 from node.machine.memory import free_on, memory_for_training
 from node.training.speed_trial import measure_speed
+from protocol.manifest import Manifest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,14 +51,14 @@ PEER_KINDS = {
 }
 
 
-def this_machine() -> PeerKind:
-    """Measure this machine's first GPU, or else its CPU.
+def this_machine(manifest: Manifest) -> PeerKind:
+    """Measure this machine's first GPU, or else its CPU, for a run.
 
     Raises:
         UserError: the device cannot train.
     """
     device = all_devices(best_device())[0]
-    flops, precision = measure_speed(device)
+    flops, precision = measure_speed(device, manifest)
     return PeerKind(
         name="this",
         flops=flops,

@@ -116,7 +116,6 @@ class ExchangeEnded(NodeEvent):
             "averaged": f"averaged with {partner} in {self.seconds:.1f} s",
             "clipped": f"averaged with {partner} in {self.seconds:.1f} s; its weights differ a lot and count less",
             "refused": f"refused the weights of {partner}, because they are old, too far from ours or raise the loss",
-            "probation": f"sent our weights to {partner}; its own do not count yet, because it is new",
             "alone": "no partner was free",
             "timeout": f"{partner} did not finish in time; training goes on without this exchange",
             "lost": f"the connection to {partner} was lost; training goes on without this exchange",

@@ -17,7 +17,7 @@ from torch import nn
 from node.machine.compute import release_freed_memory
 from node.machine.devices import all_devices, best_device, is_cpu, select_device
 from node.machine.memory import free_memory_bytes, free_on
-from protocol.errors import OutOfMemoryError, UserError, is_out_of_memory
+from protocol.errors import OutOfMemoryError, UserError, is_out_of_memory, one_line
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def usable_device(wanted: str) -> str:
     except (RuntimeError, AssertionError, ImportError) as error:
         if is_out_of_memory(error):
             return device
-        reason = str(error).partition("\n")[0][:100]
+        reason = one_line(error)
         if wanted != "auto":
             raise UserError(
                 f"cannot use --device {device!r} ({reason}); use cpu, or install a PyTorch build for this device"

@@ -21,7 +21,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from protocol.blobs import BlobStore
-from protocol.errors import UserError
+from protocol.errors import UserError, VersionError
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import RunId
 from protocol.invitations import Certificate
@@ -172,7 +172,7 @@ def kept_manifest(folder: Path) -> SignedManifest:
     """Read the manifest from the folder of a run, and check its signature.
 
     Raises:
-        UserError: the file is damaged or cannot be read.
+        UserError: the file is damaged, cannot be read, or is of a version that this one does not understand.
     """
     path = folder / "manifest.bin"
     remedy = "join the run again with --peer LINK to repair it"
@@ -180,6 +180,8 @@ def kept_manifest(folder: Path) -> SignedManifest:
         return SignedManifest.unpack(read_state(path))
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; {remedy}") from None
+    except VersionError:
+        raise
     except UserError as error:
         raise UserError(f"{path} is damaged ({error}); {remedy}") from None
 

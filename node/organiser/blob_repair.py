@@ -4,7 +4,7 @@
     shards, initial weights           they are downloaded from peers; repeating `llm-node init` also writes them again
     approved checkpoints              the newest intact one takes the place of a damaged one
 
-The last is not a rollback. Peers with newer weights keep them, and their next snapshot is approved as usual.
+Replacing a checkpoint is not a rollback. Peers with newer weights keep them, and their next snapshot is approved as usual.
 """
 
 import asyncio

@@ -57,7 +57,9 @@ class Controls:
 
     def check_leads(self, control: Control | None = None) -> None:
         """Raise UserError unless this home's key may change the run."""
-        leader, own = (control or self.file.read()).leader, self._identity.peer_id
+        control = control or self.file.read()
+        control.check_understood()  # otherwise the next record would lack the unknown fields
+        leader, own = control.leader, self._identity.peer_id
         if leader == own:
             return
         if own == self.manifest.organiser:

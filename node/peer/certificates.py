@@ -15,8 +15,9 @@ def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certi
         None if this is the organiser's key, which needs no certificate.
 
     Raises:
-        UserError: no certificate is valid.
+        UserError: no certificate is valid, or the run needs a newer version.
     """
+    membership.control.check_understood()
     if not membership.problem(peer, None):
         return None
     candidates = [certificate for certificate in own if certificate is not None]

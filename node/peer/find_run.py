@@ -16,7 +16,7 @@ from node.events.network import ProxyInTheWay
 from node.machine.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.peer.certificates import choose_certificate
 from node.peer.options import PeerOptions
-from node.peer.peer import newer_run
+from node.peer.peer import newer_run, warn_of_unreadable_run
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
@@ -27,7 +27,7 @@ from protocol.libp2p.proxy import proxy_problem
 from protocol.link import Link
 from protocol.manifest_transfer import fetch_manifest
 from protocol.membership import Membership
-from protocol.signed_manifest import SignedManifest
+from protocol.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.transport import Transport
 
 ORGANISER_S = 3.0
@@ -83,6 +83,10 @@ class Wanted:
             return remembered.manifest.organiser == organiser
         return self.link is not None and self.link.ticket.invitation.is_signed_by(organiser)
 
+    def is_replaced_by(self, sender: PeerId, *, organiser: str) -> bool:
+        """Whether another run's manifest, which `organiser` has signed, shows that the run of a new link is over."""
+        return self.remembered is None and sender == organiser and self.has_organiser(sender)
+
     def _find_folder(self) -> Path | None:
         """The run of the link. Without one, the latest run that was joined through a given address, or the latest of all."""
         folders = self.home.runs()[::-1]
@@ -104,16 +108,14 @@ async def enter_run(
     """Find the run and this peer's certificate for it. The certificate and the control record are stored in its folder.
 
     Raises:
-        UserError: no node of the run answers, or this peer is not invited.
+        UserError: no node of the run answers, this peer is not invited, or the run needs another version.
     """
     signed, source = await find_manifest(transport, wanted, events=events)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(ORGANISER_S):
-            if (newer := await newer_run(transport, signed.manifest)) is not None:
-                if wanted.options.may_follow(newer.manifest):
-                    signed, source = newer, PeerId(newer.manifest.organiser)
-                else:
-                    events.emit(NewRunNotJoined(name=newer.manifest.name))
+    if (newer := await _ask_organiser(transport, signed)) is not None:
+        if wanted.options.may_follow(newer.manifest):
+            signed, source = newer, PeerId(newer.manifest.organiser)
+        else:
+            events.emit(NewRunNotJoined(name=newer.manifest.name))
     membership = Membership(signed.manifest, unix_time=time.time)
     file = ControlFile(wanted.home.root / "runs" / signed.manifest.run_id, signed.manifest)
     with contextlib.suppress(ProtocolError):
@@ -130,6 +132,18 @@ async def enter_run(
     return signed, certificate
 
 
+async def _ask_organiser(transport: Transport, signed: SignedManifest) -> SignedManifest | None:
+    """The organiser's new run, if there is one that this version can join."""
+    try:
+        async with asyncio.timeout(ORGANISER_S):
+            return await newer_run(transport, signed.manifest)
+    except UnreadableRunError as error:
+        warn_of_unreadable_run(error)
+    except TimeoutError:
+        pass
+    return None
+
+
 async def find_manifest(
     transport: Transport, wanted: Wanted, *, events: EventLog
 ) -> tuple[SignedManifest, PeerId | None]:
@@ -144,6 +158,10 @@ async def find_manifest(
             peer = await transport.connect(address)
             has_connected = True
             signed = await fetch_manifest(transport, peer)
+        except UnreadableRunError as error:
+            if wanted.run in (None, error.run) or wanted.is_replaced_by(peer, organiser=error.organiser):
+                raise
+            failures += [f"{address} (it is in another run)"] * (address in wanted.given)
         except UserError as error:
             wrong_clock = error  # the clock of that node may be the wrong one, so try the next
         except TransportError as error:
@@ -157,7 +175,7 @@ async def find_manifest(
         else:
             if wanted.run in (None, signed.manifest.run_id):
                 return signed, peer
-            if wanted.remembered is None and peer == signed.manifest.organiser and wanted.has_organiser(peer):
+            if wanted.is_replaced_by(peer, organiser=signed.manifest.organiser):
                 if wanted.options.may_follow(signed.manifest):
                     return signed, peer
                 raise UserError("the organiser has replaced the run of this link by a new one; ask for a new link")

@@ -54,7 +54,7 @@ class Trigger(Enum):
     """The other peers have finished the run during the pause."""
     NEW_RUN_FOUND = auto()
     EXCLUDED = auto()
-    """The peer's invitation was revoked or has expired."""
+    """The peer's invitation was revoked or has expired, or the run needs a newer version."""
     ROLLED_BACK = auto()
     OTHER_STAGE_CHOSEN = auto()
     CHECKPOINT_SAVED = auto()

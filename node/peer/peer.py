@@ -41,7 +41,7 @@ from protocol.errors import LlmNodeError, TransportError, UserError, is_out_of_m
 from protocol.identity import PeerId
 from protocol.manifest import Manifest
 from protocol.manifest_transfer import fetch_manifest
-from protocol.signed_manifest import SignedManifest
+from protocol.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.transport import Transport
 
 logger = logging.getLogger(__name__)
@@ -222,7 +222,13 @@ class Peer:
     async def _poll_for_new_run(self) -> None:
         """Leave if there is a new run that this peer may follow. The same command then joins it."""
         await asyncio.sleep(NEW_RUN_S)
-        found = await newer_run(self.service.transport, self.manifest)
+        try:
+            found = await newer_run(self.service.transport, self.manifest)
+        except UnreadableRunError as error:
+            if error.run != self._offered_run:
+                self._offered_run = error.run
+                warn_of_unreadable_run(error)
+            return
         if found is None:
             return
         if self._options.may_follow(found.manifest):
@@ -235,7 +241,7 @@ class Peer:
     async def _obey_control(self) -> None:
         """Act on the organiser's changes to the control record."""
         control, events = self.session.control, self.session.events
-        if self._membership_problem():
+        if self._membership_problem() or not control.is_understood:
             self._is_excluded |= self.lifecycle.advance(Trigger.EXCLUDED)
         elif control.num_rollbacks != self.session.announcement.num_rollbacks:
             if self.lifecycle.advance(Trigger.ROLLED_BACK):
@@ -253,6 +259,7 @@ class Peer:
         return self.service.membership.problem(self.session.identity.peer_id, self.service.resources.certificate)
 
     def _check_membership(self) -> None:
+        self.session.control.check_understood()
         if problem := self._membership_problem():
             raise not_invited(problem)
 
@@ -262,10 +269,22 @@ async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest 
 
     None if there is none, or if the organiser's node is offline. Only that node is asked, because any other could send an
     older run of the same organiser.
+
+    Raises:
+        UnreadableRunError: there is a new run, but this version cannot join it.
     """
     try:
         found = await fetch_manifest(transport, PeerId(manifest.organiser))
+    except UnreadableRunError as error:
+        if error.organiser == manifest.organiser:
+            raise
+        return None
     except LlmNodeError:
         return None
     is_new = found.manifest.organiser == manifest.organiser and found.manifest.run_id != manifest.run_id
     return found if is_new else None
+
+
+def warn_of_unreadable_run(error: UnreadableRunError) -> None:
+    """Tell the owner about the error of `newer_run`. This peer stays in its run."""
+    logger.warning("the organiser has started a new run; %s", error)

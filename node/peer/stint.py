@@ -84,7 +84,7 @@ class Stint:
             async with learner.running(start.data):
                 await self._run_rounds(snapshots, start, workload)
         finally:
-            await self._save_last_checkpoint(learner.state)
+            await self._try_to_save(learner.state, final=True)
             snapshots.delete_all()
 
     async def _run_rounds(self, snapshots: Snapshots, start: Start, workload: Workload) -> None:
@@ -97,20 +97,25 @@ class Stint:
             await sharing.after_round(round)
             await self._checkpoints.save(learner.state)
 
+        async def save_if_overdue() -> None:
+            """The end of a round may be hours away, and a slow exchange or a download delays `after_round`."""
+            if self._lifecycle.state is PeerState.TRAINING and self._checkpoints.is_overdue():
+                await self._try_to_save(learner.state, final=False)
+
         async def pause_if_asked() -> None:
             if self._must_pause() and self._lifecycle.state is PeerState.TRAINING:
                 await rounds.wind_down()
                 self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
         rounds = RoundLoop(session, learner=learner, view=self._assignment.view, after_round=after_round)
-        with session.service.watching([sharing.keep_copies, pause_if_asked, *workload.watchers()]):
+        with session.service.watching([sharing.keep_copies, save_if_overdue, pause_if_asked, *workload.watchers()]):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.events.emit(learner.started())
             await self._lifecycle.work(lambda: self._train(rounds, snapshots))
 
-    async def _save_last_checkpoint(self, state: TrainingState) -> None:
+    async def _try_to_save(self, state: TrainingState, *, final: bool) -> None:
         try:
-            await self._checkpoints.save(state, final=True)
+            await self._checkpoints.save(state, final=final)
         except OutOfMemoryError as error:  # the previous checkpoint remains
             self._session.events.emit(CheckpointFailed(reason=out_of_memory_cause(error)))
         except UserError as error:  # a user's script has been killed

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from node.pipeline.stage_records import Records, speeds
 from protocol.identity import PeerId
-from protocol.manifest import Manifest
+from protocol.manifest import Manifest, PipelineSpec
 
 MIN_GAIN = 1.25
 """After a move, the slower one of the two stages must be this many times as fast as the slowest stage was before."""
@@ -25,7 +25,7 @@ SETTLING_POLLS = 20
 """During this many polls after joining, a peer moves only to a stage without a peer."""
 
 
-def possible_moves(records: Records, *, num_stages: int, path_length: int) -> tuple[int, list[PeerId], bool]:
+def possible_moves(records: Records, *, spec: PipelineSpec) -> tuple[int, list[PeerId], bool]:
     """Find the stage that needs another peer most.
 
     Args:
@@ -34,9 +34,9 @@ def possible_moves(records: Records, *, num_stages: int, path_length: int) -> tu
     Returns:
         The stage, the peers that could move to it with the best one first, and whether the stage has no peer.
     """
-    # The share of the micro-batches that visit each stage. All visit stage 0; `pace` is in micro-batches per second.
-    share = [1.0] + [(path_length - 1) / max(num_stages - 1, 1)] * (num_stages - 1)
-    held = speeds(records, range(num_stages))
+    share = [spec.visit_share(stage) for stage in range(spec.stages)]
+    held = speeds(records, range(spec.stages))
+    # `pace` is in micro-batches of the whole pipeline per second.
     pace = {stage: sum(peers.values()) / share[stage] for stage, peers in held.items()}
     target = min(pace, key=lambda stage: (pace[stage], stage))
     is_lost = not held[target]
@@ -83,9 +83,7 @@ class Balance:
             total_rounds: see `Session`. No peer moves in the last round.
         """
         self._num_polls += 1
-        target, order, is_lost = possible_moves(
-            records, num_stages=self._spec.stages, path_length=self._spec.path_length
-        )
+        target, order, is_lost = possible_moves(records, spec=self._spec)
         own = records.get(self._peer)
         is_ending = own is not None and 0 < total_rounds <= own.round + 1
         is_wanted = self._peer in order and target in self._fitting and target != self._stage and not is_ending

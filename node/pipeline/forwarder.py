@@ -3,7 +3,8 @@
 The peer that holds a micro-batch is responsible for it until another peer has accepted it. The holder
 tries the planned peer, then the other replicas of that peer's stage, and then, in a forward pass, the
 path without that stage. If all fail, it tells the previous peer or the origin. A peer that timed out
-is tried last, for four times the time it cost.
+is tried last, for four times the time it cost. The time limit of a peer begins only when the payload
+has its turn on this peer's line (uplink.py).
 
 No stage counts a micro-batch twice. If a holder stops waiting for a peer that is only slow, two peers
 may compute the same forward pass, but the origin accepts only the first result. A peer counts its
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Literal
 
 from node.events.event import peer_name
@@ -25,6 +26,7 @@ from node.pipeline.messages import INPUT_PROTOCOL, NOTICE_PROTOCOL, TASK_PROTOCO
 from node.pipeline.microbatches import Held
 from node.pipeline.routing import StageMap
 from node.pipeline.terms import StageTerms
+from node.pipeline.uplink import Uplink
 from protocol.errors import LlmNodeError, TransportError
 from protocol.identity import PeerId
 from protocol.transport import Stream, Transport
@@ -43,6 +45,7 @@ class Forwarder:
         self._transport = transport
         self._stages = stages
         self._events = events
+        self._uplink = Uplink()
         self._last_until_s: dict[str, float] = {}
         """Loop time until which each peer that failed is tried last."""
 
@@ -161,18 +164,17 @@ class Forwarder:
         """Send activations to one peer; True once that peer, or a later one, is responsible for the micro-batch."""
         loop = asyncio.get_running_loop()
         timeout_s = self._terms.hop_timeout_s
-        is_taken = False
+        is_passed_on = False
+        end_turn = await self._uplink.wait_for_turn(payload.nbytes, hop=task.hop)
         with self._noting_failure(task):
-            async with asyncio.timeout(timeout_s) as limit:
-                async with await self._transport.open(PeerId(task.path[task.position]), TASK_PROTOCOL) as stream:
-                    await self._send(stream, task, payload)
-                    if not taken.done():
-                        taken.set_result(True)
+            async with asyncio.timeout(timeout_s) as limit, self._sent(task, payload, end_turn) as stream:
+                if not taken.done():
+                    taken.set_result(True)
+                limit.reschedule(loop.time() + timeout_s)
+                while (await _read_yes(stream)).reason == "trying":
                     limit.reschedule(loop.time() + timeout_s)
-                    while (await _read_yes(stream)).reason == "trying":
-                        limit.reschedule(loop.time() + timeout_s)
-                is_taken = True
-        return is_taken
+            is_passed_on = True
+        return is_passed_on  # noqa: RET504 (a failure ends the block early)
 
     async def _offer_gradient(self, task: Task, payload: memoryview, counts: asyncio.Future[bool]) -> bool | None:
         """Send a gradient to one peer.
@@ -182,16 +184,28 @@ class Forwarder:
             it and may have been told to count it, so no other peer may be asked. None: the peer counts nothing.
         """
         result: bool | None = None
+        end_turn = await self._uplink.wait_for_turn(payload.nbytes, hop=task.hop)
         with self._noting_failure(task):
-            async with asyncio.timeout(self._terms.hop_timeout_s):
-                async with await self._transport.open(PeerId(task.path[task.position]), TASK_PROTOCOL) as stream:
-                    await self._send(stream, task, payload)
-                    await _read_yes(stream)
-                    result = False
-                    await write_message(stream, Reply(ok=await asyncio.shield(counts)))
-                    await _wait_until_closed(stream)
-                result = True
-        return result
+            async with asyncio.timeout(self._terms.hop_timeout_s), self._sent(task, payload, end_turn) as stream:
+                await _read_yes(stream)
+                result = False
+                await write_message(stream, Reply(ok=await asyncio.shield(counts)))
+                await _wait_until_closed(stream)
+            result = True
+        return result  # noqa: RET504 (a failure ends the block early)
+
+    @contextlib.asynccontextmanager
+    async def _sent(self, task: Task, payload: memoryview, end_turn: Callable[[], None]) -> AsyncIterator[Stream]:
+        """A stream on which the peer has confirmed the payload. The payload's turn ends then, or if sending fails."""
+        try:
+            async with await self._transport.open(PeerId(task.path[task.position]), TASK_PROTOCOL) as stream:
+                began_s = asyncio.get_running_loop().time()
+                await self._send(stream, task, payload)
+                self._uplink.note_arrival(payload.nbytes, began_s=began_s)
+                end_turn()
+                yield stream
+        finally:
+            end_turn()
 
     async def _send(self, stream: Stream, task: Task, payload: memoryview) -> None:
         """Send a task and its payload without waiting for the answer in between, which saves a round trip per hop.

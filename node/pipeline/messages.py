@@ -4,7 +4,7 @@ A stream of `/llm-node/stage/1` carries one task from the peer that holds a micr
 
     holder                   next peer
     Task, payload   ──────►               the payload is activations or a gradient; its size follows from the manifest
-                    ◄──────  Reply        accepted, or refused with a reason; then the payload is not read
+                    ◄──────  Reply        the whole payload has arrived; or refused with a reason, and the payload is not read
     forward pass and loss:
                     ◄──────  Reply        computed, but no peer has accepted the result yet ("trying"; repeated)
                     ◄──────  Reply        the holder is no longer responsible for the micro-batch, or "failed"
@@ -55,6 +55,13 @@ class Task(Message):
     def key(self) -> MicrobatchKey:
         """Identifies the micro-batch within its iteration."""
         return self.path[0], self.microbatch
+
+    @property
+    def hop(self) -> int:
+        """Which transfer of its micro-batch this task is, from 1."""
+        if self.kind == "forward":
+            return self.position
+        return len(self.path) if self.kind == "loss" else 2 * len(self.path) - self.position
 
 
 class Reply(Message):

@@ -2,7 +2,7 @@
 
 A greedy path is chosen as in SWARM (Ryabinin et al., arXiv 2301.11913): at every stage it takes the
 peer that is expected to be free first. The estimate uses the peer's speed and the number of
-micro-batches that this peer has sent it in the current iteration. The order of the stages is drawn at
+micro-batches that this peer has sent it in the current iteration. The skipped stages are drawn at
 random for every micro-batch, so that over time every replica receives micro-batches of all origins and
 with all patterns of skipped stages.
 """
@@ -39,11 +39,13 @@ class Holder:
 
 
 class StageMap:
-    """The live stage peers as this peer sees them. A micro-batch visits `path_length` of the stages."""
+    """The live stage peers as this peer sees them. A micro-batch visits `path_length` of the stages, among them
+    the first `fixed_stages`."""
 
-    def __init__(self, *, num_stages: int, path_length: int) -> None:
+    def __init__(self, *, num_stages: int, path_length: int, fixed_stages: int = 1) -> None:
         self.num_stages = num_stages
         self.path_length = path_length
+        self._fixed_stages = fixed_stages
         self._holders: dict[PeerId, Holder] = {}
         self._left: dict[PeerId, int] = {}
         """The stages of peers that have left in this iteration. Micro-batches still have them on their paths."""
@@ -103,7 +105,7 @@ class StageMap:
 
         Args:
             origin: a peer of stage 0.
-            seed: seed of the order of stages, and of the choice between equal peers.
+            seed: seed of the skipped stages, and of the choice between equal peers.
             planned: the stages to visit after stage 0, and the peers that held them when the plan was made. Peers that
                 no longer hold their stage are replaced. Without a plan, or if a stage has no peer left, the path is
                 greedy.
@@ -128,16 +130,11 @@ class StageMap:
         return (self._num_given[peer] + 1) * forward_s
 
     def _draw_order(self, rng: random.Random, held: list[int]) -> list[int]:
-        """Draw some of these stages in a valid order, in which sometimes two neighbours are swapped.
-
-        This does not choose from a list of all orders, since a pipeline of two dozen stages has millions of them.
-        """
+        """Choose among these stages, in ascending order: all fixed ones, and some of the others at random."""
         length = min(self.path_length - 1, len(held))
+        fixed = [stage for stage in held if stage < self._fixed_stages]
         for _ in range(TRIES):
-            order = sorted(rng.sample(held, length))
-            place = rng.randrange(2 * length) if 1 < length < len(held) else 0
-            if 0 < place < length:
-                order[place - 1], order[place] = order[place], order[place - 1]
+            order = fixed + sorted(rng.sample(held[len(fixed) :], length - len(fixed)))
             if is_order((0, *order), self.num_stages):
                 return order
         return held[:length]  # no valid order was found: too many neighbouring stages are lost

@@ -370,7 +370,7 @@ class StageServer:
         return False
 
     async def _receive(self, stream: Stream, task: Task, read_at_s: float) -> tuple[Tensor, memoryview]:
-        """Accept a task and read its payload. Returns the decoded values, and the payload.
+        """Read the payload of a task, and confirm it. Returns the decoded values, and the payload.
 
         Args:
             read_at_s: loop time at which the task was read. The payload follows at once, so its arrival shows how fast
@@ -378,12 +378,12 @@ class StageServer:
         """
         loop = asyncio.get_running_loop()
         has_waited = loop.time() - read_at_s > MAX_WAIT_S
-        await write_message(stream, Reply(ok=True))
         format = self._codec.of_task(task.kind)
         payload = bulk_buffer(format.num_bytes)
         await read_bulk_into(stream, payload)
         if not has_waited:
             self.links.note_transfer(stream.peer, format.num_bytes, loop.time() - read_at_s)
+        await write_message(stream, Reply(ok=True))  # only now, because it ends the payload's turn on the sender's line
         try:
             return await self._decode(format, payload), payload
         except ProtocolError:

@@ -80,7 +80,7 @@ class PipelineSteps:
         self._progress = session.progress
         self._peer = service.transport.peer_id
         self._codec = codec
-        self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
+        self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
         self._terms = StageTerms(
             run=manifest.run_id,
             codec=self._codec,
@@ -234,7 +234,7 @@ class PipelineSteps:
     def _choose_paths(self, iteration: int, count: int) -> list[list[PeerId]]:
         """The paths of the newest plan, or greedy ones if there is no plan with this peer's micro-batches."""
         newest = self._plans.newest
-        planned = [] if newest is None else newest.paths_from(self._peer)
+        planned = newest.paths_from(self._peer) if newest and newest.is_followed_in(iteration, self._spec) else []
         return [
             self._stages.path(self._peer, seed=f"{self._peer}/{iteration}/{number}", planned=path)
             for number, path in enumerate(planned[:count] or [None] * count)

@@ -45,12 +45,12 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
 
 def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: FlatWeights) -> dict[str, Tensor]:
     """The weights that users get, laid out like `flat`. Raises UserError if the checkpoint is of another model."""
-    weights = saved.tensors.get("mean", saved.tensors.get("replica.base"))
+    weights = next((saved.tensors[name] for name in ("mean", "replica.base", "theta") if name in saved.tensors), None)
     if weights is None or weights.shape != flat.theta.shape:
         raise UserError(
             f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
         )
-    return flat.views(weights)
+    return flat.views(weights.float())  # the θ of a light checkpoint may have 16 bits
 
 
 def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from model.formats.chat_files import with_chat_format
+from model.formats.chat_files import check_template, with_chat_format
 from model.formats.huggingface_export import (
     built_files,
     export_adapters,
@@ -154,7 +154,8 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
 
     manifest = trained.manifest
     source = trained.published_files
-    template = manifest.tokenizer.chat_template
+    if template := manifest.tokenizer.chat_template:
+        check_template(template)
     model = trained.model
     # The configuration of a wrapped model also has the defaults of the settings that the manifest leaves out.
     settings = model.network.config.to_dict() if isinstance(model, WrappedModel) else model_settings(manifest.model)

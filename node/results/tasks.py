@@ -15,7 +15,7 @@ from node.machine.devices import is_cpu
 from node.results.export import export_model
 from node.results.export_options import ExportOptions
 from node.results.trained_model import TrainedModel
-from protocol.errors import UserError, is_out_of_memory
+from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.install_hints import require_package
 
 
@@ -81,7 +81,7 @@ class HarnessTasks:
         except Exception as error:  # tasks download data and run their own code, so they can raise anything
             if is_out_of_memory(error) and not is_cpu(device):
                 raise
-            reason = (str(error) or type(error).__name__).splitlines()[0][:300]
+            reason = one_line(error)
             raise UserError(f"lm-evaluation-harness failed ({reason}); check the task and the network") from None
         results: dict[str, dict[str, Any]] = output["results"]
         return results

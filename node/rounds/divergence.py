@@ -41,8 +41,9 @@ class LossHistory:
     too_high: float | None = None
     """The last held-out loss that was too high; None if it was not finite, or if there is none."""
     num_too_high: int = 0
+    """Measurements in a row that were too high."""
     num_discarded: int = 0
-    """Measurements that were too high, and rounds whose training was discarded; both in a row."""
+    """Rounds in a row whose training was discarded."""
 
     @classmethod
     def of_checkpoint(cls, meta: Mapping[str, Any]) -> Self:
@@ -85,6 +86,7 @@ class LossHistory:
 
     def count_final_loss(self, loss: float, *, train_loss: float | None, manifest: Manifest) -> None:
         """Count the loss at the end of the run. A good one changes nothing, because it may be that of an earlier model."""
+        train_loss = self.last_train if train_loss is None else train_loss  # a restarted peer may have taken no step
         if self._is_too_high(loss, train_loss, manifest):
             self.num_too_high = NUM_IN_A_ROW
             self.too_high = loss if math.isfinite(loss) else None

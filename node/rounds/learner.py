@@ -136,15 +136,19 @@ class Learner(ABC):
 
     # ---- checkpoints
 
-    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """What a checkpoint needs besides the `TrainingState`: tensors, and values that JSON can represent."""
-        return {}, {}
+    def state_dict(self) -> dict[str, Tensor]:
+        """The tensors that a full checkpoint needs besides those of the `TrainingState`."""
+        return {}
+
+    def saved_values(self) -> dict[str, Any]:
+        """The values that every checkpoint needs besides those of the `TrainingState`, in types that JSON can represent."""
+        return {}
 
     def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None:  # noqa: B027
         """Restore the tensors of `state_dict`, after `restart`."""
 
     def continue_from(self, meta: Mapping[str, Any]) -> None:  # noqa: B027
-        """Take over the values of an earlier session's `state_dict`, even if its weights are not used.
+        """Take over the values of an earlier session's `saved_values`, even if its weights are not used.
 
         Raises:
             UserError: this session must not continue that one.

@@ -107,7 +107,6 @@ class Partners:
     def _candidates(self, trainers: Mapping[PeerId, PeerRecord], *, round: int) -> dict[PeerId, PeerRecord]:
         """All trusted trainers, and a secret random choice of the public ones."""
         public = {peer: record.invitation for peer, record in trainers.items() if not record.is_trusted}
-        self._state.replica.slice_of(round).public_partners.begin_round(public)
         secret = self._session.identity.sign("public-candidates", b"%d" % round) if public else b""
         drawn = set(self.public_candidates.draw(public, secret=secret))
         return {peer: record for peer, record in trainers.items() if record.is_trusted or peer in drawn}

@@ -185,17 +185,23 @@ class TrainingState:
         tensors["theta"] = self.flat.theta
         if self._ema is not None:
             tensors["mean"] = self._ema
-        learner_tensors, learner_meta = self._learner.state_dict()
-        meta = {
+        return tensors | self._learner.state_dict(), self._saved_values() | {"replica": histories}
+
+    def light_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Like `checkpoint`, but the only tensor is θ. A peer continues from it as from another peer's snapshot."""
+        self._learner.read_weights(ALL_WEIGHTS)
+        theta = self.flat.theta
+        return {"theta": theta if theta.sum().isfinite() else self.replica.base}, self._saved_values()
+
+    def _saved_values(self) -> dict[str, Any]:
+        return self._learner.saved_values() | {
             "round": self.round,
             "steps_in_round": self.steps_in_round,
             "tokens": self.tokens,
             "is_shared": self.is_shared,
             "losses": asdict(self.losses),
-            "replica": histories,
             "num_rollbacks": self.num_rollbacks,
         }
-        return tensors | learner_tensors, meta | learner_meta
 
     def count_earlier(self, meta: Mapping[str, Any]) -> None:
         """Continue the count of tokens of an earlier session. See `Learner.continue_from`."""
@@ -203,13 +209,24 @@ class TrainingState:
         self.tokens = max(self.tokens, int(meta["tokens"]))
 
     def restore(self, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        """Load a state that `checkpoint` returned.
+        """Load a state that `checkpoint` or `light_checkpoint` returned.
 
         Raises:
             KeyError, ValueError, RuntimeError: the checkpoint belongs to another model.
         """
+        if "replica" in meta:
+            self._restore_tensors(tensors, meta["replica"])
+        else:
+            self.adopt(self.flat.views(tensors["theta"]), self.round)
+        self.count_earlier(meta)
+        self.round = int(meta["round"])
+        self.steps_in_round = int(meta["steps_in_round"])
+        self.is_shared = bool(meta["is_shared"])
+        self.losses = LossHistory.of_checkpoint(meta)
+
+    def _restore_tensors(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
         averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}
-        self.replica.load_state_dict(averaging, meta["replica"])
+        self.replica.load_state_dict(averaging, histories)
         self.flat.theta.copy_(tensors["theta"])
         if not self.flat.theta.sum().isfinite():  # a script that raises on NaN would never reach the end of a round
             self.replica.undo_training()
@@ -217,8 +234,3 @@ class TrainingState:
         if self._ema is not None:
             self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
         self._learner.load_state_dict(tensors)
-        self.count_earlier(meta)
-        self.round = int(meta["round"])
-        self.steps_in_round = int(meta["steps_in_round"])
-        self.is_shared = bool(meta["is_shared"])
-        self.losses = LossHistory.of_checkpoint(meta)

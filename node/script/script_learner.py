@@ -192,5 +192,5 @@ class ScriptLearner(Learner):
         begin, end, _ = span.indices(len(self.flat.theta))
         return {"begin": begin, "end": end}
 
-    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        return {}, {"data": None if self._lots is None else self._lots.state_dict()}
+    def saved_values(self) -> dict[str, Any]:
+        return {"data": None if self._lots is None else self._lots.state_dict()}

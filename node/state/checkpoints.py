@@ -1,4 +1,10 @@
-"""A peer's own checkpoints: when they are saved, and how they are loaded at the start."""
+"""A peer's own checkpoints: when they are saved, and how they are loaded at the start.
+
+Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
+memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
+once an hour. If a full checkpoint per hour would exceed a budget, it saves *light* ones, which have only the weights. When a peer
+pauses or leaves, it always saves a full one.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +19,20 @@ from node.machine.compute import Compute
 from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError, UserError
 
+MAX_UNSAVED_S = 3600.0
+"""The most training that a crash can cost. This counts more than the two budgets."""
 SAVING_SHARE = 0.03
 """Saving may take this share of the time."""
 BYTES_PER_S = 3e6
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
+FULL_BYTES_PER_WEIGHT = 18
+"""The usual size of a full checkpoint. It decides until one has been measured."""
 
 
 class Checkpoints:
-    """Loads a peer's checkpoint at the start, and saves one after a round.
+    """Loads a peer's checkpoint at the start, and saves new ones.
 
-    Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole
-    state in memory. So large models are not saved after every round. A full disk only causes a warning. A checkpoint of
-    another run is refused.
+    A full disk only causes a warning. A checkpoint of another run is refused.
 
     Args:
         folder: where they are stored; None in simulations, which save none.
@@ -35,6 +43,10 @@ class Checkpoints:
         self._generation = 0
         self._next_at_s = float("-inf")
         """Loop time before which nothing is saved."""
+        self._overdue_at_s: float | None = None
+        """Loop time at which a checkpoint is saved even within a round."""
+        self._full_pause_s: float | None = None
+        """The pause that the budgets demand after a full checkpoint; None until one has been saved."""
 
     async def load(self) -> LoadedCheckpoint | None:
         """The newest checkpoint that is not damaged; None if there is none.
@@ -64,8 +76,15 @@ class Checkpoints:
                 f"the checkpoint in {self._folder} does not fit this run ({error}); rename that folder to start afresh"
             ) from None
 
+    def is_overdue(self) -> bool:
+        """Whether MAX_UNSAVED_S have passed since the last attempt to save, or else since the first call."""
+        now_s = asyncio.get_running_loop().time()
+        if self._overdue_at_s is None:
+            self._overdue_at_s = now_s + MAX_UNSAVED_S
+        return now_s >= self._overdue_at_s
+
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
-        """Save the learner's state, unless the last save was too short a time ago. A `final` save is never skipped.
+        """Save the learner's state, unless the last save was too short a time ago. A `final` save is full and never skipped.
 
         Returns:
             False if saving failed.
@@ -74,19 +93,27 @@ class Checkpoints:
         if folder is None or (loop.time() < self._next_at_s and not final):
             return True
         generation = self._generation = self._generation + 1
+        usual_pause_s = FULL_BYTES_PER_WEIGHT * len(state.flat.theta) / BYTES_PER_S
+        is_full = final or (self._full_pause_s or usual_pause_s) <= MAX_UNSAVED_S
 
-        def write() -> tuple[float, float]:
+        def write() -> tuple[float, int]:
             started_s = time.perf_counter()
-            tensors, meta = state.checkpoint()
+            tensors, meta = state.checkpoint() if is_full else state.light_checkpoint()
             save_checkpoint(folder, tensors, meta, generation=generation)
-            num_bytes = sum(tensor.nbytes for tensor in tensors.values())
-            return time.perf_counter() - started_s, num_bytes / BYTES_PER_S
+            return time.perf_counter() - started_s, sum(tensor.nbytes for tensor in tensors.values())
 
+        self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile
+        pause_s = 0.0
         try:
-            seconds, pause_s = await self._compute.run(write)
+            seconds, num_bytes = await self._compute.run(write)
+            pause_s = max(seconds / SAVING_SHARE, num_bytes / BYTES_PER_S)
         except CheckpointError as error:
             self._events.emit(CheckpointFailed(reason=str(error)))
             return False
-        self._next_at_s = loop.time() + max(seconds / SAVING_SHARE, pause_s)
+        finally:
+            self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
+            self._overdue_at_s = loop.time() + MAX_UNSAVED_S
+        if is_full:
+            self._full_pause_s = pause_s
         self._events.emit(CheckpointSaved(seconds=round(seconds, 3)))
         return True

@@ -170,9 +170,9 @@ class Joining:
         return None
 
     async def _wait_for_snapshot(self, *, newer_than: int = -1) -> bool:
-        """Adopt a snapshot; returns False if the run has only just begun. The weights of the other peers are then still
-        close to the initial ones, so no snapshot is needed. It also returns False to the first trusted peer of a run, for which
-        no peer could vouch for a snapshot."""
+        """Adopt a snapshot. Returns False without one if the run has only just begun, because the weights of the other peers
+        are then still close to the initial ones. The same holds for the run's first trusted peer, because only public peers
+        could offer it a snapshot."""
         snapshots, offers, sync = self._snapshots, self._offers, self._session.manifest.sync
         patience_s = max(WAIT_FOR_STATE_S, (sync.snapshot_rounds + 1) * sync.round_s)
         self._waiting_since_s = asyncio.get_running_loop().time()
@@ -191,7 +191,7 @@ class Joining:
                 if (has_just_begun or is_first_trusted) and not is_approved and num_polls >= NUM_POLLS:
                     return False
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
-                    raise TransportError("no usable weights of this run could be downloaded; try again in a minute")
+                    raise TransportError(self._why_no_snapshot())
                 if num_polls == NUM_POLLS:
                     self._session.announcement.wants_state = True
                     self._session.events.emit(WaitingForSnapshot())
@@ -200,6 +200,14 @@ class Joining:
             return True
         finally:
             self._session.announcement.wants_state = False
+
+    def _why_no_snapshot(self) -> str:
+        if self._offers.approved is None and not self._offers.view.trusted_trainers and not self._snapshots.refused:
+            return (
+                "this run has no approved checkpoint, and no trusted peer trains; ask the organiser to start one, or to "
+                "restart the bootstrap node with --allow-public-start"
+            )
+        return "no usable weights of this run could be downloaded; try again in a minute"
 
     def _note_failed_download(self, error: LlmNodeError) -> None:
         if isinstance(error, UserError) and not isinstance(error, BlobDamagedError):

@@ -3,8 +3,6 @@
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from importlib.metadata import PackageNotFoundError, version
 from typing import Literal
 
 from node.swarm.progress import Progress
@@ -12,6 +10,7 @@ from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
 from protocol.invitations import Certificate, member_of
 from protocol.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
+from protocol.version import VERSION
 
 AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]
 
@@ -23,15 +22,6 @@ INVITATION_NOTE_BYTES = 66
 """Size of an `InvitationNote` with counts below 65,536."""
 LISTS_BYTES = 2200
 """Size limit of the addresses, links and invitation notes in a record. The rest of a record takes at most 2.3 KiB."""
-
-
-@lru_cache(maxsize=1)
-def software_version() -> str:
-    """Version of the installed llm-node. It is cached, because every record contains it and finding it reads a file."""
-    try:
-        return version("llm-node")
-    except PackageNotFoundError:  # run from a source tree without being installed
-        return "source"
 
 
 @dataclass(kw_only=True)
@@ -92,7 +82,7 @@ class Announcement:
             control_version=self.control_version(),
             num_rollbacks=self.num_rollbacks,
             name=printable(self.name)[:32],
-            version=software_version(),
+            version=VERSION,
             addresses=list(addresses)[:8],
             sent_at_s=self.unix_time(),
             stage=self.stage,

@@ -28,7 +28,7 @@ def fetch_status(address: str, *, timeout_s: float = 15.0) -> dict[str, Any]:
         A document with the fields of `bootstrap.document.StatusDocument`.
 
     Raises:
-        UserError: see `fetch_frame`.
+        UserError: see `fetch_frame`; or one side must upgrade.
         ProtocolError: the peer answered with something that is not a status document.
     """
     return parse_document(

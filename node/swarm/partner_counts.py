@@ -2,8 +2,8 @@
 
 A trusted peer publishes the counts in its record, and bootstrap/reports.py adds them up.
 
-An honest peer on a slow link can miss every proposal for a long time, for example while it downloads a snapshot. So
-silences count as such only for an invitation with which no exchange has ever got further.
+An honest peer on a slow link can miss every proposal for a long time, for example while it downloads a snapshot. So a
+missing answer counts as `silent` only if all our exchanges with that invitation have ended this way. Otherwise it is `broken`.
 """
 
 from collections import Counter, deque
@@ -16,7 +16,7 @@ from protocol.records import MAX_INVITATION_NOTES, ExchangeNote, InvitationNote,
 NUM_ROUNDS = 64
 """Older exchanges are forgotten, so a long good history does not hide an attack."""
 
-Result = Literal["used", "refused", "broken", "silent", "probation"]
+Result = Literal["used", "refused", "broken", "silent"]
 """The counts of an `InvitationNote`."""
 
 _RESULTS: Mapping[str, Result] = {
@@ -25,7 +25,6 @@ _RESULTS: Mapping[str, Result] = {
     "refused": "refused",
     "timeout": "broken",
     "lost": "broken",
-    "probation": "probation",
 }
 
 
@@ -46,7 +45,7 @@ class PartnerCounts:
     def __init__(self) -> None:
         self._rounds: deque[list[_Exchange]] = deque(maxlen=NUM_ROUNDS)
         self._responsive: set[str] = set()
-        """The invitations with which an exchange has got further than silence. Only the organiser can create any."""
+        """The invitations that have had another result than `silent`. Only the organiser can make this set grow large."""
         self.notes: list[InvitationNote] = []
         """For the record. Public invitations come first, and then those with the most exchanges."""
 

@@ -61,11 +61,11 @@ class Progress:
         self._steps.append((seconds, tokens))
 
     def count_exchange(self, note: ExchangeNote) -> None:
-        """Count one exchange. If no partner was free, or it is on probation, that is not a failure."""
+        """Count one exchange. If no partner was free, that is not a failure."""
         self.recent.append(note)
         if note.outcome in ("averaged", "clipped"):
             self.exchanges_ok += 1
-        elif note.outcome not in ("alone", "probation"):
+        elif note.outcome != "alone":
             self.exchanges_failed += 1
 
     def count_validation(self, loss: float, round: int) -> None:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 from bootstrap.document import ask_for_status, serve_status
+from bootstrap.notices import leader_version_notice
 from bootstrap.own_node import OwnNode
 from bootstrap.store import StatusStore, set_aside_if_damaged
 from bootstrap.summary import swarm_status
@@ -20,9 +21,10 @@ from bootstrap.web import serve_web
 from node.events.disk import HistoryUnusable
 from node.events.network import WebPageStarted
 from node.swarm.service import Resources, Service
-from protocol.errors import LlmNodeError, UserError
+from protocol.errors import LlmNodeError, UserError, VersionError
 from protocol.records import PeerRecord
 from protocol.signed_manifest import SignedManifest
+from protocol.version import VERSION, is_older
 
 STATUS_AGE_S = 1.0
 """Requests within this time get the same status document."""
@@ -59,6 +61,7 @@ class StatusService(Service):
         self._shown: dict[str, Any] = {}
         self._leader_curve: dict[str, Any] = {}
         self._leader_curve_until_s = -math.inf
+        self._leader_notices: list[str] = []
         self._is_page_open = False
         self._status: dict[str, Any] | None = None
         self._closed = False
@@ -88,6 +91,7 @@ class StatusService(Service):
             )
             is_leaders = now_s <= self._leader_curve_until_s
             self._status |= self._shown | {"curve": self._leader_curve if is_leaders else self._timeline.curve()}
+            self._status["notices"] += self._leader_notices
             if not self.membership.control.admits_strangers:  # the organiser may have revoked the open invitation
                 self._status["run"]["is_open"] = False
                 self._status["join"] = None
@@ -136,8 +140,13 @@ class StatusService(Service):
             return
         self._is_page_open = False
         wait_s = ASK_LEADER_S
-        with contextlib.suppress(LlmNodeError):
+        is_newer = is_older(VERSION, self.directory.peers[leader].version)
+        try:
             document = await ask_for_status(self.transport, leader)
+        except LlmNodeError as error:
+            self._leader_notices = [leader_version_notice(is_newer=is_newer)] if isinstance(error, VersionError) else []
+        else:
+            self._leader_notices = []
             wait_s = max(wait_s, ASK_LEADER_S_PER_PEER * len(document["peers"]))
             if document["run"]["id"] == self.membership.run:
                 self.show(samples=document["samples"], join=document["join"])

@@ -107,12 +107,15 @@ class DecoderLearner(Learner):
             state_bits=self.recipe.savings.state_bits,
         )
 
-    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> dict[str, Tensor]:
         tensors: dict[str, Tensor] = {}
         for index, state in self.optimizer.state_dict()["state"].items():
             tensors |= {f"optimizer.{index}.{key}": value for key, value in state.items()}
+        return tensors
+
+    def saved_values(self) -> dict[str, Any]:
         data = None if self._source is None else self._source.state_dict()
-        return tensors, {"least_noise": self.least_noise, "data": data}
+        return {"least_noise": self.least_noise, "data": data}
 
     def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None:
         states: dict[int, dict[str, Tensor]] = {}

@@ -26,7 +26,7 @@ from model.language_model import LanguageModel
 from model.transformer import enable_activation_checkpointing
 from node.machine.devices import empty_cache, is_cpu, synchronize
 from node.training.mixed_precision import MixedPrecision
-from protocol.errors import OutOfMemoryError, is_out_of_memory
+from protocol.errors import OutOfMemoryError, is_out_of_memory, one_line
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +106,7 @@ class Gradients:
             except RuntimeError as error:
                 if not is_out_of_memory(error):
                     raise
-                problem = str(error).splitlines()[0][:200]
+                problem = one_line(error)
             self._use_less_memory(problem)  # not above, where the error still keeps the tensors alive
 
     def _try(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:

@@ -25,7 +25,7 @@ from model.presets import PRESETS
 from model.transformer import Transformer
 from node.machine.devices import is_cpu, synchronize
 from node.training.mixed_precision import MixedPrecision
-from protocol.errors import is_out_of_memory
+from protocol.errors import is_out_of_memory, one_line
 from protocol.helpers.safe_text import escaped
 from protocol.manifest import ModelSpec, TransformersSpec
 
@@ -100,7 +100,7 @@ class LayerTrial:
                 return self._check(mode)
             except (RuntimeError, AssertionError, TypeError) as error:  # what torch raises for a missing kernel
                 if not is_out_of_memory(error):
-                    return TrialResult(problem=first_line(error))
+                    return TrialResult(problem=one_line(error))
                 if self._num_sequences == 1:
                     raise
                 self._num_sequences //= 2
@@ -184,11 +184,6 @@ class LayerTrial:
                 synchronize(self.device)
                 found[number] = max(min(found[number], clock() - started_s), 1e-9)
         return found
-
-
-def first_line(error: BaseException) -> str:
-    """An error of torch as a part of our own message, in which a semicolon would begin the remedy."""
-    return escaped(str(error).partition("\n")[0][:100].replace(";", ","))
 
 
 def _gradients(model: Transformer, mode: ComputeMode, tokens: Tensor) -> list[Tensor]:

@@ -8,8 +8,9 @@ from model.layers.precision import Precision
 from model.presets import PRESETS
 from node.machine.devices import empty_cache, is_cpu, num_cores, select_device
 from node.training.choose_precision import candidates, cannot_train, fastest_correct
-from node.training.layer_trial import LayerTrial, first_line
-from protocol.errors import OutOfMemoryError, is_out_of_memory
+from node.training.layer_trial import LayerTrial
+from protocol.errors import OutOfMemoryError, is_out_of_memory, one_line
+from protocol.manifest import Manifest
 
 FLOPS_PER_WEIGHT = 6
 """Operations per weight and token in a forward and a backward pass (Kaplan et al. 2020, section 2.1)."""
@@ -29,20 +30,29 @@ def standard_trial(device: torch.device) -> LayerTrial:
     return LayerTrial(PRESETS[TRIAL_PRESET], device, sequence_tokens=TRIAL_SEQUENCE_TOKENS)
 
 
-def measure_speed(device: torch.device) -> Speed:
+def _trial_of_run(device: torch.device, manifest: Manifest) -> LayerTrial:
+    select_device(device)
+    return LayerTrial(manifest.model, device, sequence_tokens=manifest.inner.sequence_tokens)
+
+
+def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Speed:
     """The speed without compiling. For a CPU, it is that of one core times the number of cores.
+
+    Args:
+        manifest: a CPU measures a layer of this run, because narrow layers reach far fewer operations per second. A GPU
+            takes the standard trial, because it would train narrow layers with larger batches than a trial has.
 
     Raises:
         OutOfMemoryError: the device's memory is in use.
         UserError: the device fails, or its results are wrong.
     """
     try:
-        trial = standard_trial(device)
+        trial = _trial_of_run(device, manifest) if manifest and is_cpu(device) else standard_trial(device)
         mode, tokens_per_s = fastest_correct(trial, candidates(trial), compiles=False)
     except (RuntimeError, AssertionError, MemoryError) as error:
         if is_out_of_memory(error):
             raise OutOfMemoryError(f"{device} has no free memory for a test; close the programs that use it") from None
-        raise cannot_train(device, first_line(error)) from None
+        raise cannot_train(device, one_line(error)) from None
     flops = FLOPS_PER_WEIGHT * trial.shape.num_parameters * tokens_per_s * (num_cores() if is_cpu(device) else 1)
     del trial
     empty_cache(device)

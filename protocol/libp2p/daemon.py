@@ -13,7 +13,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
-from protocol.errors import PeerUnreachableError, UserError
+from protocol.errors import PeerUnreachableError, UserError, one_line
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import dialable, with_known_port
@@ -46,7 +46,7 @@ _DIAL_FAILURES = {
     "network is unreachable": "this machine has no route to it",
     "no route to host": "this machine has no route to it",
     "no good addresses": "its name cannot be resolved, or its address cannot be dialled",
-    "failed to negotiate": "something else than a peer answers there",
+    "failed to negotiate": "something other than a peer answers there",
     "timeout": "no answer",
     "deadline exceeded": "no answer",
     "dial backoff": "the last attempt has just failed",
@@ -126,7 +126,7 @@ class Daemon(RestartableP2P):
             self._process.listen = [with_known_port(address, self._addresses) for address in listen]
         except _CONTROL_ERRORS as error:
             await self.shutdown()
-            raise UserError(f"p2pd does not answer ({_short(error)}); start this program again") from None
+            raise UserError(f"p2pd does not answer ({one_line(error)}); start this program again") from None
         except BaseException:
             await self.shutdown()
             raise
@@ -215,7 +215,7 @@ class Daemon(RestartableP2P):
             )
             await self._ask(Request(type=Request.CONNECT, connect=connect))
         except (ValueError, MultiaddrError, *_CONTROL_ERRORS) as error:
-            logger.debug("cannot connect to %s: %s", peer, _short(error))
+            logger.debug("cannot connect to %s: %s", peer, one_line(error))
             cause = next((plain for sign, plain in _DIAL_FAILURES.items() if sign in str(error)), "no connection")
             raise PeerUnreachableError(cause) from None
 
@@ -253,7 +253,7 @@ class Daemon(RestartableP2P):
                 await _exchange(Request(type=Request.STREAM_OPEN, streamOpen=stream_open), reader, writer)
                 return self._new_stream(peer, reader, writer)
         except (ValueError, *_CONTROL_ERRORS) as error:
-            raise PeerUnreachableError(f"{peer} is not reachable for {protocol}: {_short(error)}") from None
+            raise PeerUnreachableError(f"{peer} is not reachable for {protocol}: {one_line(error)}") from None
 
     async def host_addresses(self) -> list[str]:
         """The addresses at which others can dial us. If p2pd has just died, these are the last known addresses."""
@@ -309,7 +309,3 @@ async def _exchange(request: Any, reader: asyncio.StreamReader, writer: asyncio.
     if response.type == p2pd_pb2.Response.ERROR:
         raise P2PDaemonError(response.error.msg)
     return response
-
-
-def _short(error: BaseException) -> str:
-    return ascii(str(error) or type(error).__name__)[1:-1][:200]

@@ -2,9 +2,9 @@
 
 A peer can write any address into its record. Without a check, it could make all other peers connect to programs on their own
 machines and in their home networks. So each address has a scope: public, private or loopback. A node dials the outermost
-scope among the addresses that its user gave, and all scopes outside it. So an address that is added to a link never permits
-more. A node that was given no address, such as the
-organiser's, goes by its own outermost address instead. A relayed address has the scope of the relay.
+scope among the addresses that its user gave, and all scopes outside it. So a loopback address that is added to a link
+opens no further scope. A node that was given no address, such as the organiser's, goes by its own outermost address
+instead. A relayed address has the scope of the relay.
 
 A host name can lead anywhere, and can change after it was checked. So it is replaced by its IP addresses, and these are
 checked, dialled and cached. Names that the user gave stay as they are. They count as public, unless only a local network

@@ -18,7 +18,7 @@ def proxy_problem(addresses: Iterable[str]) -> str:
         if parts[3:4] == ["tcp"] and not _is_local(host := parts[2]) and not urllib.request.proxy_bypass(host):
             port = parts[4]
             return (
-                f"no node answers at {host} port {port}: unless it is offline, this network allows only its HTTP proxy, "
+                f"no node answers at {host} port {port}: either it is offline, or this network allows only its HTTP proxy, "
                 "which llm-node cannot use; ask your administrator to allow direct TCP connections to that port, "
                 + "ask the organiser for a link with port 443, " * (port != "443")
                 + "or use another network"

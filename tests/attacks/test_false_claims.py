@@ -9,6 +9,7 @@ import torch
 
 from node.state.archive import decode_stage
 from protocol.blobs import BlobStore
+from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId
 from protocol.records import MAX_ROUND, SnapshotRef
 from tests.attacks.sybils import WAYS, Sybils, Way
@@ -39,6 +40,7 @@ def planted(swarm: VirtualSwarm) -> dict[str, torch.Tensor]:
     return learner.flat.views(learner.state.result + 1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @virtual
 async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path, way: Way) -> None:
@@ -62,6 +64,7 @@ async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path,
     assert not {each.approved.parts[0].root for each in kept(swarm)} & {ref.root for ref in offered}
 
 
+@pytest.mark.slow
 @virtual
 async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers_are_public(
     run: Run, tmp_path: Path
@@ -89,6 +92,7 @@ async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers
     assert_one_model(swarm, "a", "b")
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_last_record_of_a_revoked_peer_vouches_for_nothing(run: Run, tmp_path: Path) -> None:
     """The attackers have a trusted invitation at first. They announce that they have left with the final model, and serve
@@ -113,6 +117,7 @@ async def test_the_last_record_of_a_revoked_peer_vouches_for_nothing(run: Run, t
     assert not swarm.events("a", "state_refused")  # it has not even tried them
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @virtual
 async def test_attackers_cannot_replace_the_organisers_copy_while_no_volunteer_is_online(
@@ -205,6 +210,7 @@ async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way
         swarm.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_rollback_gives_back_the_rounds_that_public_peers_have_used_up(run: Run, tmp_path: Path) -> None:
     """While no trusted peer is online, they pretend to train until the time of the run is over. This is not prevented."""
@@ -243,3 +249,18 @@ async def test_a_public_peer_cannot_supply_the_model_before_the_first_trusted_pe
         swarm.stop()
     assert kept(swarm)[0].is_from_trusted
     assert not swarm.events("a", "state_adopted")
+
+
+@virtual
+async def test_a_public_newcomer_learns_why_a_run_without_trusted_peers_has_no_weights_for_it(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.state.joining.WAIT_FOR_STATE_S", 0.0)
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "early", step_s=STEP_S, invited=public_ticket(swarm))
+        await asyncio.sleep(4 * ROUND_S)
+        with pytest.raises((TransportError, ExceptionGroup)) as raised:
+            await swarm.live("late", step_s=STEP_S, invited=public_ticket(swarm))
+        swarm.stop()
+    assert "--allow-public-start" in str(first_leaf(raised.value))

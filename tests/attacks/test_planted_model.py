@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from averaging.admission import CLIP_FACTOR
-from averaging.public_partners import MAX_PUBLIC_SHARE, PROBATION_ROUNDS
+from averaging.public_partners import MAX_PUBLIC_SHARE
 from averaging.slice import RemoteUpdate, Update
 from kernels import lattice
 from node.training.device_learner import DeviceLearner
@@ -48,9 +48,9 @@ def victim_and_planted(run: Run) -> tuple[DeviceLearner, Update, torch.Tensor, f
     return victim, packed[0], attacker.flat.theta.detach(), float((victim.state.replica.base - start).norm())
 
 
-@pytest.mark.parametrize(("num_partners", "is_new"), [(1, True), (1, False), (50, False)])
+@pytest.mark.parametrize("num_partners", [1, 50])
 def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_the_way(
-    run: Run, num_partners: int, is_new: bool
+    run: Run, num_partners: int
 ) -> None:
     victim, own, planted, motion = victim_and_planted(run)
     replica, before = victim.state.replica, victim.state.replica.base.clone()
@@ -58,8 +58,6 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
     widest = float(lattice.in_blocks(planted - before).square().mean(1).sqrt().max())
     payload = lattice.encode(planted, torch.full((lattice.num_blocks(planted.numel()),), widest))
     peers = [PeerId(f"sybil{number}") for number in range(num_partners)]
-    for _ in range(1 if is_new else PROBATION_ROUNDS + 1):
-        replica.slices[0].public_partners.begin_round(peers)
     usual_limit = replica.slices[0].public_admission.limit(motion)
     data = payload.numpy().tobytes()
     victim.state.apply(
@@ -72,7 +70,7 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
         ],
     )
     moved = float((replica.base - before).norm())
-    assert (moved == 0.0) == is_new
+    assert moved > 0.0
     share = float((replica.base - before) @ (planted - before) / (planted - before).square().sum())
     assert share <= MAX_PUBLIC_SHARE + 0.01  # the payload is rounded
     # Many partners raise the usual distance, and each is clipped alone. Then only the cap of the limit holds.

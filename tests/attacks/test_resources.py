@@ -175,6 +175,7 @@ async def is_answered(caller: Transport, peer: PeerId, protocol: str, *, after_s
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flooded", [OPEN, SERVICE])
 @pytest.mark.parametrize(("num_sybils", "num_streams"), [(32, 16), (300, 1)])
 @virtual

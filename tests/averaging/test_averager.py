@@ -130,6 +130,7 @@ class TestSeveralPartners:
                 meetings = (swarm.meet(number, round=round, at_s=at_s) for number, at_s in enumerate(starts_s))
                 assert len(swarm.pairs(await asyncio.gather(*meetings), rounds=dict.fromkeys(range(3), round))) == 3
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(("partners", "least"), [(1, 5), (2, 10), (4, 10)])
     @virtual
     async def test_two_fast_peers_among_many_slow_ones_meet_regularly(self, partners: int, least: int) -> None:
@@ -185,6 +186,7 @@ class TestSlowLinks:
         slow = identities(1)[0].peer_id
         return SharedUplinks(lambda peer: 1e6 / (payload_s if peer == slow else others_s), latency_s=0.01)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("payload_s", "num_optional", "expected"), [(3.0, 2, 4), (8.0, 0, 4), (8.0, 2, 2), (18.0, 0, 2), (40.0, 2, 1)]
     )
@@ -206,6 +208,7 @@ class TestSlowLinks:
                 assert max(each.seconds for each in others) < 3.0
             assert most == expected
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(("others_s", "rounds"), [(0.5, 2), (12.0, PROBE_ROUNDS + 3)])
     @virtual
     async def test_a_peer_takes_more_partners_again_when_its_link_has_recovered(
@@ -230,6 +233,7 @@ class TestSlices:
             results = [await swarm.meet(1, round=6, at_s=5.0), await ahead][::-1]
             assert len(swarm.pairs(results, rounds={0: 6, 1: 6})) == 1
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("num_slices", [4, 5, 6])
     @pytest.mark.parametrize("payload_s", [70.0, 150.0])
     @virtual

@@ -122,7 +122,6 @@ def test_passed_checks_of_other_slices_do_not_hide_an_attack_on_one() -> None:
     replica, attacker = pair()[0], PeerId("attacker")
     for round in range(10 * NUM_SLICES):
         history = replica.slice_of(round).public_partners
-        history.begin_round([attacker])
         history.count_check(attacker, has_passed=round != 8 * NUM_SLICES)
     assert [each.public_partners.check_share(attacker) for each in replica.slices] == [1.0, 0.1, 0.1]
 

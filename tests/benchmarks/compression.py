@@ -106,7 +106,7 @@ def heldout_loss(stages: Sequence[Stage], batches: Sequence[Tensor], send: Calla
 
 def trained(manifest: Manifest, tokens: Tokens, heldout: Tokens, store: BlobStore | None = None) -> Line:
     """Train, and compute the held-out losses."""
-    stages, _ = train(manifest, tokens, swaps=True, store=store)
+    stages, _ = train(manifest, tokens, store=store)
     format = ActivationCodec.of_run(manifest).activations
     num_sequences, num_tokens, _ = format.shape
     windows = heldout_batches(heldout, sequence_tokens=num_tokens, num_sequences=num_sequences)

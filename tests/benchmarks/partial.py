@@ -3,16 +3,15 @@
     python -m tests.benchmarks.partial [--json] [--seeds 3] [--steps 650] [--methods NAME …] [--jobs 2] [--results FILE]
                                        [--stored]
 
-A microbatch visits all 12 stages (`full`), 9 or 8. Sometimes it visits two neighbouring stages in the opposite order,
-as in a live run; the methods with "no swaps" visit the same stages in ascending order. All methods get the same
-batches. Stages, random orders, gradients and inner steps are those of real peers, with activations in bf16. Only the
+A microbatch visits all 12 stages (`full`), 9 or 8. All methods get the same
+batches. Stages, random paths, gradients and inner steps are those of real peers, with activations in bf16. Only the
 network is left out, and the microbatches of an iteration are computed one after another.
 
 Finished runs are stored in the results file; `--stored` only reports them. The last line is one JSON object, with these
 results per method, as means over the seeds:
 
     loss, loss_std       held-out loss of the whole model, and its standard deviation
-    perplexity_ratio     perplexity divided by that of `full`
+    perplexity_over_full perplexity divided by that of `full`
     compute_saved        share of the computation that training saved
     omitted              the loss if `count` stages are left out after training, as a mean over 11 sets of stages
 """
@@ -49,14 +48,9 @@ from tests.protocol import samples
 
 RESULTS = Path("docs/benchmarks/partial_runs.jsonl")
 STEPS, SEQUENCE_TOKENS, HELDOUT_TOKENS, EVALUATION_SEQUENCES = 650, 64, 16_385, 16
-METHODS = {
-    "full": (0.0, False),
-    "skip 25 %": (0.25, True),
-    "skip 25 %, no swaps": (0.25, False),
-    "skip 33 %": (0.33, True),
-    "skip 33 %, no swaps": (0.33, False),
-}
-"""Share of the stages that a microbatch skips, and whether it may visit neighbouring stages in the opposite order."""
+MAX_OMITTED = 1
+METHODS = {"full": 0.0, "skip 25 %": 0.25, "skip 33 %": 0.33}
+"""Share of the stages that a microbatch skips."""
 FIELDS: dict[str, Any] = {
     "model": {
         "vocab_size": VOCABULARY,
@@ -67,9 +61,13 @@ FIELDS: dict[str, Any] = {
         "num_kv_heads": 3,
         "max_sequence_tokens": SEQUENCE_TOKENS,
     },
-    # The best learning rate of 1e-3, 2e-3 and 4e-3, both for `full` and for 25 %, with a seed that is not reported.
     "inner": {"lr": 2e-3, "warmup_steps": 50, "sequence_tokens": SEQUENCE_TOKENS, "step_sequences": 12},
 }
+"""Also used by compression.py."""
+NARROW = {"hidden_size": 48, "intermediate_size": 128, "num_heads": 2, "num_kv_heads": 2}
+"""With this shape, a run takes a few minutes."""
+LEARNING_RATE = 1.2e-2
+"""The best of 6e-3, 1.2e-2 and 2.4e-2 for `full`, with seed 7, which is not reported."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,10 +86,12 @@ class PartialCell:
     def manifest(self) -> Manifest:
         """A manifest in which each iteration is a round, since the learning rate depends on rounds."""
         fields = FIELDS | {
+            "model": FIELDS["model"] | NARROW,
+            "inner": FIELDS["inner"] | {"lr": LEARNING_RATE},
             "sync": {"partners": 0, "total_rounds": self.steps},
             "pipeline": {
                 "stages": 12,
-                "skip_ratio": METHODS[self.method][0],
+                "skip_ratio": METHODS[self.method],
                 "microbatch_sequences": 2,
                 "codec": "bf16",
             },
@@ -100,34 +100,30 @@ class PartialCell:
         return samples.manifest(**fields)
 
 
-def paths(manifest: Manifest, *, swaps: bool) -> Iterator[list[list[int]]]:
+def paths(manifest: Manifest) -> Iterator[list[list[int]]]:
     """For each iteration, the stages that its microbatches visit, drawn as in a live run without a plan."""
     spec, seed = manifest.pipeline, manifest.initial_state.seed
     peers = {PeerId(f"stage-{stage}"): stage for stage in range(spec.stages)}
-    stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
+    stages = StageMap(num_stages=spec.stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
     stages.update({peer: Holder(stage=stage) for peer, stage in peers.items()})
     for iteration in itertools.count():
         stages.begin_iteration()
         drawn = [stages.path(PeerId("stage-0"), seed=f"{seed}/{iteration}/{n}") for n in range(spec.microbatches)]
-        orders = [[peers[peer] for peer in path] for path in drawn]
-        yield orders if swaps else [sorted(order) for order in orders]
+        yield [[peers[peer] for peer in path] for path in drawn]
 
 
-def train(
-    manifest: Manifest, tokens: Tokens, *, swaps: bool, store: BlobStore | None = None
-) -> tuple[list[Stage], Line]:
+def train(manifest: Manifest, tokens: Tokens, *, store: BlobStore | None = None) -> tuple[list[Stage], Line]:
     """Train on these tokens. Returns the stages, and measurements of the run. `store` has published weights."""
     spec, seed = manifest.pipeline, manifest.initial_state.seed
     learners = [StageLearner(manifest, stage=stage, store=store) for stage in range(spec.stages)]
     codec = ActivationCodec.of_run(manifest)
     source = Windows(tokens, seed=1000 * seed, sequence_tokens=manifest.inner.sequence_tokens)
-    visits, num_swapped, losses = [0] * spec.stages, 0, []
-    for iteration, orders in zip(range(manifest.sync.total_rounds), paths(manifest, swaps=swaps), strict=False):
+    visits, losses = [0] * spec.stages, []
+    for iteration, orders in zip(range(manifest.sync.total_rounds), paths(manifest), strict=False):
         iteration_losses = []
         for order in orders:
             visited = [learners[stage] for stage in order]
             iteration_losses.append(_visit(visited, source.next(spec.microbatch_sequences), codec))
-            num_swapped += order != sorted(order)
             for stage in order:
                 visits[stage] += 1
         losses.append(statistics.fmean(iteration_losses))
@@ -137,7 +133,7 @@ def train(
             learner.lr_share = share
             learner.end_iteration()
     num_tokens = source.cursor * manifest.inner.sequence_tokens
-    known = {"tokens": num_tokens, "visits": visits, "swapped": num_swapped / visits[0], "train_losses": losses}
+    known = {"tokens": num_tokens, "visits": visits, "train_losses": losses}
     return [learner.worker.stage for learner in learners], known
 
 
@@ -176,9 +172,9 @@ def run_cell(cell: PartialCell) -> Line:
     started_s = time.perf_counter()
     tokens, heldout = texts()
     manifest = cell.manifest()
-    stages, known = train(manifest, tokens, swaps=METHODS[cell.method][1])
+    stages, known = train(manifest, tokens)
     omitted = []
-    for count in range(len(stages)):
+    for count in range(MAX_OMITTED + 1):
         losses = [
             _heldout_loss([stage for stage in stages if stage.number not in omission], heldout[:HELDOUT_TOKENS])
             for omission in omitted_sets(len(stages), count)
@@ -224,9 +220,8 @@ def _statistics(by_seed: dict[int, Line], full: dict[int, Line]) -> Line:
     return {
         "loss": round(mean(lambda line: line["loss"]), 4),
         "loss_std": round(statistics.stdev(line["loss"] for line in lines) if len(lines) > 1 else 0.0, 4),
-        "perplexity_ratio": round(math.exp(statistics.fmean(above_full)), 4) if above_full else None,
+        "perplexity_over_full": round(math.exp(statistics.fmean(above_full)), 4) if above_full else None,
         "compute_saved": round(mean(lambda line: line["compute_saved"]), 4),
-        "swapped": round(mean(lambda line: line["swapped"]), 3),
         "seconds": round(mean(lambda line: line["seconds"])),
         **{name: lines[0][name] for name in ("path_length", "stages", "parameters", "tokens")},
         "seeds": sorted(by_seed),

@@ -171,6 +171,10 @@ class RandomPeers:
     def _sent_bytes(self) -> int:
         return sum(self._lines.sent_bytes(index) for index in range(len(self.peers)))
 
+    def _spec(self, path_length: int) -> PipelineSpec:
+        skip_ratio = 1.0 - path_length / self.num_stages
+        return PipelineSpec(stages=self.num_stages, skip_ratio=skip_ratio, slots=SLOTS, microbatches=MICROBATCHES)
+
     def case(self, path_length: int) -> Case:
         """The planning problem, with the true speeds and the measured links."""
         total, line_s = MICROBATCHES * self.stages.count(0), [8 * self._wire_bytes / rate for rate in self._rates]
@@ -180,6 +184,7 @@ class RandomPeers:
             "num_nodes": len(self.stages),
             "stage_sizes": [len(nodes) for nodes in partition],
             "path_length": path_length,
+            "fixed_stages": self._spec(path_length).fixed_stages,
             "slots_per_node": SLOTS,
             "microbatches_per_node": MICROBATCHES,
             "max_visits": total,
@@ -201,9 +206,7 @@ class RandomPeers:
         if method == "live":
             answers = zip(self.peers, self._pair.ask("record"), strict=True)
             records = {PeerId(peer): PeerRecord.model_validate(record) for peer, record in answers}
-            skip_ratio = 1.0 - path_length / self.num_stages
-            spec = PipelineSpec(stages=self.num_stages, skip_ratio=skip_ratio, slots=SLOTS, microbatches=MICROBATCHES)
-            problem = live_case(records, spec=spec, payload_bytes=self._payload_bytes)
+            problem = live_case(records, spec=self._spec(path_length), payload_bytes=self._payload_bytes)
             assert problem is not None, "every stage must have a peer"
             case, members = problem
             plan, _ = make_plan(with_slower_links(case, factor), None, seed=1)
@@ -266,7 +269,7 @@ def random_plan(case: Case, *, seed: int) -> Plan:
     """A plan in which each microbatch visits stages in a random allowed order, and at each stage a random peer."""
     rng, partition = random.Random(seed), case.partition
     assert partition is not None
-    choices = orders(case.num_stages, case.path_length)
+    choices = orders(case.num_stages, case.path_length, case.fixed_stages)
     starts = [node for node in partition[0] for _ in range(case.starts(node))]
     return Plan(
         partition,

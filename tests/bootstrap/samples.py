@@ -58,7 +58,7 @@ def record(number: int, **fields: Any) -> PeerRecord:
     base: dict[str, Any] = {
         "run": manifest().run_id,
         "name": f"peer-{number}",
-        "version": "0.1.0",
+        "version": "1.0.0",
         "sent_at_s": NOW_S,
         "round": 8,
         "step": 20,

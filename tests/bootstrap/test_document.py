@@ -41,7 +41,6 @@ def _changed(path: list[str | int], value: Any) -> bytes:
         GOOD + b"x",
         b" " * (MAX_DOCUMENT_BYTES + 1),
         _changed(["format"], 2),
-        _changed(["surprise"], 1),
         _changed(["swarm", "tokens"], -1),
         _changed(["swarm", "tokens_per_s"], float("nan")),
         _changed(["swarm", "tokens_per_s"], float("inf")),
@@ -75,7 +74,7 @@ def test_a_sample_keeps_its_lines_and_tabs_but_no_other_control_characters() -> 
 
 def test_an_error_does_not_contain_text_of_the_sender() -> None:
     with pytest.raises(ProtocolError) as caught:
-        parse_document(_changed(["swarm", "\x1b[2J evil"], 1))
+        parse_document(_changed(["swarm", "round"], "\x1b[2J evil"))
     assert "evil" not in str(caught.value)
 
 

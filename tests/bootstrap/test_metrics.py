@@ -60,6 +60,7 @@ async def prometheus(folder: Path, target: str) -> AsyncIterator[str]:
         await process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     shutil.which("prometheus") is None, reason="there is no Prometheus (Debian: apt-get install prometheus)"
 )

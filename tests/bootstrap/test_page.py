@@ -91,6 +91,7 @@ async def _check_fit(page: Page, name: str) -> None:
         await _shoot(page, f"{name}-{viewport['width']}")
 
 
+@pytest.mark.slow
 async def test_markup_in_names_and_samples_is_shown_as_text(browser: BrowserContext) -> None:
     name = "<img src=x onerror=document.x=1>"
     document = document_of(record(1, name=name, recent=[note(7, 2)]), record(2, name="<b>bold</b>", sent_at_s=0.0))
@@ -188,6 +189,7 @@ async def test_the_page_shows_invitations_and_divergence(browser: BrowserContext
         await expect(cells).to_have_text(["forum 4kQz7bWm · public harms the run", "100", "10 %", "70 %", "20 %"])
 
 
+@pytest.mark.slow
 async def test_a_swarm_of_several_peers_fits_on_the_page(browser: BrowserContext, full: dict[str, Any]) -> None:
     async with opened(browser, lambda: full) as page:
         await expect(page.locator("#chart canvas")).to_be_visible()
@@ -225,6 +227,7 @@ async def test_empty_swarms_and_huge_numbers_fit_on_the_page(browser: BrowserCon
         await _check_fit(page, case)
 
 
+@pytest.mark.slow
 async def test_a_swarm_of_500_peers_is_drawn_and_its_lists_are_short_at_first(browser: BrowserContext) -> None:
     with crowded_store(500) as store:
         document = full_document(store)
@@ -251,6 +254,7 @@ async def test_the_page_says_whether_the_model_learns(
         await expect(page.locator("#chart canvas")).to_be_visible()  # without any held-out loss
 
 
+@pytest.mark.slow
 async def test_everything_can_be_used_with_the_keyboard(browser: BrowserContext, full: dict[str, Any]) -> None:
     node = FakeNode()
     await browser.grant_permissions(["clipboard-read"])
@@ -276,6 +280,7 @@ async def test_everything_can_be_used_with_the_keyboard(browser: BrowserContext,
         assert await page.evaluate("navigator.clipboard.readText()") == f"llm-node join --peer {full['join']['link']}"
 
 
+@pytest.mark.slow
 async def test_axe_finds_no_violations(browser: BrowserContext, full: dict[str, Any]) -> None:
     axe = find_axe()
     if axe is None:

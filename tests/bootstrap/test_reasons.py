@@ -32,7 +32,6 @@ def test_each_pause_has_a_sentence(reason: str) -> None:
         ({"round": 3}, {}, "rounds behind"),
         ({"recent": [note(6, 2, "timeout"), note(7, 3, "lost")]}, {}, "last exchanges failed"),
         ({}, {"recent": [note(7, 1, "refused")]}, "refused this peer's weights"),
-        ({"certificate": PUBLIC}, {"recent": [note(7, 1, "probation")]}, "only receives"),
     ],
 )
 def test_a_peer_that_adds_less_than_others_has_a_reason(

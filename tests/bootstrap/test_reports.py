@@ -18,7 +18,7 @@ FORUM = ticket("forum", kind="public", run=manifest().run_id)
 KEY = FORUM.invitation.key[-8:]
 PUBLIC = {number: record(number, certificate=FORUM.certify(peer_id(number))) for number in range(10, 18)}
 SILENT = {"outcome": "timeout", "is_silent": True}
-NO_WAITS = {"broken": 0, "silent": 0, "probation": 0}
+NO_WAITS = {"broken": 0, "silent": 0}
 
 
 def counted(outcomes: Callable[[int], Sequence[tuple[int, str]]], num_rounds: int) -> list[InvitationNote]:
@@ -53,14 +53,13 @@ def test_a_harmful_invitation_is_named_with_the_command_that_revokes_it(outcome:
 @pytest.mark.parametrize(
     "outcomes",
     [
-        lambda _: [(10, "silent"), (11, "probation"), (12, "probation")],
         lambda _: [(10, "an outcome of a later version")],
         lambda _: [(10, "timeout"), (11, "lost")],
         lambda round: [(10, "silent"), (11, "silent" if round != 3 else "timeout")],
         lambda round: [(10, "averaged"), (11, "refused" if round % 2 else "averaged")],
         lambda round: [(10, "refused")] * (round < 5),
     ],
-    ids=["newcomers", "unknown outcome", "slow links", "late answers", "mostly used", "few refusals"],
+    ids=["unknown outcome", "slow links", "late answers", "mostly used", "few refusals"],
 )
 @pytest.mark.parametrize("num_rounds", [5, 200])
 def test_honest_peers_cause_no_warning(outcomes: Callable[[int], Sequence[tuple[int, str]]], num_rounds: int) -> None:

@@ -1,5 +1,7 @@
 """The status document that is computed from all records, also when some peers send false numbers."""
 
+from pathlib import Path
+
 import pytest
 
 from bootstrap.document import (
@@ -242,3 +244,14 @@ def test_the_losses_of_strangers_count_only_while_no_trusted_peer_trains(trusted
         store.observe([record(i, **claims, certificate=public.certify(peer_id(i))) for i in (2, 3, 4)], now_s=NOW_S)
         swarm = swarm_status(store, manifest(), now_s=NOW_S)["swarm"]
     assert (swarm["train_loss"], swarm["val_loss"]) == (loss, loss)
+
+
+def test_a_restarted_node_calls_no_peer_silent_before_it_could_have_found_it_again(tmp_path: Path) -> None:
+    with StatusStore(tmp_path / "status.db") as store:
+        store.observe([record(1)], now_s=NOW_S)
+    restart_s = NOW_S + 4 * GONE_AFTER_S
+    with StatusStore(tmp_path / "status.db") as store:
+        store.observe([], now_s=restart_s)
+        assert swarm_status(store, manifest(), now_s=restart_s + 1)["warnings"] == []
+        [warning] = swarm_status(store, manifest(), now_s=restart_s + GONE_AFTER_S + 1)["warnings"]
+        assert "has been silent" in warning

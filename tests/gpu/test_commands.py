@@ -16,7 +16,7 @@ from tests.net.process import Fork
 from tests.node.cli.runner import done
 from tests.node.results.conftest import chat_home as chat_home
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 MODEST = Card(has_bf16=False, has_float64=False)
 TOO_SMALL = Card(memory_bytes=16 << 10)

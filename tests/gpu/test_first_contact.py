@@ -16,7 +16,7 @@ from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
 from tests.gpu.standin.card import Card
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 
 def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tuple[str, list[str]]:

@@ -14,7 +14,7 @@ from tests.gpu.standin.card import Card
 from tests.net.process import NodeProcess
 from tests.net.swarm import LISTEN, RUN_SETTINGS, RealSwarm
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 TOO_SMALL = Card(memory_bytes=64 << 10)
 LIBRARY_BYTES = 128 << 20

@@ -103,7 +103,7 @@ def test_memory_is_cached_limited_and_shared_with_another_program(gpu: Gpu) -> N
         allocate(5 * MIB)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 @on(Card(), Card(has_values=False), real=False)
 @in_own_process
 def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
@@ -134,7 +134,7 @@ def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
     assert max(errors) < 0.2 if gpu.card.has_values else errors == [1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 @on(Card(), Card(compiler="wrong"), Card(compiler="fails"))
 @in_own_process
 def test_the_compiler_works_or_is_wrong_or_fails(gpu: Gpu) -> None:

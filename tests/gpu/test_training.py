@@ -87,6 +87,7 @@ def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision
     assert loss_of(on_gpu) < untrained
 
 
+@pytest.mark.slow
 @on(Card())
 @pytest.mark.parametrize(
     ("optimizer", "precision", "saves_memory"),
@@ -104,6 +105,7 @@ def test_a_trainer_has_the_loss_of_the_cpu_and_frees_its_memory(
     assert gpu.is_real or torch.accelerator.memory_allocated() == 0  # a real card's libraries keep their workspaces
 
 
+@pytest.mark.slow
 @on(Card(has_bf16=False, has_float64=False))
 @pytest.mark.parametrize(("precision", "saves_memory"), [("fp16", False), ("fp32", True)])
 @in_own_process
@@ -115,9 +117,10 @@ def test_fp16_and_fp32_need_neither_bf16_nor_float64(
     live_beside_a_cpu(gpu.device, run, tmp_path, precision=precision, saves_memory=saves_memory)
 
 
+@pytest.mark.slow
 @on(Card())
 @pytest.mark.parametrize(
-    ("precision", "saves_memory"), [("int8", False), pytest.param("bf16", True, marks=pytest.mark.slow)]
+    ("precision", "saves_memory"), [("int8", False), pytest.param("bf16", True, marks=pytest.mark.very_slow)]
 )
 @in_own_process
 def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: str, saves_memory: bool) -> None:
@@ -131,6 +134,7 @@ def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: s
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
 
 
+@pytest.mark.slow
 @on(Card())
 @pytest.mark.parametrize(
     ("family", "rank", "precision", "saves_memory"),
@@ -173,6 +177,7 @@ def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
     return loss
 
 
+@pytest.mark.slow
 @on(Card())
 @in_own_process
 def test_stages_have_the_loss_of_the_cpu(gpu: Gpu) -> None:
@@ -199,6 +204,7 @@ def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Ru
     assert stats.loss == pytest.approx(expected.loss, rel=0.001)
 
 
+@pytest.mark.slow
 @on(Card())
 @in_own_process
 def test_all_layers_share_one_mask_for_conversations(gpu: Gpu) -> None:

@@ -49,6 +49,7 @@ def compile_now(folder: Path, monkeypatch: pytest.MonkeyPatch) -> object:
         return results.get()
 
 
+@pytest.mark.slow
 @needs_compiler
 def test_frequent_calls_are_compiled_and_others_stay_plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for size in (3, 3, 3, 3, 3, 4):
@@ -61,7 +62,7 @@ def test_frequent_calls_are_compiled_and_others_stay_plain(tmp_path: Path, monke
 
 
 @needs_compiler
-@pytest.mark.slow
+@pytest.mark.very_slow
 @pytest.mark.parametrize("in_bfloat16", [False, True])
 def test_a_compiled_model_has_the_same_gradient(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_bfloat16: bool
@@ -78,6 +79,25 @@ def test_a_compiled_model_has_the_same_gradient(
     assert (gradient() - before).norm() < (0.03 if in_bfloat16 else 1e-5) * before.norm()
 
 
+@pytest.mark.parametrize("is_cache_at_fault", [True, False])
+def test_compiling_is_tried_once_more_without_the_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cache_at_fault: bool
+) -> None:
+    def fail_or_compile(self: Compiler, *_: object) -> bool:
+        self.folder.mkdir(exist_ok=True)
+        if any(self.folder.iterdir()) or not is_cache_at_fault:
+            raise ChildProcessError("exit code -11")
+        return True
+
+    monkeypatch.setattr(Compiler, "_compile", fail_or_compile)
+    (folder := tmp_path / "compiled").mkdir()
+    (folder / "kernel.so").touch()
+    increased(torch.zeros(3))
+    expected = f"{folder} was damaged" if is_cache_at_fault else "compiling failed"
+    assert str(compile_now(folder, monkeypatch)).startswith(expected)
+
+
+@pytest.mark.slow
 def test_without_a_compiler_there_is_one_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", str(tmp_path / "missing"))
     increased(torch.zeros(3))

@@ -27,6 +27,7 @@ def final_loss(output: str) -> float:
     return float(output.rpartition("held-out loss: ")[2].split()[0])
 
 
+@pytest.mark.slow
 def test_two_peers_of_the_convnet_end_with_the_weights_that_the_organiser_exports(run: RealRun) -> None:
     convnet = EXAMPLES / "convnet.py"
     output_of(run.example(convnet, "--create", "--home=bootstrap"))
@@ -46,6 +47,7 @@ def test_two_peers_of_the_convnet_end_with_the_weights_that_the_organiser_export
         torch.testing.assert_close({name: saved[name] for name in exported}, exported, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_script_with_its_own_model_py_trains_for_a_number_of_samples(run: RealRun) -> None:
     train = EXAMPLES / "nanogpt" / "train.py"
     (run.folder / "input.txt").write_text(TEXT)
@@ -71,7 +73,7 @@ def save_tiny_model(folder: Path) -> None:
     LlamaForCausalLM(LlamaConfig(vocab_size=len(words), **shape)).save_pretrained(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_the_trainer_of_transformers_shares_only_its_adapters_and_stops_with_the_run(run: RealRun) -> None:
     trainer = EXAMPLES / "peft_trainer.py"
     (run.folder / "input.txt").write_text(TEXT)

@@ -96,6 +96,7 @@ def has_checkpoint(home: Path) -> bool:
     return any(home.glob("runs/*/checkpoints/*"))
 
 
+@pytest.mark.slow
 def test_a_script_obeys_a_rollback_and_a_pause(run: RealRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link = invited(run, "alice")
     folder = Home.at(run.home).run(Link.decode(link).run)
@@ -122,7 +123,7 @@ def test_a_script_obeys_a_rollback_and_a_pause(run: RealRun, tmp_path: Path, mon
         assert script.weight == weights_in_pause[0]  # one call of `step` has lasted for the whole pause
 
 
-@pytest.mark.slow  # the peer asks why it is alone only when the records of the others have expired
+@pytest.mark.very_slow  # the peer asks why it is alone only when the records of the others have expired
 def test_a_script_fails_when_its_invitation_is_revoked(run: RealRun, tmp_path: Path) -> None:
     script = Script(invited(run, "mallory"), tmp_path)
     with script.swarm:
@@ -134,6 +135,7 @@ def test_a_script_fails_when_its_invitation_is_revoked(run: RealRun, tmp_path: P
     wait_until_gone(processes)
 
 
+@pytest.mark.slow
 async def test_an_exception_inside_a_running_event_loop_saves_a_checkpoint_and_ends_the_peer(
     run: RealRun, tmp_path: Path
 ) -> None:
@@ -152,11 +154,12 @@ async def test_an_exception_inside_a_running_event_loop_saves_a_checkpoint_and_e
     await asyncio.to_thread(wait_until_gone, processes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "extra"),
     [
         (signal.SIGKILL, "fork"),
-        pytest.param(signal.SIGKILL, "", marks=pytest.mark.slow),
+        pytest.param(signal.SIGKILL, "", marks=pytest.mark.very_slow),
         (signal.SIGINT, "hivemind"),
     ],
 )
@@ -175,7 +178,8 @@ def test_a_signal_to_the_script_leaves_no_process_behind(run: RealRun, tmp_path:
     assert number == signal.SIGKILL or has_checkpoint(tmp_path)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.very_slow)])
 def test_a_signal_to_the_peer_is_not_mistaken_for_the_end_of_the_run(run: RealRun, tmp_path: Path, number: int) -> None:
     script = Script(run.bootstrap.link, tmp_path)
     with script.swarm:
@@ -196,7 +200,7 @@ def test_llm_node_join_names_the_python_api(run: RealRun, tmp_path: Path) -> Non
     assert "take part with llm_node.Swarm" in line
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_ctrl_c_during_joining_leaves_no_process_behind(run: RealRun, tmp_path: Path) -> None:
     script = run.script("-c", SCRIPT, run.bootstrap.link, tmp_path)
     while len(processes := psutil.Process(script.pid).children(recursive=True)) < 2:
@@ -206,7 +210,7 @@ def test_ctrl_c_during_joining_leaves_no_process_behind(run: RealRun, tmp_path: 
     wait_until_gone(processes)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_a_script_that_stalls_for_several_rounds_is_warned_and_catches_up(
     run: RealRun, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -219,7 +223,7 @@ def test_a_script_that_stalls_for_several_rounds_is_warned_and_catches_up(
         script.train_until(lambda: swarm.round >= first + 7 and "has not called Swarm.step" in caplog.text)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_a_script_that_joins_the_run_of_a_language_model_gets_one_line(tmp_path: Path) -> None:
     with RealSwarm(tmp_path) as language, pytest.raises(SwarmError, match=r"^my-run trains a language model.*join.*$"):
         Script(language.bootstrap().link, tmp_path / "script").swarm.__enter__()

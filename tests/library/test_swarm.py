@@ -83,6 +83,7 @@ def test_steps_that_are_taken_while_the_peer_computes_a_correction_are_kept() ->
     assert values_of(model) == {len(steps) + 0.5}
 
 
+@pytest.mark.slow
 def test_a_compiled_model_has_the_same_names_and_computes_with_the_corrections() -> None:
     model: Any = torch.compile(nn.Sequential(nn.Linear(1, 1, bias=False)), backend="eager")
     initial = nn.Sequential(nn.Linear(1, 1, bias=False))
@@ -142,8 +143,6 @@ def test_a_public_partner_is_checked_by_a_loss_that_is_negative(slope: float, is
         own = learner.state.end_round(1)
         other = Replica(torch.ones(4))
         other.theta += 0.75
-        for _ in range(4):  # its probation
-            learner.state.replica.slices[0].public_partners.begin_round([partner])
         update = RemoteUpdate(peer=partner, round=0, tokens=1, payload=other.end_round(0).payload, is_trusted=False)
         outcomes.append(learner.state.apply(own, [update]).kind)
 
@@ -175,6 +174,24 @@ def test_a_script_that_diverges_gets_its_last_good_weights_and_a_new_optimizer_s
     with fake_peer(net(1.0), story):
         train(Swarm("link", model, optimizer), step)
     assert values_of(model) == {1.0}
+
+
+def test_a_light_checkpoint_has_the_newest_weights_of_the_script() -> None:
+    def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
+        wait_for_steps(learner, 2)
+        tensors, meta = learner.state.light_checkpoint()
+        assert tensors["theta"].max() == 5.0
+        learner.state.restore({"theta": tensors["theta"] + 1.0}, meta)
+
+    model = net()
+
+    def step() -> None:
+        if values_of(model) == {1.0}:
+            model.load_state_dict(net(5.0).state_dict())
+
+    with fake_peer(net(1.0), story):
+        train(Swarm("link", model), step)
+    assert values_of(model) == {6.0}
 
 
 def test_a_checkpoint_of_a_script_that_has_diverged_continues_from_the_last_good_weights() -> None:

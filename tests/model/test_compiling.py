@@ -45,6 +45,7 @@ def use_backend(monkeypatch: pytest.MonkeyPatch, backend: Callable[..., Any] | s
     monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend, fullgraph=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "num_graphs"), [("plain", 2), ("int8", 2), ("adapters", 3), ("int8 adapters", 3)])
 def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, kind: str, num_graphs: int) -> None:
     """The loss has another one. With adapters, so has the first layer, whose input needs no gradient."""
@@ -62,6 +63,7 @@ def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPat
     assert (model.compiler.failure, len(graphs)) == ("", num_graphs)
 
 
+@pytest.mark.slow
 def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
     use_backend(monkeypatch, "aot_eager")
     monkeypatch.setattr("model.layers.attention.MAX_BLOCKED_TOKENS", 0)  # as on a GPU
@@ -73,6 +75,7 @@ def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.Mo
     assert not model.compiler.failure
 
 
+@pytest.mark.slow
 def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     """The layers are compiled, and then compiling fails for the loss."""
     backends = iter([torch._dynamo.lookup_backend("aot_eager")])
@@ -86,6 +89,7 @@ def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeyp
     assert next(backends, None) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["fw_compiler", "bw_compiler"])
 def test_if_compiling_fails_training_goes_on_with_one_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: str
@@ -105,7 +109,7 @@ def test_if_compiling_fails_training_goes_on_with_one_warning(
     assert "no Triton" in warning
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 @pytest.mark.parametrize("kind", ["plain", "int8", "int8 adapters"])
 def test_the_real_compiler_gives_the_same_gradient_for_any_batch_size(kind: str) -> None:
     model = model_in(kind)

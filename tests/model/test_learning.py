@@ -22,6 +22,7 @@ def heldout_loss(model: Transformer, heldout: bytes) -> float:
     return float(torch.stack(losses).mean())
 
 
+@pytest.mark.slow
 def test_a_tiny_model_learns() -> None:
     config = ModelSpec(vocab_size=512, hidden_size=64, intermediate_size=128, num_layers=1, num_heads=2, num_kv_heads=1)
     texts = sample_texts(iter_stdlib, 1 << 20)

@@ -18,6 +18,7 @@ def is_adapted(name: str) -> bool:
     return name.endswith("_proj.weight")
 
 
+@pytest.mark.slow
 def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
     import peft
 

@@ -29,6 +29,7 @@ def test_the_vocabulary_has_the_requested_size_and_shortens_text() -> None:
     assert TOKENIZER.encode_many(TEXTS[:5]) == [TOKENIZER.encode(text) for text in TEXTS[:5]]
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200))
 @settings(max_examples=100)
 def test_any_text_can_be_encoded_and_decoded(text: str) -> None:
@@ -50,6 +51,7 @@ def test_a_long_line_without_spaces_gives_tokens_of_moderate_length() -> None:
     assert tokenizer.decode(tokenizer.encode("=" * 50_000)) == "=" * 50_000
 
 
+@pytest.mark.slow
 def test_training_is_deterministic_across_processes_and_thread_counts() -> None:
     sample = sample_texts(iter_stdlib, 1 << 20)
     code = (

@@ -25,6 +25,12 @@ def template(pieces: list[Any], *, num_ids: int = 1) -> dict[str, Any]:
     return {"type": "TemplateProcessing", "single": pieces, "pair": pieces, "special_tokens": special}
 
 
+def with_long_tokens(count: int) -> list[dict[str, Any]]:
+    usual = DOCUMENT["added_tokens"][0] | {"normalized": True, "special": False}
+    long = [usual | {"id": 260 + n, "content": f"{n}" + "q" * 4000} for n in range(count)]
+    return [*DOCUMENT["added_tokens"], *long]
+
+
 def loaded(**changes: Any) -> Tokenizer:
     return Tokenizer(json.dumps(DOCUMENT | changes).encode())
 
@@ -42,17 +48,18 @@ def loaded(**changes: Any) -> Tokenizer:
         {"post_processor": template([TEXT] * 1000)},
         {"post_processor": template([END] * 30, num_ids=30)},
         {"post_processor": {"type": "Sequence", "processors": [template([TEXT] * 2)] * 2}},
+        {"normalizer": {"normalizers": [DOUBLE] * 40}},
+        {"normalizer": DOUBLE | {"type": "Split", "content": "q" * 1000}},
+        {"normalizer": {"type": "Fuse", "prepend": "q" * 1000}},
+        {"decoder": DOUBLE | {"type": "NFC", "content": "q" * 1000}},
+        {"post_processor": template([TEXT] * 1000) | {"type": "Sequence", "processors": []}},
+        {"normalizer": DOUBLE | {"content": "q" * 60}, "added_tokens": with_long_tokens(20)},
         {"model": DOCUMENT["model"] | {"vocab": DOCUMENT["model"]["vocab"] | {"q" * 5000: 260}}},
     ],
 )
 def test_a_tokenizer_that_could_make_a_short_text_huge_is_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(DataError, match="could use up the memory"):
         loaded(**changes)
-
-
-def test_a_step_without_a_type_is_refused() -> None:
-    with pytest.raises(DataError, match="cannot be read"):
-        loaded(normalizer={"normalizers": [DOUBLE] * 40})
 
 
 def test_texts_are_neither_padded_nor_cut() -> None:

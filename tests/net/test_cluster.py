@@ -16,7 +16,7 @@ from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import NodeProcess, main_with_pauses
 from tests.net.swarm import LISTEN, RUN_SETTINGS, RealSwarm
 
-pytestmark = [pytest.mark.net, pytest.mark.slow]
+pytestmark = [pytest.mark.net, pytest.mark.very_slow]
 
 SETTINGS = RUN_SETTINGS | {"sync.round_s": 4.0, "inner.optimizer": "muon"}
 

@@ -50,6 +50,7 @@ def content(home: Path) -> dict[Path, int]:
     return {path: path.stat().st_mtime_ns for path in (home, *home.rglob("*"))}
 
 
+@pytest.mark.slow
 def test_a_healthy_machine_passes_and_gets_no_home(swarm: RealSwarm, tmp_path: Path) -> None:
     done = swarm.command("doctor", swarm.bootstrap().link, f"--home={tmp_path / 'home'}")
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
@@ -62,6 +63,7 @@ def test_a_healthy_machine_passes_and_gets_no_home(swarm: RealSwarm, tmp_path: P
     assert not list(swarm.temporary.glob("llm-node-doctor-*"))
 
 
+@pytest.mark.slow
 async def test_a_home_is_checked_without_a_link_beside_its_peer_and_is_not_changed(swarm: RealSwarm) -> None:
     port = free_port()
     listen = f"--listen=/ip4/0.0.0.0/tcp/{port}"
@@ -144,7 +146,7 @@ async def test_no_speed_is_measured_when_the_quota_is_used_up(swarm: RealSwarm, 
     assert "upload" not in found
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_a_slow_line_behind_a_firewall(tmp_path: Path) -> None:
     if reason := obstacle():
         pytest.skip(reason)

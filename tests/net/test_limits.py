@@ -19,6 +19,7 @@ def tell(swarm: RealSwarm, node: NodeProcess, *arguments: str) -> int:
     return mark
 
 
+@pytest.mark.slow
 def test_one_process_pauses_resumes_goes_offline_for_its_quota_and_comes_back(swarm: RealSwarm) -> None:
     bootstrap = swarm.bootstrap()
     peer = swarm.join("limited", *swarm.through(bootstrap), f"--http=127.0.0.1:{free_port()}")

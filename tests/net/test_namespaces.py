@@ -67,6 +67,7 @@ def pair(line: Namespaces, tmp_path: Path) -> Iterator[tuple[NodeProcess, NodePr
         yield near, far
 
 
+@pytest.mark.slow
 def test_two_machines_train_and_average_over_a_slow_line(
     line: Namespaces, pair: tuple[NodeProcess, NodeProcess], tmp_path: Path
 ) -> None:
@@ -84,7 +85,7 @@ def test_two_machines_train_and_average_over_a_slow_line(
         assert line.sent_bytes(index) > num_averages * num_parameters / 2, "each exchange sends 4 bits per weight"
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_peers_keep_training_while_disconnected_and_average_again_afterwards(
     line: Namespaces, pair: tuple[NodeProcess, NodeProcess]
 ) -> None:

@@ -23,6 +23,7 @@ async def page_of(browser: BrowserContext, node: NodeProcess) -> Page:
     return page
 
 
+@pytest.mark.slow
 async def test_a_visitor_joins_watches_the_model_learn_pauses_and_leaves(tmp_path: Path) -> None:
     with RealSwarm(tmp_path, is_open=True) as swarm:
         organiser = swarm.bootstrap()

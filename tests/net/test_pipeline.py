@@ -49,6 +49,7 @@ SETTINGS: dict[str, Any] = TINY | {
 """Rounds are long, since peers count as failed if they do not answer within half of a round."""
 
 
+@pytest.mark.slow
 async def test_a_pipeline_over_libp2p_computes_the_gradients_of_the_unsplit_model(tmp_path: Path) -> None:
     transports: list[Libp2pTransport] = []
     async with AsyncExitStack() as stack:
@@ -74,6 +75,7 @@ async def test_a_pipeline_over_libp2p_computes_the_gradients_of_the_unsplit_mode
         assert max(float((found[name] - expected[name]).abs().max()) for name in expected) < 1e-5
 
 
+@pytest.mark.slow
 def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) -> None:
     """A whole run: create it, join with little memory, train, and export the model from the bootstrap node's home."""
     settings = SETTINGS | {
@@ -180,13 +182,14 @@ def check(peers: list[NodeProcess], stages: list[int]) -> None:
     assert [key for key, tokens in counted.items() if tokens > sent[key[0]]] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "stage", "how"),
     [
         ("backward", 1, signal.SIGKILL),
-        pytest.param("forward", 2, signal.SIGKILL, marks=pytest.mark.slow),
-        pytest.param("forward", 1, signal.SIGSTOP, marks=pytest.mark.slow),
-        pytest.param("backward", 2, signal.SIGSTOP, marks=pytest.mark.slow),
+        pytest.param("forward", 2, signal.SIGKILL, marks=pytest.mark.very_slow),
+        pytest.param("forward", 1, signal.SIGSTOP, marks=pytest.mark.very_slow),
+        pytest.param("backward", 2, signal.SIGSTOP, marks=pytest.mark.very_slow),
     ],
 )
 def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, stage: int, how: signal.Signals) -> None:
@@ -213,7 +216,7 @@ def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, st
     check([*others], [*others.values()])
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 @pytest.mark.parametrize("source", ["snapshot", "neighbours"])
 def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm, source: str) -> None:
     """From copies of its last snapshot, which peers of stage 0 keep, or without them from the neighbouring stages.

@@ -57,6 +57,7 @@ def average_together(a: NodeProcess, b: NodeProcess) -> None:
     a.wait_for("exchange", lambda event: has_averaged(event) and event["partner"] == b.peer_id, since=a.mark())
 
 
+@pytest.mark.slow
 def test_two_peers_behind_home_routers_connect_directly_and_need_no_relay_afterwards(tmp_path: Path) -> None:
     with hosts_of(tmp_path, "public", "home", "home") as hosts:
         a, b = hosts.join(1), hosts.join(2)
@@ -70,6 +71,7 @@ def test_two_peers_behind_home_routers_connect_directly_and_need_no_relay_afterw
         assert hosts.internet.public_ipv4(2) in hosts.connections(1)
 
 
+@pytest.mark.slow
 def test_peers_with_only_ipv4_and_only_ipv6_meet_through_a_relay(tmp_path: Path) -> None:
     with hosts_of(tmp_path, "public", "ipv4", "ipv6") as hosts:
         a, b = hosts.join(1), hosts.join(2)
@@ -77,14 +79,14 @@ def test_peers_with_only_ipv4_and_only_ipv6_meet_through_a_relay(tmp_path: Path)
         hosts.wait_for_status(lambda relayed: relayed.get(a.peer_id) == relayed.get(b.peer_id) == 1)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_a_run_works_with_only_ipv6(tmp_path: Path) -> None:
     with hosts_of(tmp_path, "ipv6", "ipv6", "ipv6") as hosts:
         assert [address[:10] for address in Link.decode(hosts.bootstrap.link).addresses] == ["/ip6/2a00:"]
         average_together(hosts.join(1), hosts.join(2))
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_a_public_peer_relays_for_old_and_new_peers_after_the_bootstrap_node_is_killed(tmp_path: Path) -> None:
     with hosts_of(tmp_path, "public", "ipv4", "strict", "strict", "strict") as hosts:
         public, a, b = hosts.join(1), hosts.join(2), hosts.join(3)

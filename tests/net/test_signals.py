@@ -20,6 +20,7 @@ from tests.net.swarm import LISTEN, RealSwarm, peer_in, status_until
 pytestmark = pytest.mark.net
 
 
+@pytest.mark.slow
 def test_sigterm_before_the_first_step_ends_a_peer_without_a_traceback(swarm: RealSwarm) -> None:
     first = swarm.trainers(1)[0]
     hasty = swarm.join("hasty", *swarm.through(first))
@@ -58,6 +59,7 @@ def close_terminal(swarm: RealSwarm, *arguments: str, after: bytes) -> int:
     return process.wait()
 
 
+@pytest.mark.slow
 def test_a_peer_whose_terminal_is_closed_saves_its_state_and_announces_that_it_leaves(swarm: RealSwarm) -> None:
     first = swarm.trainers(1)[0]
     home = swarm.folder / "in-a-terminal"
@@ -82,6 +84,7 @@ def main_under_nohup() -> None:
     main_with_pauses()
 
 
+@pytest.mark.slow
 def test_a_node_started_with_nohup_keeps_running_when_the_terminal_is_closed(swarm: RealSwarm) -> None:
     trainer = swarm.trainers(1)[0]
     swarm.kill_bootstrap()
@@ -114,6 +117,7 @@ def demo_with_stubs() -> None:
         main_with_pauses()
 
 
+@pytest.mark.slow
 def test_all_processes_of_a_demo_end_with_it(swarm: RealSwarm) -> None:
     arguments = ["demo", f"--dir={swarm.folder / 'demo'}", "--peers=3"]
     demo = Fork(arguments, temporary=swarm.temporary, errors=swarm.folder / "demo.err", program=demo_with_stubs)

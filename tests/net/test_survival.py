@@ -38,6 +38,7 @@ def last_round(node: NodeProcess) -> int:
     return int(next(event["round"] for event in reversed(node.events) if event["event"] == "step"))
 
 
+@pytest.mark.slow
 def test_peers_train_and_average(swarm: RealSwarm) -> None:
     swarm.bootstrap()
     trainers = swarm.trainers(3)
@@ -52,6 +53,7 @@ def test_peers_train_and_average(swarm: RealSwarm) -> None:
     assert len(pairs) >= 2
 
 
+@pytest.mark.slow
 def test_after_a_peer_was_killed_the_others_keep_averaging_and_it_can_continue(swarm: RealSwarm) -> None:
     *survivors, victim = swarm.trainers(3)[:3]
     daemons = victim.children()
@@ -74,6 +76,7 @@ def test_after_a_peer_was_killed_the_others_keep_averaging_and_it_can_continue(s
     back.wait_for("exchange")
 
 
+@pytest.mark.slow
 def test_a_new_peer_can_join_after_the_bootstrap_node_was_killed(swarm: RealSwarm) -> None:
     swarm.bootstrap()
     trainers = swarm.only(2)
@@ -92,6 +95,7 @@ def test_a_new_peer_can_join_after_the_bootstrap_node_was_killed(swarm: RealSwar
     late.wait_for("exchange", count=2)
 
 
+@pytest.mark.slow
 def test_a_peer_stopped_with_ctrl_c_announces_it_and_can_continue_without_an_address(swarm: RealSwarm) -> None:
     swarm.bootstrap()
     first, leaver = swarm.only(2)
@@ -147,6 +151,7 @@ async def ends(stream: Stream) -> bool:
     return False
 
 
+@pytest.mark.slow
 async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: RealSwarm, tmp_path: Path) -> None:
     bootstrap = await asyncio.to_thread(swarm.bootstrap)
     victim, partner = await asyncio.to_thread(swarm.only, 2)

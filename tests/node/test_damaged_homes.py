@@ -34,6 +34,7 @@ from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.results.trained_model import load_trained
 from node.state.approved import read_approved
+from node.state.archive import BLOBS_FILE, COPY_FILE
 from node.swarm.service import Resources
 from protocol.blobs import BlobStore
 from protocol.directory import validate_entry
@@ -56,7 +57,7 @@ DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "cut short": lambda data: data[: len(data) // 2].removesuffix(b"\n"),
     "hole": lambda data: data[: len(data) // 3].ljust(2 * len(data) // 3, b"\0") + data[2 * len(data) // 3 :],
 }
-TURNS = [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)]
+TURNS = [0, pytest.param(1, marks=pytest.mark.very_slow), pytest.param(2, marks=pytest.mark.very_slow)]
 """Each turn damages every file in one way. All turns together damage it in all ways."""
 LATER_S = 1000.0
 """When the nodes start again."""
@@ -158,9 +159,10 @@ async def later() -> AsyncIterator[None]:
             yield
 
 
-def init(home: Home, corpus: Path) -> Manifest:
+def init(home: Home, corpus: Path, *, num_stages: int = 1) -> Manifest:
     """What `llm-node init` does. The run has three shards and no end."""
     settings = TINY | {"sync.round_s": ROUND_S, "sync.total_rounds": 0}
+    settings |= {"model.num_layers": num_stages, "pipeline.stages": num_stages}
     request = RunRequest(
         name="tiny", organiser=ORGANISER.peer_id, model="1m", data=[str(corpus)], heldout_tokens=160, overrides=settings
     )
@@ -246,6 +248,7 @@ def files_and_damages(machine: Machine, turn: int) -> list[tuple[Path, str]]:
 # ---- each file in turn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turn", TURNS)
 def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes, tmp_path: Path, turn: int) -> None:
     """No other peer is online, so a newcomer depends on the organiser's home alone."""
@@ -275,6 +278,7 @@ def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes
         run_virtual(story(intact.copy_to(tmp_path / "homes"), file, damage))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turn", TURNS)
 def test_a_damaged_file_of_a_volunteer_costs_no_more_than_itself(intact: Homes, tmp_path: Path, turn: int) -> None:
     """The volunteer joins again without its link."""
@@ -303,6 +307,57 @@ def test_a_damaged_file_of_a_volunteer_costs_no_more_than_itself(intact: Homes, 
         is_checkpoint = file.suffix == ".checkpoint"
         expected = newest_round(intact.copy_to(tmp_path / "homes"), without=file) if is_checkpoint else usual_round
         run_virtual(story(intact.copy_to(tmp_path / "homes"), file, damage, expected))
+
+
+async def train_stages(homes: Homes, machines: list[Machine], *, is_first: bool) -> None:
+    """Run the bootstrap node and a peer for each stage, until the whole model has been approved again."""
+    organiser = homes.machine("organiser")
+
+    async def train(machine: Machine, link: Link | None, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        async with machine.joined(link):
+            await until(lambda: len(organiser.found("approved")) >= (3 if is_first else 1))
+
+    async with organiser.bootstrap() as link:
+        await asyncio.gather(*(train(each, link if is_first else None, 5.0 * n) for n, each in enumerate(machines)))
+
+
+@pytest.mark.very_slow
+def test_a_damaged_file_of_a_stage_costs_no_more_than_itself(corpus: Path, tmp_path: Path) -> None:
+    """Only the files that other volunteers lack: the checkpoints of a stage, and the archive of the next one."""
+    intact = Homes(tmp_path / "intact")
+    names = ["first", "second"]
+    organiser = Machine(intact.folder / "organiser", ORGANISER)
+    (intact.folder / "run.toml").write_text(init(organiser.home, corpus, num_stages=2).to_toml())
+
+    async def first_session() -> None:
+        with simulated():
+            async with asyncio.timeout(LIMIT_S):
+                await train_stages(
+                    intact, [Machine(intact.folder / name, key_of(name)) for name in names], is_first=True
+                )
+
+    async def story(homes: Homes, file: Path, damage: str) -> None:
+        machines = [homes.machine(name) for name in names]
+        with damaged(machines[0], file, damage):
+            async with later():
+                await train_stages(homes, machines, is_first=False)
+        assert all(machine.first_round > 0 for machine in machines), file
+        assert not any(machine.found("stage_lost") for machine in machines), file
+
+    run_virtual(first_session())
+    first = intact.machine("first")
+    inputs = {path.name for path in organiser.home.prepared.iterdir()}
+    chosen = [
+        (file, damage)
+        for file, damage in files_and_damages(first, turn=0)
+        if file.name in (COPY_FILE, BLOBS_FILE)
+        or file.suffix == ".checkpoint"
+        or (file.parent.name == "blobs" and not file.suffix and file.name not in inputs)
+    ]
+    assert {file.suffix for file, _ in chosen} == {"", ".json", ".checkpoint"}
+    for file, damage in chosen:
+        run_virtual(story(intact.copy_to(tmp_path / "homes"), file, damage))
 
 
 # ---- a file together with its copy
@@ -401,7 +456,7 @@ def test_the_organiser_gets_a_damaged_shard_back_from_a_volunteer(homes: Homes) 
     run_virtual(story())
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_damaged_weights_of_a_published_model_come_back_from_the_other_node(tmp_path: Path) -> None:
     homes = Homes(tmp_path / "homes")
     organiser = Machine(homes.folder / "organiser", ORGANISER)

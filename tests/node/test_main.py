@@ -307,6 +307,7 @@ def test_a_missing_package_is_reported_with_a_remedy(package: str, arguments: li
     assert not (tmp_path / "run.toml").exists()
 
 
+@pytest.mark.slow
 def test_the_demo_works_in_a_folder_that_has_its_own_module_named_model(tmp_path: Path) -> None:
     (tmp_path / "model.py").write_text("raise SystemExit('not ours')")
     ends_soon = "import node.cli.demo; node.cli.demo.SETTINGS['sync.round_s'] = -1"

@@ -71,6 +71,7 @@ def test_malformed_keys_are_refused(key: str) -> None:
     assert not validate_entry(key, A.peer_id, PACKED, EXPIRES_AT_S)
 
 
+@pytest.mark.slow
 @fuzz
 @given(
     key=st.just(KEY) | st.text(max_size=99) | damaged(KEY.encode()).map(lambda b: b.decode(errors="surrogateescape")),

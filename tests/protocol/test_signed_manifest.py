@@ -32,9 +32,9 @@ def canonical_with(**changes: Any) -> bytes:
         b"1" * 60_000,
         b" " + CANONICAL,
         CANONICAL + b"\n",
-        CANONICAL.replace(b'"seed":0', b'"seed":0,"seed":0'),
-        CANONICAL.replace(b'"seed":0', b'"seed":1,"seed":0'),
-        CANONICAL.replace(b'"seed":0', b'"seed":-0'),
+        CANONICAL.replace(b'"num_layers":2', b'"num_layers":2,"num_layers":2'),
+        CANONICAL.replace(b'"num_layers":2', b'"num_layers":1,"num_layers":2'),
+        CANONICAL.replace(b"1000000", b"-0"),
         CANONICAL.replace(b'"name":"a-test"', b'"name":"\\u0061-test"'),
         CANONICAL.replace(b'"name":', b'"\\u001b[2J\\u202e":0,"name":'),
         CANONICAL.replace(b"0.001", b"1e-3"),
@@ -43,7 +43,6 @@ def canonical_with(**changes: Any) -> bytes:
         CANONICAL.replace(b"1000000", b"1" + b"0" * 5000),
         canonical_with(extra=1),
         canonical_with(name="A"),
-        canonical_with(pipeline={}),  # defaults left out
     ],
 )
 def test_only_the_exact_canonical_form_is_accepted_even_if_signed(canonical: bytes) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from protocol.errors import DeadlineError, PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
 from protocol.identity import PeerId
-from protocol.transport import MAX_STREAMS_PER_PEER, Handler, Stream, Transport
+from protocol.transport import MAX_STREAMS_PER_PEER, MAX_VALUE_BYTES, Handler, Stream, Transport
 from tests.protocol.conftest import Transports
 from tests.protocol.nodes import validate
 from tests.protocol.samples import Log, eventually, identity, offenders
@@ -291,6 +291,6 @@ async def test_the_dht_refuses_what_the_validator_refuses(world: Transports) -> 
     assert await a.dht.store("run/x", "me", b"me: hello", ttl_s=60)
     assert not await a.dht.store("run/x", "you", b"me: forged", ttl_s=60)
     assert not await a.dht.store("other/x", "me", b"me: another key", ttl_s=60)
-    assert not await a.dht.store("run/x", "big", b"big" + bytes(5000), ttl_s=60)
+    assert not await a.dht.store("run/x", "big", b"big" + bytes(MAX_VALUE_BYTES), ttl_s=60)
     assert [entry.value for entry in await b.dht.get("run/x")] == [b"me: hello"]
     assert await b.dht.get("other/x") == []

@@ -138,7 +138,6 @@ def test_the_length_of_a_frame_is_checked_before_its_content_is_read(data: bytes
         {"kind": "hello", "number": 1, "digest": bytes(33)},
         {"kind": "hello", "number": 1, "names": ["a"] * 5},
         {"kind": "hello", "number": 1, "names": "abc"},
-        {"kind": "hello", "number": 1, "\x1b[2J<script>": 1},
     ],
 )
 async def test_the_error_for_an_invalid_message_names_its_sender(value: Value) -> None:

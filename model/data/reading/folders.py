@@ -11,7 +11,7 @@ from pathlib import Path
 
 from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport
-from model.symbolic_links import leads_outside
+from model.symbolic_links import is_home, leads_outside
 
 
 def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = frozenset()) -> Iterator[Path]:
@@ -47,7 +47,7 @@ def _reason_to_skip(path: Path, folder: Path, seen: set[tuple[int, int]]) -> str
         return str(error.strerror)
     if path.is_symlink() and leads_outside(path, folder):
         return "link to a file that is hidden or outside the folder; to use that file, name it with --data"
-    if stat.S_ISDIR(status.st_mode) and os.path.exists(path / "identity.key"):
+    if stat.S_ISDIR(status.st_mode) and is_home(path):
         return "the home of a node, which has secrets"
     if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)):
         return "not a regular file"

@@ -65,7 +65,7 @@ def invite(
 def _list_invitations(controls: Controls) -> None:
     from bootstrap.notices import harm_notice
     from bootstrap.reports import invitation_statuses, trusted_reports
-    from node.cli.control_tables import invitation_table
+    from node.cli.control_tables import invitation_table, invited_peer_table
 
     controls.check_leads()
     run, peers, now_s = controls.manifest.run_id, controls.seen_peers(), time.time()
@@ -73,13 +73,16 @@ def _list_invitations(controls: Controls) -> None:
     with controls.book() as book:
         valid = [each.invitation for each in book.for_run(run) if book.state_of(each, now_s=now_s) == "valid"]
         statuses = invitation_statuses(valid, reports)
-        table = invitation_table(book, peers, statuses=statuses, run=run, now_s=now_s)
+        table = invitation_table(book, statuses, run=run, now_s=now_s)
+        peer_table = invited_peer_table(book, peers, run=run, now_s=now_s)
     Console().print(table)
     if statuses:
-        say("", "Shares of recent updates that trusted peers used, refused or waited for in vain.")
+        say("Shares of recent updates that trusted peers used, refused or waited for in vain.")
+    if peer_table.row_count:
+        Console().print("", peer_table)
     for status in statuses:
         if status.is_harmful:
-            say(f"warning: {harm_notice(status)}")
+            say("", f"warning: {harm_notice(status)}")
 
 
 def revoke(

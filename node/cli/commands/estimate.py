@@ -55,7 +55,7 @@ def estimate(
 
     length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
     manifest = length.applied_to(planned_run(model, from_scratch=from_scratch, overrides=overrides))
-    machine = this_machine() if kind == "this" else PEER_KINDS[kind]
+    machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
     if tflops is not None:
         machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")
     budget = whole_run(manifest, Budget(num_peers=peers, kind=machine, uplink_bytes_per_s=uplink_mbit * BYTES_PER_MBIT))

@@ -101,4 +101,4 @@ def _warn_of_divergence(*, is_custom: bool) -> None:
     from bootstrap.notices import divergence_remedy
 
     remedy = divergence_remedy(is_custom=is_custom)
-    say(f"warning: Training has diverged, so this model is useless or from before that. {remedy}.")
+    say(f"warning: Training has diverged, so this model is either useless or an earlier checkpoint. {remedy}.")

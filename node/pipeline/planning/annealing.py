@@ -71,7 +71,7 @@ class _Annealing:
         self._exchanged: tuple[int, int] | None = None
         """The two nodes that exchange their stages in the current move, if any."""
         self._orders: dict[frozenset[int], list[tuple[int, ...]]] = defaultdict(list)
-        for order in orders(case.num_stages, case.path_length):
+        for order in orders(case.num_stages, case.path_length, case.fixed_stages):
             self._orders[frozenset(order)].append(order)
         self._moves = self._choose_moves()
         self.num_steps = 0

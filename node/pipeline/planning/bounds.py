@@ -83,7 +83,7 @@ class _Program:
     def __init__(self, case: Case, plan: Plan) -> None:
         self._case = case
         self._stages = [np.array(stage) for stage in plan.partition]
-        self._orders = orders(case.num_stages, case.path_length)
+        self._orders = orders(case.num_stages, case.path_length, case.fixed_stages)
         self._forward = np.array(case.forward_s)
         self._both = self._forward * (1.0 + case.backward_multiplier)
         self._loss = self._forward * case.loss_multiplier

@@ -60,7 +60,7 @@ def _choose_partition(case: Case, rng: random.Random) -> Partition:
 def _choose_orders(case: Case, partition: Partition, num_microbatches: int) -> list[tuple[int, ...]]:
     """An order of stages for every micro-batch, with the least total transfer time that `max_visits` allows."""
     optimize = scipy.optimize
-    choices = orders(case.num_stages, case.path_length)
+    choices = orders(case.num_stages, case.path_length, case.fixed_stages)
     link_s = np.asarray(case.link_s)
     between = np.array([[link_s[np.ix_(a, b)].mean() for b in partition] for a in partition])
     costs = [sum(between[a, b] + between[b, a] for a, b in (*pairwise(order), (order[-1], 0))) for order in choices]

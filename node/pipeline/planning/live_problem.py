@@ -54,8 +54,8 @@ def live_case(records: Records, *, spec: PipelineSpec, payload_bytes: float) -> 
     if not all(partition) or len(members) > MAX_MEMBERS or total > MAX_MICROBATCHES:
         return None
     latency_s, line_s = _links(rows, members, payload_bytes)
-    share = total * (spec.path_length - 1) / max(spec.stages - 1, 1)
-    visits = [min(total, math.ceil(MAX_VISITS_RATIO * share / len(nodes)) + 1) for nodes in partition]
+    means = [total * spec.visit_share(stage) / len(nodes) for stage, nodes in enumerate(partition)]
+    visits = [min(total, math.ceil(MAX_VISITS_RATIO * mean) + 1) for mean in means]
     visits[0] = spec.microbatches
     forward_s = np.maximum(_filled(np.array([row.forward_s for row in rows]), 1.0), MIN_PASS_S)
     # A slow peer of stage 0 starts fewer micro-batches, so it needs no longer than the others.
@@ -65,6 +65,7 @@ def live_case(records: Records, *, spec: PipelineSpec, payload_bytes: float) -> 
         "num_nodes": len(members),
         "stage_sizes": [len(nodes) for nodes in partition],
         "path_length": spec.path_length,
+        "fixed_stages": spec.fixed_stages,
         "slots_per_node": spec.slots,
         "microbatches_per_node": spec.microbatches,
         "max_visits": [visits[row.stage or 0] for row in rows],

@@ -72,8 +72,17 @@ class PlanDocument(Message):
             stages = [self.stages[place] for place in path if place < len(self.members)]
             if len(stages) != spec.path_length or max(stages) >= spec.stages or not is_order(stages, spec.stages):
                 raise ProtocolError("plan with a path against the rules")
+            if stages != sorted(stages) or stages[spec.fixed_stages - 1] != spec.fixed_stages - 1:
+                raise ProtocolError("plan with a path against the rules: it steps back, or skips a fixed stage")
         if any(starts[place] != spec.microbatches for place, stage in enumerate(self.stages) if stage == 0):
             raise ProtocolError("plan with too many or too few micro-batches of an origin")
+
+    def is_followed_in(self, iteration: int, spec: PipelineSpec) -> bool:
+        """Whether micro-batches take these paths. The fastest plan may always skip a slow stage, which would then never
+        learn. So a plan that gives a stage less than half of its share is followed only in every other iteration."""
+        visits = Counter(self.stages[place] for path in self.paths for place in path)
+        is_fair = all(2 * visits[stage] >= spec.visit_share(stage) * len(self.paths) for stage in range(spec.stages))
+        return is_fair or iteration % 2 == 0
 
     def paths_from(self, peer: PeerId) -> list[dict[int, PeerId]]:
         """For each micro-batch that `peer` starts: the stages that it visits after stage 0, and the peer of each."""

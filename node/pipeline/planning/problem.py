@@ -7,6 +7,7 @@ gradient. The stages are visited roughly in order, by the rules of SkipPipe's pu
 - At most twice, a step leads back to the stage right before the furthest one.
 
 A path through all stages visits them strictly in order. This is an ordinary pipeline, and computes the unsplit model.
+Live swarms have a stricter rule, which costs less loss: they skip none of the first `fixed_stages`, and never step back.
 
 All times are seconds per micro-batch. node/pipeline/planning/simulate.py computes how long an iteration takes with a plan.
 """
@@ -56,8 +57,8 @@ def is_order(stages: Sequence[int], num_stages: int) -> bool:
 
 
 @functools.cache
-def orders(num_stages: int, path_length: int) -> tuple[tuple[int, ...], ...]:
-    """All allowed orders of `path_length` stages.
+def orders(num_stages: int, path_length: int, fixed_stages: int = 0) -> tuple[tuple[int, ...], ...]:
+    """All allowed orders of `path_length` stages. See `Case` for `fixed_stages`.
 
     Raises:
         UserError: there are more than MAX_ORDERS of them.
@@ -71,10 +72,11 @@ def orders(num_stages: int, path_length: int) -> tuple[tuple[int, ...], ...]:
             return
         for stage in range(max(1, furthest - 1), min(num_stages, furthest + MAX_STEP + 1)):
             swaps = num_swaps + (stage < furthest)
-            if stage not in so_far and swaps <= MAX_SWAPS:
+            if stage not in so_far and swaps <= (0 if fixed_stages else MAX_SWAPS):
                 yield from continued((*so_far, stage), max(furthest, stage), swaps)
 
-    found = tuple(islice(continued((0,), 0, 0), MAX_ORDERS + 1))
+    first = tuple(range(max(fixed_stages, 1)))
+    found = tuple(islice(continued(first, first[-1], 0), MAX_ORDERS + 1))
     if len(found) > MAX_ORDERS:
         raise UserError(
             f"more than {MAX_ORDERS:,} orders are possible for paths through {path_length} of {num_stages} stages; "
@@ -116,6 +118,8 @@ class Case(BaseModel):
     """Number of nodes that hold each stage. The nodes of stage 0 start the micro-batches and compute their loss."""
     path_length: int = Field(ge=1)
     """Number of stages that a micro-batch visits, including stage 0."""
+    fixed_stages: int = Field(default=0, ge=0)
+    """Every path begins with this many first stages, and is in ascending order; 0 for SkipPipe's rules alone."""
     slots_per_node: tuple[PositiveInt, ...]
     """Micro-batches that a node can hold between their forward and backward pass; one number applies to all nodes."""
     rounds: int = Field(default=1, ge=1, le=1000)
@@ -173,6 +177,8 @@ class Case(BaseModel):
             raise ValueError(f"stage_sizes must add up to num_nodes, {nodes}")
         if self.path_length > len(stages):
             raise ValueError(f"path_length must not exceed the number of stages, {len(stages)}")
+        if self.fixed_stages > self.path_length:
+            raise ValueError(f"fixed_stages must not exceed path_length, {self.path_length}")
         if len(self.link_s) != nodes or any(len(row) != nodes for row in self.link_s):
             raise ValueError(f"link_s must be {nodes} rows of {nodes} numbers")
         if len(self.uplink_s) != len(self.downlink_s):

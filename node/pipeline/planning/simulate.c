@@ -9,6 +9,7 @@
 #define SAME_TIME_S 1e-12
 #define NOTHING 1e-9
 #define UNKNOWN (-1.0)
+#define TURN_SHARE 0.9 /* as in node/pipeline/uplink.py */
 
 typedef struct {
     int32_t num_nodes, path_length;
@@ -24,6 +25,7 @@ typedef struct {
     int32_t num_up, num_down;  /* transfers on its lines whose speed is not known yet */
     int32_t slots;
     int32_t forward, others;   /* waiting microbatches: head of the list of each kind */
+    int32_t unsent, has_turn;  /* head of the list of microbatches that wait for its uplink; whether a turn runs there */
     int32_t wakes, is_touched; /* whether the event that it is free is queued; whether an event now concerns it */
 } Node;
 
@@ -34,7 +36,7 @@ typedef struct {
 
 typedef struct {
     double time;
-    int32_t microbatch, task; /* microbatch −1 − node: the node is free; task ~t: the transfer for task t begins */
+    int32_t microbatch, task; /* see `Event` in simulate.py */
 } Event;
 
 typedef struct {
@@ -151,13 +153,35 @@ static void share(State *s) {
     }
 }
 
-static void begin_transfer(State *s, Event event) {
-    int32_t task = ~event.task, sender = node_of(s, event.microbatch, task - 1), receiver = node_of(s, event.microbatch, task);
-    if (line_s(s->c, sender, receiver) > 0.0) {
-        Transfer transfer = {1.0, UNKNOWN, sender, receiver, event.microbatch, task};
-        advance(s, event.time);
+/* In a list of microbatches that wait for an uplink, the link that points to the most urgent one. */
+static int32_t *most_urgent(State *s, int32_t *list) {
+    int32_t *best = list, *place;
+    for (place = list; *place != NONE; place = &s->microbatches[*place].next)
+        if (s->microbatches[*place].task <= s->microbatches[*best].task) best = place; /* older ones come later */
+    return best;
+}
+
+static void next_turn(State *s, double now, int32_t sender) {
+    Node *node = &s->nodes[sender];
+    int32_t *place = most_urgent(s, &node->unsent), chosen = *place;
+    node->has_turn = chosen != NONE;
+    if (node->has_turn) {
+        int32_t task = s->microbatches[chosen].task;
+        Transfer transfer = {1.0, UNKNOWN, sender, node_of(s, chosen, task), chosen, task};
+        *place = s->microbatches[chosen].next;
+        advance(s, now);
         s->transfers[s->num_transfers++] = transfer;
         share(s);
+        push(s, now + TURN_SHARE * s->c->uplink_s[sender], -1 - sender, -1);
+    }
+}
+
+static void queue_payload(State *s, Event event) {
+    int32_t task = ~event.task, sender = node_of(s, event.microbatch, task - 1), receiver = node_of(s, event.microbatch, task);
+    if (line_s(s->c, sender, receiver) > 0.0) {
+        Microbatch waiting = {event.time, task, s->nodes[sender].unsent};
+        s->microbatches[event.microbatch] = waiting, s->nodes[sender].unsent = event.microbatch;
+        if (!s->nodes[sender].has_turn) next_turn(s, event.time, sender);
     } else {
         push(s, event.time + link_of(s, sender, receiver), event.microbatch, task);
     }
@@ -182,12 +206,17 @@ static void end_transfers(State *s) {
 
 static void carry(State *s) {
     for (;;) {
-        if (s->num_transfers && (!s->num_events || s->next_s <= s->events[0].time))
+        if (s->num_transfers && (!s->num_events || s->next_s <= s->events[0].time)) {
             end_transfers(s);
-        else if (s->num_events && s->events[0].task < 0)
-            begin_transfer(s, pop(s));
-        else
+        } else if (s->num_events && s->events[0].task < 0) {
+            Event event = pop(s);
+            if (event.microbatch < 0)
+                next_turn(s, event.time, -1 - event.microbatch);
+            else
+                queue_payload(s, event);
+        } else {
             return;
+        }
     }
 }
 
@@ -263,7 +292,7 @@ static double run(State *s, int32_t num_microbatches, double cutoff_s, double *e
    not enough memory. ends [microbatches] receives the time at which each microbatch ended. */
 double llm_node_simulate(const Case *c, int32_t num_microbatches, const int32_t *paths, double cutoff_s, double *ends) {
     size_t n = c->num_nodes, m = num_microbatches, tasks = 2 * (size_t)c->path_length + 1;
-    char *memory = calloc(1, n * (sizeof(Node) + sizeof(Event) + sizeof(int32_t)) +
+    char *memory = calloc(1, n * (sizeof(Node) + 2 * sizeof(Event) + sizeof(int32_t)) +
                                  m * (sizeof(Microbatch) + tasks * sizeof(double) + sizeof(Event) + sizeof(Transfer)));
     State s = {0};
     double result;
@@ -271,9 +300,10 @@ double llm_node_simulate(const Case *c, int32_t num_microbatches, const int32_t 
     if (!memory) return NAN;
     s.c = c, s.paths = paths, s.nodes = (Node *)memory;
     s.microbatches = (Microbatch *)(s.nodes + n), s.left = (double *)(s.microbatches + m);
-    s.events = (Event *)(s.left + m * tasks), s.transfers = (Transfer *)(s.events + n + m);
+    s.events = (Event *)(s.left + m * tasks), s.transfers = (Transfer *)(s.events + 2 * n + m);
     s.touched = (int32_t *)(s.transfers + m);
-    for (i = 0; i < c->num_nodes; i++) s.nodes[i].slots = c->slots[i], s.nodes[i].forward = s.nodes[i].others = NONE;
+    for (i = 0; i < c->num_nodes; i++)
+        s.nodes[i].slots = c->slots[i], s.nodes[i].forward = s.nodes[i].others = s.nodes[i].unsent = NONE;
     for (i = 0; i < num_microbatches; i++) {
         double left = 0.0;
         for (t = (int32_t)tasks - 1; t >= 0; t--) {

@@ -5,10 +5,10 @@ A node computes one task at a time, in order of arrival. A forward pass takes on
 again when the micro-batch's backward pass starts there. A forward pass that waits for a slot does not hold up other
 tasks.
 
-Sending activations takes `link_s`. If the case has uplinks and downlinks, simultaneous transfers share them with
-max-min fairness, which is close to what TCP does: the line with the least speed per transfer divides its speed equally,
-and then the other transfers share what is left of the other lines in the same way. The part of `link_s` in which no
-line is occupied is added at the end of a transfer.
+Sending activations takes `link_s`. If the case has uplinks and downlinks, a node's payloads take turns as in
+node/pipeline/uplink.py. Transfers that still overlap share the lines with max-min fairness, which is close to what TCP
+does: the line with the least speed per transfer divides its speed equally, and then the other transfers share what is
+left of the other lines in the same way. The part of `link_s` in which no line is occupied is added at the end.
 
 The planner spends most of its time here. Therefore simulate.c does the same, with exactly equal results; the Python
 version is used if there was no C compiler at installation. A simulation stops as soon as its iteration can no longer
@@ -33,6 +33,7 @@ from numpy.typing import NDArray
 
 from kernels.native import library_named
 from node.pipeline.planning.problem import Case, Plan
+from node.pipeline.uplink import TURN_SHARE
 
 FORWARD, LOSS, BACKWARD = 0, 1, 2
 SAME_TIME_S = 1e-12
@@ -42,8 +43,8 @@ NOTHING = 1e-9
 Paths = NDArray[np.int32]
 Numbers = NDArray[np.float64]
 Event = tuple[float, int, int]
-"""(time, micro-batch, task): the task arrives at its node. (time, micro-batch, ~task): the transfer to that task's node
-begins. (time, −1 − node, 0): the node is free."""
+"""(time, micro-batch, task): the task arrives at its node. (time, micro-batch, ~task): the payload for that task is
+ready. (time, −1 − node, 0): the node is free. (time, −1 − node, −1): a turn on its uplink ends."""
 
 
 class Done(NamedTuple):
@@ -242,7 +243,7 @@ class _Lines:
     """The uplinks of all nodes, and after them the downlinks of all nodes.
 
     Args:
-        events: the heap of events. The beginnings of transfers are removed from it, and their arrivals are added.
+        events: the heap of events. Those of payloads and turns are removed from it, and arrivals are added.
     """
 
     def __init__(self, case: Case, steps: Sequence[tuple[_Step, ...]], events: list[Event]) -> None:
@@ -251,6 +252,9 @@ class _Lines:
         self._events = events
         self._speeds = [1.0 / each if each > 0.0 else math.inf for each in (*case.uplink_s, *case.downlink_s)]
         self._transfers: list[_LineTransfer] = []
+        self._unsent: list[list[tuple[int, int]]] = [[] for _ in case.uplink_s]
+        """For each uplink, the (task, micro-batch) of the payloads that wait, the oldest first."""
+        self._has_turn = [False] * case.num_nodes
         self._now = 0.0
         self._first: _LineTransfer | None = None
         """The transfer that ends first."""
@@ -262,23 +266,40 @@ class _Lines:
             if self._first is not None and (not events or self._first.end_s <= events[0][0]):
                 self._end(self._first)
             elif events and events[0][2] < 0:
-                self._begin(*heappop(events))
+                now, number, task = heappop(events)
+                if number < 0:
+                    self._next_turn(now, -1 - number)
+                else:
+                    self._queue(now, number, ~task)
             else:
                 return
 
-    def _begin(self, now: float, number: int, task: int) -> None:
-        case = self._case
-        sender = self._steps[number][~task - 1].node
-        receiver = self._steps[number][~task].node
-        link_s = case.link_s[sender][receiver]
-        line_s = max(case.uplink_s[sender], case.downlink_s[receiver])
-        if line_s > 0.0:
-            self._advance(now)
-            lines = sender, case.num_nodes + receiver
-            self._transfers.append(_LineTransfer(lines, max(link_s - line_s, 0.0), number, ~task))
-            self._share()
+    def _line_s(self, sender: int, receiver: int) -> float:
+        return max(self._case.uplink_s[sender], self._case.downlink_s[receiver])
+
+    def _queue(self, now: float, number: int, task: int) -> None:
+        sender = self._steps[number][task - 1].node
+        receiver = self._steps[number][task].node
+        if self._line_s(sender, receiver) > 0.0:
+            self._unsent[sender].append((task, number))
+            if not self._has_turn[sender]:
+                self._next_turn(now, sender)
         else:
-            heappush(self._events, (now + link_s, number, ~task))
+            heappush(self._events, (now + self._case.link_s[sender][receiver], number, task))
+
+    def _next_turn(self, now: float, sender: int) -> None:
+        case = self._case
+        unsent = self._unsent[sender]
+        self._has_turn[sender] = bool(unsent)
+        if unsent:
+            task, number = min(unsent, key=lambda each: each[0])
+            unsent.remove((task, number))
+            receiver = self._steps[number][task].node
+            rest_s = max(case.link_s[sender][receiver] - self._line_s(sender, receiver), 0.0)
+            self._advance(now)
+            self._transfers.append(_LineTransfer((sender, case.num_nodes + receiver), rest_s, number, task))
+            self._share()
+            heappush(self._events, (now + TURN_SHARE * case.uplink_s[sender], -1 - sender, -1))
 
     def _end(self, first: _LineTransfer) -> None:
         self._advance(first.end_s)

@@ -123,7 +123,7 @@ ATTACKS = {
     "silent": Attack(conducts=("silent",)),
     # Against averaging/recent_progress.py.
     "disguised": Attack(forge=disguised, listens_first=True),
-    # Against averaging/public_candidates.py: a used update restores the chance that a failure has cost.
+    # Against averaging/public_candidates.py: used updates win back the chance that failures have cost.
     "flicker": Attack(conducts=("polite", "stall"), listens_first=True),
 }
 

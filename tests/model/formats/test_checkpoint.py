@@ -1,9 +1,7 @@
 """Checkpoints: a full disk, interrupted saves, damaged files, and a process that is killed while it saves."""
 
 import contextlib
-import hashlib
 import itertools
-import json
 import random
 from collections.abc import Callable
 from multiprocessing.connection import Connection
@@ -14,9 +12,7 @@ import pytest
 import torch
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
-from model.formats.weights import encode_chunks
 from protocol.errors import CheckpointError
-from protocol.helpers.atomic_files import write_atomically
 from tests.net.process import FORKS
 from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import flip_bit
@@ -59,18 +55,6 @@ def test_a_checkpoint_is_read_back_and_the_last_two_are_kept(tmp_path: Path) -> 
         save(folder, generation)
         assert loaded(folder).generation == generation
     assert generations(folder) == [3, 4]
-
-
-def test_a_checkpoint_of_an_earlier_version_is_read_and_later_removed(tmp_path: Path) -> None:
-    data = write_atomically(tmp_path / "00000004-0000.safetensors", encode_chunks(tensors_of(4)))
-    file = {"name": data.name, "sha256": hashlib.sha256(data.read_bytes()).hexdigest()}
-    description = json.dumps({"files": [file], "meta": {"step": 40}}).encode()
-    (tmp_path / "00000004.json").write_bytes(hashlib.sha256(description).hexdigest().encode() + b"\n" + description)
-    assert loaded(tmp_path).generation == 4
-    save(tmp_path, 5)
-    assert generations(tmp_path) == [4, 4, 5]
-    save(tmp_path, 6)
-    assert generations(tmp_path) == [5, 6]
 
 
 def test_if_the_disk_is_full_the_previous_checkpoint_stays(tmp_path: Path) -> None:
@@ -206,11 +190,12 @@ def check_kills(folder: Path, num_kills: int, seed: int) -> None:
         start = generation + 1
 
 
+@pytest.mark.slow
 def test_no_checkpoint_is_lost_in_three_kills(tmp_path: Path) -> None:
     check_kills(tmp_path, 3, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 @pytest.mark.parametrize("seed", range(10))
 def test_no_checkpoint_is_lost_in_twenty_kills(tmp_path: Path, seed: int) -> None:
     check_kills(tmp_path, 20, seed=seed)

@@ -140,7 +140,7 @@ def test_a_weight_without_a_name_in_gguf_is_refused(tmp_path: Path) -> None:
 
 
 @needs_llama_cpp
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_distilgpt2_gives_the_same_tokens_and_continuation(tmp_path: Path) -> None:
     folder = download("distilbert/distilgpt2")
     model = in_transformers(folder)

@@ -113,6 +113,7 @@ def test_a_file_longer_than_the_model_is_refused() -> None:
         decode_weights(bytes(9 << 20), SHAPES)
 
 
+@pytest.mark.slow
 @given(st.integers(0, len(PACKED) - 1), st.integers(0, 255), st.integers(0, len(PACKED)))
 @settings(max_examples=300)
 def test_damaged_weights_are_read_with_the_right_shapes_or_raise_a_checkpoint_error(

@@ -48,6 +48,7 @@ def assert_same_logits(trained: TrainedModel, theirs: Any) -> None:
     torch.testing.assert_close(trained.model.reader(len(PROMPT))(PROMPT), expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 @virtual
 async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path: Path, family: str) -> None:
@@ -62,6 +63,7 @@ async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path
     assert all(torch.equal(before[name], after[name]) for name in other_parts)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 @pytest.mark.parametrize("family", ["qwen3_5", "gemma3", "qwen3_moe", "gpt2"])
 @virtual
@@ -75,6 +77,7 @@ async def test_adapters_give_the_same_logits_in_peft_and_merged(tmp_path: Path, 
     assert_same_logits(trained, AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapters"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen3_5", "qwen3_moe"])
 @virtual
 async def test_a_run_from_scratch_needs_no_weights_and_exports_the_text_part(tmp_path: Path, family: str) -> None:
@@ -86,6 +89,7 @@ async def test_a_run_from_scratch_needs_no_weights_and_exports_the_text_part(tmp
     assert_same_logits(trained, load(tmp_path / "exported"))
 
 
+@pytest.mark.slow
 @virtual
 async def test_weights_that_transformers_ignores_are_exported_too(tmp_path: Path) -> None:
     path = publish(tmp_path / "model", "qwen3_5") / "model.safetensors"
@@ -99,6 +103,7 @@ async def test_weights_that_transformers_ignores_are_exported_too(tmp_path: Path
     assert not (tmp_path / "gguf").exists()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_family_with_names_in_gguf_is_written_as_gguf(tmp_path: Path) -> None:
     import gguf
@@ -109,7 +114,7 @@ async def test_a_family_with_names_in_gguf_is_written_as_gguf(tmp_path: Path) ->
 
 
 @pytest.mark.net
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_real_processes_fine_tune_distilgpt2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This downloads the model."""
     monkeypatch.delenv("HF_HUB_OFFLINE")

@@ -24,6 +24,7 @@ def spec_of(settings: str, **changes: Any) -> TransformersSpec:
     return TransformersSpec.model_validate(fields | run_trial(settings_of("phi3")).shape | changes)
 
 
+@pytest.mark.slow
 def test_settings_that_name_code_or_kernels_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "evil.py").write_text("raise SystemExit('this must not run')")
     monkeypatch.syspath_prepend(tmp_path)
@@ -62,6 +63,7 @@ def test_infinity_is_read_as_transformers_writes_it() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_settings_that_need_gigabytes_end_only_the_trial() -> None:
     """This family keeps a mask with a value for each pair of positions, which is no parameter: here 16 GiB."""

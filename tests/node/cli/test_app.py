@@ -24,6 +24,7 @@ COMMANDS = [
     ["pause"],
     ["resume"],
     ["runs"],
+    ["upgrade"],
     ["service"],
     ["service", "install"],
     ["service", "status"],

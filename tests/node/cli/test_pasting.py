@@ -81,6 +81,7 @@ def messages(node: ast.AST) -> Iterator[str]:
                 yield from messages(child)
 
 
+@pytest.mark.slow
 def test_every_command_in_a_message_is_complete() -> None:
     files = [path for package in ("node", "bootstrap", "protocol", "model") for path in (ROOT / package).rglob("*.py")]
     texts = [text for path in files if path.name != "pasting.py" for text in messages(ast.parse(path.read_text()))]

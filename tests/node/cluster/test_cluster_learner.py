@@ -23,7 +23,7 @@ from tests.node.runs import Run, in_slices, tiny_run, write_conversations
 from tests.node.training.learners import batches_of
 from tests.protocol.samples import identity
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 LR = 0.001
 """At 0.01, AdamW turns rounding errors into differences of 3e-5, also between two micro-batch sizes of one process."""
@@ -116,6 +116,17 @@ def test_in_low_precision_the_loss_is_about_the_same(
     assert together.evaluate() == pytest.approx(alone.evaluate(), rel=0.005)
 
 
+def test_a_light_checkpoint_has_the_newest_weights_of_the_ranks(two: Cluster, run: Run, is_sharded: bool) -> None:
+    alone, together = learner_on(None, run), learner_on(two, run, is_sharded=is_sharded)
+    train(alone, run, range(2))
+    train(together, run, range(2))
+    tensors, meta = together.state.light_checkpoint()
+    torch.testing.assert_close(tensors["theta"], alone.flat.theta, atol=1e-5, rtol=0)
+    restarted = learner_on(two, run, is_sharded=is_sharded)
+    restarted.state.restore(tensors, meta)
+    assert restarted.evaluate() == pytest.approx(alone.evaluate(), abs=1e-4)
+
+
 def test_an_optimizer_state_of_8_bits_moves_between_a_cluster_and_one_process(
     two: Cluster, tmp_path: Path, is_sharded: bool
 ) -> None:
@@ -130,7 +141,7 @@ def test_an_optimizer_state_of_8_bits_moves_between_a_cluster_and_one_process(
     assert train(last, run, range(5, 8)) == pytest.approx(train(alone, run, range(5, 8)), abs=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_ranks_with_compiled_layers_reach_the_weights_of_one_process(two: Cluster, run: Run, is_sharded: bool) -> None:
     assert_trains_like_one(two, run, compiles_layers=True, is_sharded=is_sharded)
     assert not two.run(compiler_failure)

@@ -25,6 +25,7 @@ def continued(learner: WholeLearner, earlier: WholeLearner) -> WholeLearner:
     return learner
 
 
+@pytest.mark.slow
 def test_a_checkpoint_fits_any_number_of_ranks_and_a_lost_rank_ends_the_peer(tmp_path: Path) -> None:
     """Three ranks cannot divide the 32 rows of most parameters evenly."""
     run = tiny_run(tmp_path, inner__optimizer="muon")
@@ -55,6 +56,7 @@ def allocate_too_much(model: object, rank: int) -> None:
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_the_ranks_of_one_machine_start_again_after_memory_ran_out_on_any_of_them(tmp_path: Path) -> None:
     run = tiny_run(tmp_path)
     expected = train(learner_on(None, run), run, range(2))
@@ -73,6 +75,7 @@ def start_without_rank_0() -> None:
         Rank(RankPlace(1, 2, 0, 1, f"tcp://127.0.0.1:{free_port()}"))
 
 
+@pytest.mark.slow
 def test_a_rank_does_not_wait_for_ever_if_rank_0_never_starts() -> None:
     """In a new process, because after a failed start torch cannot connect this one to any other."""
     with (
@@ -80,3 +83,14 @@ def test_a_rank_does_not_wait_for_ever_if_rank_0_never_starts() -> None:
         pytest.raises(UserError, match=r"^rank 1 cannot reach the other ranks[^\n]*$"),
     ):
         pool.apply(start_without_rank_0)
+
+
+def test_ranks_with_different_versions_do_not_start() -> None:
+    def gather(versions: list[str], own: str) -> None:
+        versions[:] = [own, "1.999.0"]
+
+    with (
+        mock.patch("node.cluster.rank.dist", all_gather_object=gather),
+        pytest.raises(UserError, match=r"and 1\.999\.0; run llm-node upgrade on each machine"),
+    ):
+        Rank(RankPlace(1, 2, 0, 1, "tcp://127.0.0.1:1"))

@@ -78,6 +78,7 @@ def test_memory_is_compared_with_the_run(monkeypatch: Patch, gibibytes: int, is_
     assert check_memory(RUN, devices=["cpu"], is_peer_running=is_peer_running).level == level
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_gpus", "level"), [(1, "failure"), (16, "ok")])
 def test_the_memory_of_several_gpus_counts_together(monkeypatch: Patch, num_gpus: int, level: str) -> None:
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: 1 << 40)

@@ -79,6 +79,7 @@ async def test_a_peer_leaves_when_its_invitation_expires(run: Run, tmp_path: Pat
         swarm.stop("a")
 
 
+@pytest.mark.slow
 @virtual
 async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -109,6 +110,7 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
         swarm.controls().finish(in_s=None)
 
 
+@pytest.mark.slow
 @virtual
 async def test_after_a_rollback_all_peers_continue_from_the_older_checkpoint(run: Run, tmp_path: Path) -> None:
     """Peer c is offline during the rollback, and comes back when the organiser is offline."""
@@ -134,6 +136,7 @@ async def test_after_a_rollback_all_peers_continue_from_the_older_checkpoint(run
         swarm.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_finished_run_can_be_rolled_back_and_finished_again(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path, total_rounds=6)
@@ -165,6 +168,7 @@ def split(tmp_path_factory: pytest.TempPathFactory) -> Run:
     )
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, tmp_path: Path) -> None:
     swarm = swarm_of(split, tmp_path)
@@ -185,6 +189,7 @@ async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, 
     assert all(has_weights(swarm, name, exported(swarm)) for name in "ab")
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_stage_that_ruins_the_whole_model_is_not_approved(split: Run, tmp_path: Path) -> None:
     swarm = swarm_of(split, tmp_path)
@@ -203,6 +208,7 @@ async def test_a_stage_that_ruins_the_whole_model_is_not_approved(split: Run, tm
     assert "its loss is" in swarm.events("organiser", "not_approved")[0]["reason"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path, total_rounds=14)
@@ -217,6 +223,7 @@ async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model
     assert has_weights(swarm, "a", exported(swarm))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["trusted", "public"])
 @virtual
 async def test_a_peer_joins_and_the_run_ends_while_the_organiser_is_offline(
@@ -264,6 +271,7 @@ async def serve_as_successor(swarm: VirtualSwarm, controls: Controls, home: Home
         assert stopped.group_contains(UserError, match="only the organiser")
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run: Run, tmp_path: Path) -> None:
     swarm, heir = swarm_of(run, tmp_path), key_of("heir")

@@ -28,7 +28,7 @@ def _fresh_status(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def swarm(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> VirtualSwarm:
     monkeypatch.setattr(Identity, "load", lambda path: ORGANISER)
-    monkeypatch.setenv("COLUMNS", "200")
+    monkeypatch.setenv("COLUMNS", "80")
     return swarm_of(run, tmp_path)
 
 
@@ -58,6 +58,7 @@ def shares(listed: str) -> list[int]:
     return [int(words[place - 1]) for place, word in enumerate(words) if word == "%"]
 
 
+@pytest.mark.slow
 def test_an_invitation_whose_updates_are_refused_is_named_once_and_can_be_revoked(
     swarm: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,9 +76,11 @@ def test_an_invitation_whose_updates_are_refused_is_named_once_and_can_be_revoke
     assert "harms" not in done("invite", "--list", *command[2:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bytes_per_s", "largest_share"), [(1e7, 0), (1000.0, 2)], ids=["fast", "too slow"])
 def test_honest_peers_cause_no_warning(swarm: VirtualSwarm, bytes_per_s: float, largest_share: int) -> None:
     listed = listed_after_training(swarm, public_bytes_per_s=bytes_per_s)
     assert shares(listed)[largest_share] > 50
+    assert f"{key_of('x').peer_id[-8:]} x (" in listed  # in one line
     assert "harms" not in listed
     assert not swarm.events("organiser", "notice")

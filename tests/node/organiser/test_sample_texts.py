@@ -46,6 +46,7 @@ def test_a_split_model_writes_the_same_as_the_whole_one(tmp_path: Path) -> None:
     assert samples_of(changed(run, pipeline__stages=2), tmp_path) == whole
 
 
+@pytest.mark.slow
 def test_new_adapters_write_the_same_as_the_model_under_them(tmp_path: Path) -> None:
     run = run_from(tmp_path)
     with_adapters = samples_of(changed(run, inner__lora_rank=2), tmp_path)

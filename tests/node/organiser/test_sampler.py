@@ -37,6 +37,7 @@ async def train_until_approved(swarm: VirtualSwarm, round: int) -> None:
         swarm.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_each_approved_checkpoint_has_samples_until_it_is_rolled_back(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)

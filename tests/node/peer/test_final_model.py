@@ -19,6 +19,7 @@ from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_peers", "partners"), [(2, 2), (3, "all"), (4, 2), (5, 1)])
 def test_peers_learn_together_and_save_the_same_final_model(
     run: Run, tmp_path: Path, num_peers: int, partners: int | str
@@ -37,6 +38,7 @@ def test_peers_learn_together_and_save_the_same_final_model(
         assert torch.equal(saved.tensors["replica.base"], swarm.weights(name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_peers", [1, 4])
 def test_peers_that_exchange_slices_learn_and_end_with_one_model(run: Run, tmp_path: Path, num_peers: int) -> None:
     swarm = VirtualSwarm(in_slices(changed(run, sync__total_rounds=7), 3), tmp_path)
@@ -52,6 +54,7 @@ def test_peers_that_exchange_slices_learn_and_end_with_one_model(run: Run, tmp_p
         assert summary.val_loss_end < summary.val_loss_start - 0.3  # type: ignore[operator]
 
 
+@pytest.mark.slow
 @virtual
 async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_with_the_best_checkpoint(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -75,6 +78,7 @@ async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_wit
     assert torch.equal(saved.tensors["replica.base"], swarm.weights("a"))
 
 
+@pytest.mark.slow
 @virtual
 async def test_after_a_sudden_finish_the_peers_and_the_organiser_have_the_same_and_best_model(
     run: Run, tmp_path: Path
@@ -129,6 +133,7 @@ def test_the_final_model_is_saved_as_soon_as_there_is_space(
     assert events.index("checkpoint_saved") < events.index("finished")
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_replace(run: Run, tmp_path: Path) -> None:
     swarm = VirtualSwarm(changed(run, sync__total_rounds=6), tmp_path)
@@ -150,6 +155,7 @@ async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_repla
     assert set(swarm.store("organiser").blobs()) == {*run[1].blobs(), *approved}, "other snapshots must be deleted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["exchange", "final_averaging"])
 @virtual
 async def test_the_others_end_with_one_model_if_a_peer_crashes(run: Run, tmp_path: Path, event: str) -> None:

@@ -92,6 +92,7 @@ async def test_a_peer_finishes_the_run_wherever_memory_runs_out(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["infer", "loss", "backward", "commit"])
 @virtual
 async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(
@@ -112,6 +113,7 @@ async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
     tmp_path: Path, memory: Memory, monkeypatch: pytest.MonkeyPatch
@@ -130,6 +132,7 @@ async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
     assert [bool(event["savings"]) for event in swarm.events("a", "training")] == [True, False]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_that_never_trains_ends_with_one_line(run: Run, tmp_path: Path, memory: Memory) -> None:
     failed = memory.runs_out(InnerOptimizer, "step", when=lambda: True)
@@ -140,6 +143,7 @@ async def test_a_peer_that_never_trains_ends_with_one_line(run: Run, tmp_path: P
     assert len(failed) == MAX_FAILURES
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_that_has_trained_keeps_trying_slowly(run: Run, tmp_path: Path, memory: Memory) -> None:
     swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
@@ -154,6 +158,7 @@ async def test_a_peer_that_has_trained_keeps_trying_slowly(run: Run, tmp_path: P
         swarm.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [1, 2])
 @virtual
 async def test_a_peer_waits_for_a_full_gpu_and_can_be_stopped_meanwhile(
@@ -177,6 +182,7 @@ async def test_a_peer_waits_for_a_full_gpu_and_can_be_stopped_meanwhile(
     assert (swarm.summaries["a"].stage is None) == (stages == 1)
 
 
+@pytest.mark.slow
 @virtual
 async def test_free_memory_is_measured_again_after_a_pause(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

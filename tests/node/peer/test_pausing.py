@@ -24,6 +24,7 @@ def swarm_with_limits(run: Run, folder: Path, **settings: object) -> tuple[Virtu
     return swarm, Home.at(swarm.folder("a"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.0, 11.0, 14.0, 17.0])
 @virtual
 async def test_a_pause_at_any_moment_costs_no_partner_an_exchange(run: Run, tmp_path: Path, after_s: float) -> None:
@@ -42,6 +43,7 @@ async def test_a_pause_at_any_moment_costs_no_partner_an_exchange(run: Run, tmp_
     assert {each["round"] for each in exchanges} == {0, 1, 2, 3}
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_paused_peer_has_no_model_says_why_and_rejoins_afterwards(run: Run, tmp_path: Path) -> None:
     swarm, _ = swarm_with_limits(run, tmp_path)
@@ -78,6 +80,7 @@ async def test_a_peer_that_starts_paused_downloads_nothing_and_can_be_stopped(ru
     assert (swarm.summaries["a"].tokens, swarm.summaries["a"].received_bytes) == (0, 0)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_leaves_before_it_exceeds_its_quota(run: Run, tmp_path: Path) -> None:
     swarm, home = swarm_with_limits(run, tmp_path, sync__round_s=10.0, sync__snapshot_rounds=1000)
@@ -90,6 +93,7 @@ async def test_a_peer_leaves_before_it_exceeds_its_quota(run: Run, tmp_path: Pat
     assert 2e5 < summary.sent_bytes + summary.received_bytes < 3e5
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_with_a_quota_takes_part_less_often_and_averages_every_slice(run: Run, tmp_path: Path) -> None:
     """The quota would allow 12 exchanges, and the run has 30 rounds."""
@@ -106,6 +110,7 @@ async def test_a_peer_with_a_quota_takes_part_less_often_and_averages_every_slic
     assert {round % 4 for round in rounds} == {0, 1, 2, 3}
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_number_of_partners_follows_the_upload_limit(tmp_path: Path) -> None:
     run = tiny_run(tmp_path, model__hidden_size=128, model__intermediate_size=512)  # 150 kB per partner
@@ -121,6 +126,7 @@ async def test_the_number_of_partners_follows_the_upload_limit(tmp_path: Path) -
     assert [rounds.count(round) for round in (1, 2, 4)] == [1, 1, 2]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_with_an_upload_limit_leaves_publishing_snapshots_to_others(run: Run, tmp_path: Path) -> None:
     swarm, home = swarm_with_limits(run, tmp_path, sync__snapshot_rounds=1)
@@ -133,6 +139,7 @@ async def test_a_peer_with_an_upload_limit_leaves_publishing_snapshots_to_others
     assert len(swarm.events("b", "snapshot_published")) >= 8
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_pipeline_goes_on_while_a_stage_peer_pauses_and_takes_it_back(tmp_path: Path) -> None:
     run = tiny_run(
@@ -153,6 +160,7 @@ async def test_a_pipeline_goes_on_while_a_stage_peer_pauses_and_takes_it_back(tm
         swarm.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_pause_interrupts_the_wait_for_weights(run: Run, tmp_path: Path) -> None:
     swarm, home = swarm_with_limits(run, tmp_path, sync__round_s=20.0, sync__snapshot_rounds=1000)
@@ -170,6 +178,7 @@ async def test_a_pause_interrupts_the_wait_for_weights(run: Run, tmp_path: Path)
         swarm.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_paused_peer_leaves_when_the_others_have_finished_the_run(run: Run, tmp_path: Path) -> None:
     swarm, home = swarm_with_limits(run, tmp_path)
@@ -198,6 +207,7 @@ async def test_a_peer_that_is_stopped_while_it_leaves_for_its_quota_does_not_com
     assert not swarm.summaries["a"].is_out_of_quota
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_only_peers_of_two_stages_pause_one_after_the_other_and_continue(tmp_path: Path) -> None:
     run = tiny_run(
@@ -220,6 +230,7 @@ async def test_the_only_peers_of_two_stages_pause_one_after_the_other_and_contin
         swarm.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_rollback_during_a_pause_applies_afterwards_and_a_revocation_at_once(run: Run, tmp_path: Path) -> None:
     swarm, home = swarm_with_limits(run, tmp_path)

@@ -140,8 +140,9 @@ def test_fine_tuning_takes_three_epochs_by_default(
     assert make_run(replace(request, **changes), BlobStore(tmp_path / "blobs")).num_epochs == epochs
 
 
+@pytest.mark.slow
 @pytest.mark.net
-@pytest.mark.parametrize("rank", [0, pytest.param(4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rank", [0, pytest.param(4, marks=pytest.mark.very_slow)])
 def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) -> None:
     """Real processes lower its loss, and the result works in transformers."""
     from transformers import AutoModelForCausalLM

@@ -4,6 +4,7 @@ import pytest
 
 from node.pipeline.assignment import lacking_stage
 from node.pipeline.balance import POLLS, POLLS_IF_LOST, POLLS_PER_PLACE, SETTLING_POLLS, Balance, possible_moves
+from protocol.manifest import PipelineSpec
 from tests.node.pipeline.records import Records, peer_id, record, swarm
 from tests.node.pipeline.stages import staged_manifest
 
@@ -33,10 +34,10 @@ def test_the_peers_of_a_crowded_stage_move_one_after_another() -> None:
 
 def test_the_speed_of_the_peers_and_the_share_of_skipped_visits_decide_who_moves() -> None:
     slow = swarm(0, 0, 1, 1, 2, 2, 2, p4=0.5, p5=0.5, p6=0.5)
-    target, movers, is_lost = possible_moves(slow, num_stages=3, path_length=3)
+    target, movers, is_lost = possible_moves(slow, spec=PipelineSpec(stages=3, skip_ratio=0.0))
     assert (target, is_lost) == (2, False)
     assert set(movers) == {peer_id(2), peer_id(3)}, "stage 0 must keep two peers"
-    assert possible_moves(swarm(0, 0, 0, 0, 1, 1, 1, 2, 2), num_stages=3, path_length=2)[1] == []
+    assert possible_moves(swarm(0, 0, 0, 0, 1, 1, 1, 2, 2), spec=PipelineSpec(stages=3, skip_ratio=0.3))[1] == []
 
 
 def test_one_peer_moves_soon_to_a_stage_that_has_lost_all_its_peers() -> None:
@@ -56,24 +57,30 @@ def test_no_peer_moves_to_a_lost_stage_if_another_one_is_already_on_its_way(is_n
         records = swarm(0, 0, 1, 1) | {peer_id(9): record(9, 2, state="joining")}
     else:
         records = swarm(0, 0, 0, 1, 1)
-        first = possible_moves(records, num_stages=3, path_length=3)[1][0]
+        first = possible_moves(records, spec=PipelineSpec(stages=3, skip_ratio=0.0))[1][0]
         records[first] = records[first].model_copy(update={"next_stage": 2})
     assert {polls_until_moving(number, records) for number in range(4)} == {None}
 
 
 def test_a_peer_that_claims_to_be_very_fast_cannot_empty_its_stage() -> None:
     records = swarm(*(number // 3 for number in range(12)), p0=1e-300)
-    target, movers, _ = possible_moves(records, num_stages=4, path_length=4)
+    target, movers, _ = possible_moves(records, spec=PipelineSpec(stages=4, skip_ratio=0.0))
     assert target != 0
     records[movers[0]] = records[movers[0]].model_copy(update={"next_stage": target})
-    assert not {peer_id(1), peer_id(2)} & set(possible_moves(records, num_stages=4, path_length=4)[1])
+    assert not {peer_id(1), peer_id(2)} & set(possible_moves(records, spec=PipelineSpec(stages=4, skip_ratio=0.0))[1])
 
 
 @pytest.mark.parametrize("forward_s", [5e-324, 1e-300, 1e6])
 def test_impossible_speeds_in_a_record_cause_no_errors(forward_s: float) -> None:
     records = swarm(0, 1, 2, 0, 1, 2, p1=forward_s)
-    target, movers, is_lost = possible_moves(records, num_stages=3, path_length=2)
+    target, movers, is_lost = possible_moves(records, spec=PipelineSpec(stages=3, skip_ratio=0.3))
     assert target in range(3)
     assert set(movers) <= set(records)
     assert not is_lost
     assert lacking_stage(records, stages=[0, 1, 2], peer=peer_id(9)) in range(3)
+
+
+def test_a_stage_that_is_never_skipped_needs_more_peers() -> None:
+    records = swarm(0, 0, 1, 2, 2, 3, 3)
+    target, movers, _ = possible_moves(records, spec=PipelineSpec(stages=4))
+    assert (target, len(movers)) == (1, 4)

@@ -10,7 +10,7 @@ from protocol.simulated.links import LinkSpec
 from protocol.transport import Stream
 from protocol.wire import read_message
 from tests.model.shapes import run_path
-from tests.node.pipeline.stages import BACKWARD, FORWARD, SEQUENCES, TOKENS, Pipeline, microbatches
+from tests.node.pipeline.stages import BACKWARD, CONFIG, FORWARD, SEQUENCES, TOKENS, Pipeline, microbatches
 from tests.protocol.samples import set_link, virtual
 
 
@@ -117,6 +117,27 @@ async def test_a_peer_that_timed_out_is_tried_last_for_a_while() -> None:
         assert seconds[0] > 5.0
         assert max(seconds[1:]) < 1.5
         assert silent.worker.num_tokens == SEQUENCES * TOKENS, "only the last micro-batch may count at this peer"
+
+
+@virtual
+async def test_payloads_take_turns_and_a_silent_peer_delays_the_others_by_one_turn() -> None:
+    """The simulated links to different peers share no line, so without turns all payloads would arrive together."""
+    async with Pipeline(2, replicas=3, hop_timeout_s=60.0) as pipeline:
+        loop, origin = asyncio.get_running_loop(), pipeline.at(0).peer
+        silent, *others = (pipeline.at(1, number) for number in range(3))
+        payload_s = 4.0
+        link = LinkSpec(latency_s=0.01, bytes_per_s=4 * SEQUENCES * TOKENS * CONFIG.hidden_size / payload_s)
+        for each in (silent, *others):
+            set_link(pipeline.network, origin, each.peer, link)
+        for _ in range(2):  # measures the line
+            await pipeline.train([origin, silent.peer])
+        set_link(pipeline.network, origin, silent.peer, LinkSpec(latency_s=1e6))
+        started_s = loop.time()
+        training = asyncio.create_task(pipeline.train(*([origin, each.peer] for each in (silent, *others))))
+        for turns, each in enumerate(others, start=2):
+            await each.compute.begins(FORWARD)
+            assert loop.time() - started_s == pytest.approx(turns * payload_s, abs=1.0)
+        assert all(isinstance(loss, float) for loss in await training)
 
 
 @virtual

@@ -2,8 +2,9 @@
 
 import pytest
 
-from node.pipeline.planning.problem import is_order
+from node.pipeline.planning.problem import is_order, orders
 from node.pipeline.routing import Holder, StageMap
+from protocol.manifest import PipelineSpec
 from tests.node.pipeline.records import peer_id
 
 
@@ -18,13 +19,25 @@ def test_greedy_paths_are_valid_and_over_time_visit_all_peers() -> None:
     known = stages(*((number % 4, 0.1) for number in range(8)))
     paths = [known.path(peer_id(0), seed=f"{iteration}") for iteration in range(60)]
     assert all(path[0] == peer_id(0) and len(path) == 3 and known.is_path(path) for path in paths)
-    assert len({tuple(map(known.stage_of, path)) for path in paths}) > 3
+    assert {tuple(map(known.stage_of, path)) for path in paths} == {(0, 1, 2), (0, 1, 3), (0, 2, 3)}
     assert {peer for path in paths for peer in path[1:]} == {peer_id(number) for number in (1, 2, 3, 5, 6, 7)}
     again = []
     for _ in range(2):
         known.begin_iteration()
         again.append(known.path(peer_id(0), seed="x"))
     assert again[0] == again[1]
+
+
+@pytest.mark.parametrize(("num_stages", "fixed"), [(3, 1), (4, 2), (8, 5), (12, 8), (24, 16)])
+def test_greedy_and_planned_paths_skip_only_late_stages_and_never_step_back(num_stages: int, fixed: int) -> None:
+    spec = PipelineSpec(stages=num_stages)
+    known = StageMap(num_stages=num_stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
+    known.update({peer_id(stage): Holder(stage=stage) for stage in range(num_stages)})
+    drawn = {tuple(map(known.stage_of, known.path(peer_id(0), seed=str(number)))) for number in range(300)}
+    allowed = orders(num_stages, spec.path_length, spec.fixed_stages)
+    assert drawn == set(allowed)
+    assert all(order[:fixed] == tuple(range(fixed)) and list(order) == sorted(order) for order in allowed)
+    assert {stage for order in allowed for stage in order} == set(range(num_stages))
 
 
 def test_a_peer_that_leaves_can_be_replaced_until_the_iteration_ends() -> None:

@@ -88,6 +88,7 @@ def test_peers_train_in_stages_follow_plans_and_end_with_the_same_model(staged: 
     assert len(planners) == len({number for number, _ in planners}), "all peers must follow the same plan"
 
 
+@pytest.mark.slow
 def test_the_held_out_loss_is_that_of_the_unsplit_model(staged: Run, tmp_path: Path, heldout: Tokens) -> None:
     swarm = VirtualSwarm(changed(staged, inner__lr=1e-9, sync__total_rounds=2), tmp_path)
     swarm.train(*NAMES[:3], step_s=PASS_S)
@@ -102,6 +103,7 @@ def test_the_held_out_loss_is_that_of_the_unsplit_model(staged: Run, tmp_path: P
     assert measured == pytest.approx([expected] * len(measured), abs=0.01)
 
 
+@pytest.mark.slow
 def test_the_held_out_loss_keeps_conversations_apart(tmp_path: Path) -> None:
     settings = {"model__num_layers": 3, "pipeline__stages": 3, "inner__sequence_tokens": 64, "inner__lr": 1e-9}
     chats = write_conversations(tmp_path / "chats.jsonl")
@@ -119,6 +121,7 @@ def test_the_held_out_loss_keeps_conversations_apart(tmp_path: Path) -> None:
     assert measured == pytest.approx([expected] * len(measured), abs=2e-4)
 
 
+@pytest.mark.slow
 def test_the_held_out_activations_are_encoded_once_per_stage(staged: Run, tmp_path: Path, heldout: Tokens) -> None:
     """Encoding shifts the values here, so that each use of the codec shows in the loss."""
     run = changed(staged, inner__lr=1e-9, sync__total_rounds=2, pipeline__codec="bf16")
@@ -148,6 +151,7 @@ def test_held_out_microbatches_are_spread_over_the_whole_held_out_set() -> None:
     assert heldout_microbatches(np.arange(10, dtype=np.uint16), 2, 16) == []
 
 
+@pytest.mark.slow
 @virtual
 async def test_training_goes_on_when_peers_join_leave_crash_or_become_very_slow(staged: Run, tmp_path: Path) -> None:
     swarm = VirtualSwarm(changed(staged, sync__total_rounds=10), tmp_path)
@@ -169,6 +173,7 @@ async def test_training_goes_on_when_peers_join_leave_crash_or_become_very_slow(
     assert losses(swarm)[-1] < math.log(300) - 0.5
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_that_was_measured_in_a_slow_moment_gets_microbatches_later(
     two_stages: Run, tmp_path: Path
@@ -183,6 +188,7 @@ async def test_a_peer_that_was_measured_in_a_slow_moment_gets_microbatches_later
     assert all(any(iteration["tokens"] for iteration in swarm.events(name, "iteration")) for name in "cd")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_s", [{"a": 4.0, "b": 0.2}, {"a": 0.2, "b": 1.0, "c": 0.2}], ids=["stage", "origin"])
 def test_microbatches_return_although_a_whole_stage_or_one_of_two_origins_is_slow(
     two_stages: Run, tmp_path: Path, step_s: dict[str, float]
@@ -204,6 +210,7 @@ def test_microbatches_return_although_a_whole_stage_or_one_of_two_origins_is_slo
     assert sum(each["returned"] for each in iterations) >= 6
 
 
+@pytest.mark.slow
 def test_a_broken_link_delays_only_a_few_iterations(two_stages: Run, tmp_path: Path) -> None:
     """The link is between a peer of stage 0 and a peer of stage 1. Both can still reach the other replicas."""
     swarm, cut_at = VirtualSwarm(changed(two_stages, sync__total_rounds=10), tmp_path), 8
@@ -227,6 +234,7 @@ def test_a_broken_link_delays_only_a_few_iterations(two_stages: Run, tmp_path: P
         assert sum(fields["tokens"] > 0 for fields in iterations) > 0.7 * len(iterations)
 
 
+@pytest.mark.slow
 @virtual
 async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged: Run, tmp_path: Path) -> None:
     """It uses a copy of the stage. The case without a copy has its own tests."""
@@ -246,6 +254,7 @@ async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged:
     assert losses(swarm)[-1] < math.log(300) - 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gets_state", [True, False])
 def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
     two_stages: Run, tmp_path: Path, gets_state: bool, monkeypatch: pytest.MonkeyPatch

@@ -80,6 +80,7 @@ def test_a_model_of_plain_text_cannot_chat(tmp_path: Path, run: Run, learner: De
     assert "use `llm-node generate`" in refused("chat", "Hi", f"--home={home.root}")
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_characters_that_the_terminal_lacks_are_replaced(chat_home: Home) -> None:
     command = sys.executable, "-m", "llm_node", "generate", "é", "--max-tokens=1", f"--home={chat_home.root}"
@@ -87,6 +88,7 @@ def test_characters_that_the_terminal_lacks_are_replaced(chat_home: Home) -> Non
     assert (ended.returncode, ended.stdout[:1], ended.stderr) == (0, b"?", b"")
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_closed_input_and_output_cause_no_traceback(chat_home: Home) -> None:
     command = "sh", "-c", '"$@" <&- >&-', "sh", sys.executable, "-m", "llm_node", "chat", f"--home={chat_home.root}"

@@ -47,6 +47,7 @@ def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, le
     assert loss["trained"] != pytest.approx(loss["start"], abs=1e-4)
 
 
+@pytest.mark.slow
 def test_conversations_have_the_loss_of_each_alone(chat_home: Home) -> None:
     trained = load_trained(chat_home, None)
     chats = conversations(20, 14, 12, 9, 8, 7, 5)
@@ -100,6 +101,7 @@ def test_the_table_shows_that_the_model_has_learnt(chat_home: Home) -> None:
     assert float(now) < 0.5 < 5 < float(start)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of lm-eval and its many dependencies
 def test_tasks_run_on_both_models(chat_home: Home, tmp_path: Path) -> None:
     (tmp_path / "questions.jsonl").write_text('{"question": "Again"}\n' * 3)

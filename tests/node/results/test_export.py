@@ -196,6 +196,9 @@ def test_an_export_has_no_other_template_than_that_of_the_run(
 def test_a_template_or_a_tokenizer_that_exceeds_a_limit_is_not_exported(tuned: TrainedModel, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="chat template makes more than"):
         export_model(with_template(tuned, "{{ 'A' * 100000 }}"), tmp_path / "out", ExportOptions())
+    only_in_prompts = with_template(tuned, "{% if add_generation_prompt %}{{ 'A' * 100000 }}{% endif %}")
+    with pytest.raises(UserError, match="chat template makes more than"):
+        export_model(only_in_prompts, tmp_path / "out", ExportOptions(format="gguf"))
     padded = with_files(tuned, {"tokenizer.json": {"padding": {"strategy": {"Fixed": 10**7}}}})
     with pytest.raises(UserError, match="pads texts"):
         export_model(padded, tmp_path / "out", ExportOptions())

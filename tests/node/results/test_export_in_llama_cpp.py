@@ -51,6 +51,7 @@ def perplexity_ratio(trained: TrainedModel, file: Path, *, context: int) -> floa
     return theirs / ours
 
 
+@pytest.mark.slow
 def test_a_trained_preset_gives_the_same_results(tmp_path: Path) -> None:
     trained = started(tmp_path, model="1m", settings={"model.vocab_size": 1024})
     tokens = torch.tensor(trained.tokenizer.encode(TEXT))
@@ -65,7 +66,7 @@ def test_a_trained_preset_gives_the_same_results(tmp_path: Path) -> None:
         assert perplexity_ratio(trained, file, context=32) == pytest.approx(1.0, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.very_slow
 def test_smollm2_gives_the_same_results_and_ends_its_answer(tmp_path: Path) -> None:
     trained = started(tmp_path, model="HuggingFaceTB/SmolLM2-135M-Instruct", rank=2)
     export_model(trained, tmp_path / "folder", ExportOptions())

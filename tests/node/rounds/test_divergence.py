@@ -69,6 +69,14 @@ def test_a_custom_loss_may_have_any_size_and_sign(first: float, last: float, noi
     assert verdicts([*losses, *[1e6] * 3], custom_manifest())[-1]
 
 
+def test_overfitting_is_no_divergence_for_a_peer_that_restarts_after_the_last_round() -> None:
+    history = LossHistory()
+    for loss in (*FALLING, 3.0, 4.0):
+        history.count_loss(loss, train_loss=0.1, manifest=manifest())
+    history.count_final_loss(4.0, train_loss=None, manifest=manifest())
+    assert not history.has_diverged
+
+
 def test_rounds_that_are_all_discarded_have_diverged() -> None:
     history = LossHistory()
     for is_discarded in (True, True, False, True, True):
@@ -115,6 +123,7 @@ def export_of_peer(swarm: VirtualSwarm, folder: Path) -> str:
     return done("export", folder / "model", f"--home={home.root}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("diverges", "has_organiser"), [(False, True), (True, True), (True, False)])
 def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, diverges: bool, has_organiser: bool

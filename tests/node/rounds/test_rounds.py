@@ -30,6 +30,7 @@ def test_training_goes_on_during_slow_exchanges(run: Run, tmp_path: Path) -> Non
         assert len(swarm.events(name, "step")) >= 45, "45 of 50 s"
 
 
+@pytest.mark.slow
 def test_a_peer_with_a_slow_connection_says_so_and_exchanges_less_often(run: Run, tmp_path: Path) -> None:
     swarm = VirtualSwarm(changed(run, sync__total_rounds=30), tmp_path)
     payload_bytes = swarm.signed.manifest.model.num_parameters / 2
@@ -41,6 +42,7 @@ def test_a_peer_with_a_slow_connection_says_so_and_exchanges_less_often(run: Run
     assert len([round for round in tried if 8 <= round < 30]) <= 3
 
 
+@pytest.mark.slow
 def test_one_round_with_many_timeouts_does_not_pause_the_exchanges(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ STAGES: Json = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [{}, STAGES], ids=["whole", "staged"])
 def test_the_same_seed_gives_the_same_result_to_the_last_bit(stages: Json) -> None:
     first = run(5, 2, **stages, **BUSY)
@@ -88,6 +89,7 @@ def test_a_peer_without_a_free_partner_does_not_count_as_a_failed_exchange() -> 
     assert result["success_share"] == 1.0
 
 
+@pytest.mark.slow
 def test_averaging_keeps_replicas_together_and_their_mean_learns() -> None:
     together = run(8, 10)["by_round"]
     alone = run(8, 10, sync={"partners": 0})
@@ -109,6 +111,7 @@ def test_the_share_of_lost_exchanges_is_that_of_the_scenario(share: float) -> No
     assert exchanges.get("lost", 0) == share * sum(exchanges.values())
 
 
+@pytest.mark.slow
 def test_a_swarm_survives_crashes_and_newcomers_begin_with_its_weights() -> None:
     result = run(8, 8, churn={"crashes_per_hour": 20.0, "joins_per_hour": 150.0, "join_s": 1.0})
     assert result["population"]["crashed"] > 0
@@ -167,6 +170,7 @@ def test_the_simulation_ends_if_a_pipeline_has_lost_a_stage() -> None:
     json.dumps(result, allow_nan=False)
 
 
+@pytest.mark.slow
 def test_rare_fast_peers_average_with_each_other_in_a_swarm_with_several_buckets(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

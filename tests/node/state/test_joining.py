@@ -43,6 +43,7 @@ async def test_a_new_peer_takes_the_newest_snapshot_of_a_trusted_peer_that_has_a
         assert scene.nodes[0].store.blobs() == [good.root], "the refused snapshot must be deleted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [b"no weights at all", b""])
 @virtual
 async def test_a_new_peer_does_not_start_if_all_snapshots_are_invalid(
@@ -155,6 +156,7 @@ async def test_if_nobody_trains_a_new_peer_waits_until_it_can_copy_the_weights_f
         assert scene.snapshots.held == [copy]
 
 
+@pytest.mark.slow
 @virtual
 async def test_an_old_checkpoint_is_used_if_there_is_no_snapshot(
     run: Run, learner: DeviceLearner, tmp_path: Path

@@ -43,7 +43,7 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars:
     for _ in range(9):
         own.progress.count_exchange(note("averaged", 10**9))
     own.snapshots = [SnapshotRef(round=10**9, root="f" * 64)] * 5
-    counts = dict.fromkeys(("used", "refused", "broken", "silent", "probation"), 65_535)
+    counts = dict.fromkeys(("used", "refused", "broken", "silent"), 65_535)
     own.progress.partners.notes = [InvitationNote(key="x" * 8, **counts)] * MAX_INVITATION_NOTES
     record = own.record(["/ip4/".ljust(address_chars, "x")] * 20)
     assert record.invitations

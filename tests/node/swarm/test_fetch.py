@@ -61,6 +61,7 @@ def ask(missing: list[str]) -> Iterator[Ask]:
     assert json.loads(loaded) == (["hivemind"] if missing else []), "the client must not import slow packages"
 
 
+@pytest.mark.slow
 @net
 async def test_the_client_reads_the_status_of_a_running_node(ask: Ask, missing: list[str], tmp_path: Path) -> None:
     transport = transport_in(tmp_path, validator=None)
@@ -96,6 +97,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.slow
 @net
 def test_invalid_answers_and_missing_ones_are_reported_in_one_line(ask: Ask) -> None:
     peers = Program("tests.node.swarm.status_peers")
@@ -129,6 +131,7 @@ def test_servers_that_are_not_libp2p_peers_are_reported_in_one_line(ask: Ask) ->
         assert "\n" not in outcome["text"], kind
 
 
+@pytest.mark.slow
 @net
 def test_ctrl_c_ends_the_client_without_a_traceback(missing: list[str]) -> None:
     before = signal.signal(

@@ -69,6 +69,7 @@ def test_the_expected_memory_is_close_to_measurements(
     assert estimate.needed_bytes(micro_batch_size=threads, savings=savings) / 2**20 == pytest.approx(measured, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["10m", "1b"])
 def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
     manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)

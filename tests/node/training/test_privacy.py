@@ -80,6 +80,7 @@ def test_noise_is_refused_where_it_protects_nothing(tmp_path: Path) -> None:
         check_noise(signed.manifest, 1.0)
 
 
+@pytest.mark.slow
 def test_a_peer_with_noise_learns_and_does_not_publish_its_training_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

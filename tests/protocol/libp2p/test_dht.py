@@ -22,6 +22,7 @@ from protocol.libp2p.hivemind import (
     dht_pb2,
 )
 from protocol.slots import Member
+from protocol.transport import MAX_VALUE_BYTES
 from tests.protocol.nodes import Attacker, answers, node_process, transport_in
 from tests.protocol.samples import bomb, identity, virtual
 
@@ -131,6 +132,7 @@ async def attack(folder: Path, victim: tuple[subprocess.Popen[str], str]) -> Asy
         assert await answers(transport, peer)
 
 
+@pytest.mark.slow
 @pytest.mark.net
 async def test_a_live_node_refuses_malformed_and_forged_records_and_stores_valid_ones(
     tmp_path: Path, victim: tuple[subprocess.Popen[str], str]
@@ -148,7 +150,7 @@ async def test_a_live_node_refuses_malformed_and_forged_records_and_stores_valid
         for subkey in ("you", None, 7):
             assert await attacker.is_refused("run/x", msgpack.packb(subkey), good, soon_s)
         assert await attacker.is_refused("run/x", me, good, soon_s, in_cache=True)
-        assert await attacker.is_refused("run/x", me, msgpack.packb(["run/x", b"me" + bytes(5000)]), soon_s)
+        assert await attacker.is_refused("run/x", me, msgpack.packb(["run/x", b"me" + bytes(MAX_VALUE_BYTES)]), soon_s)
         assert await attacker.is_refused("run/x", me, good, soon_s, peer=dht_pb2.NodeInfo(node_id=bytes(20)))
         assert await attacker.store("run/x", me, good, soon_s) == [True]
         assert [entry.value for entry in await attacker.transport.dht.get("run/x")] == [b"me: hello"]

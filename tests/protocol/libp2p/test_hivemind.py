@@ -15,6 +15,7 @@ from protocol.libp2p.hivemind import (
 from tests.protocol.samples import bomb
 
 
+@pytest.mark.slow
 def test_importing_the_transport_prints_no_warning_and_changes_no_log_level() -> None:
     code = "import logging, protocol.libp2p.transport; assert logging.getLevelName(30) == 'WARNING', logging.getLevelName(30)"
     command = [sys.executable, "-W", "error", "-c", code]

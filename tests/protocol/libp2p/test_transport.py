@@ -15,6 +15,7 @@ from tests.protocol.samples import eventually, identity, virtual
 PEER = identity(1).peer_id
 
 
+@pytest.mark.slow
 @pytest.mark.net
 async def test_a_peer_joins_through_another_peer_that_starts_later(tmp_path: Path) -> None:
     port = free_port()

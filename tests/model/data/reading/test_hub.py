@@ -84,6 +84,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return json.loads(output)
 
 
+@pytest.mark.slow
 def test_the_split_train_is_read_unless_another_split_or_a_config_is_named(results: Any) -> None:
     assert results["o/texts"] == ["train"]
     assert results["o/texts,split=test"] == ["test"]

@@ -75,6 +75,7 @@ def test_a_nodes_home_in_the_folder_is_not_read(tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     for name in ("a.txt", "home/identity.key", "home/events.txt"):
         (tmp_path / name).write_text(name)
+    (tmp_path / "link.txt").symlink_to("home/events.txt")
     assert read(tmp_path)[0] == ["a.txt"]
 
 

@@ -56,6 +56,7 @@ def link_in(shown: str) -> str:
     return shown.partition("--peer ")[2].split()[0]
 
 
+@pytest.mark.slow
 def test_a_public_invitation_says_that_only_trusted_peers_end_a_run_with_a_length_in_tokens(
     run: Run, at: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,10 +75,13 @@ def test_invite_prints_a_link_and_the_list_shows_invitations_with_their_peers(at
     assert (invitation.kind, invitation.name) == ("public", "[bold]forum")
     assert invitation.is_signed_by(ORGANISER.peer_id)
     listed = done("invite", "--list", at)
-    _, default, club, forum = listed.splitlines()
+    invitations, peers = listed.split("\n\n")
+    _, default, _, forum = invitations.splitlines()
+    _, club, *_ = peers.splitlines()
     assert all(word in default for word in ("default", "trusted", "valid"))
     assert f"{key_of('anna').peer_id[-8:]} anna" in club
-    assert all(word in forum for word in (invitation.key[-8:], "[bold]forum", "public", "left", "none"))
+    assert all(word in forum for word in (invitation.key[-8:], "[bold]forum", "public", "left"))
+    assert "forum" not in peers
     assert text not in listed
 
 

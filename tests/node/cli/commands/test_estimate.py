@@ -5,9 +5,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+from model.layers.precision import FP32
+from model.presets import PRESETS
 from node.cli.estimate_report import short_estimate_lines
+from node.estimate import peer_kinds
+from node.machine.devices import num_cores
 from node.organiser.new_run import planned_run
+from node.training import speed_trial
+from node.training.layer_trial import ComputeMode, LayerTrial
 from node.training.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.units import gibibytes, size
 from tests.node.cli.runner import done, refused
@@ -55,10 +62,25 @@ def test_assumptions_are_marked_and_fit_a_terminal() -> None:
     assert len(shown.splitlines()) < 24
 
 
+@pytest.mark.slow
 def test_this_machine_can_be_measured() -> None:
     kind = estimated("--kind=this")["budget"]["kind"]
     assert kind["source"].startswith("measured")
     assert kind["flops"] > 0
+
+
+@pytest.mark.parametrize("preset", ["1m", "3m"])
+def test_a_cpu_is_measured_with_a_layer_of_the_chosen_model(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On this invented CPU, the operations per second are in proportion to the width."""
+
+    def by_width(trial: LayerTrial, *_: object, **__: object) -> tuple[ComputeMode, float]:
+        return ComputeMode(FP32), 1e8 * trial.shape.hidden_size / (6 * trial.shape.num_parameters * num_cores())
+
+    monkeypatch.setattr(speed_trial, "candidates", lambda trial: [FP32])
+    monkeypatch.setattr(speed_trial, "fastest_correct", by_width)
+    monkeypatch.setattr(peer_kinds, "best_device", lambda: torch.device("cpu"))
+    flops = estimated("--kind=this", f"--model={preset}")["budget"]["kind"]["flops"]
+    assert flops == pytest.approx(1e8 * PRESETS[preset].hidden_size)
 
 
 def test_the_suggested_setting_mends_a_slow_uplink() -> None:
@@ -68,6 +90,7 @@ def test_the_suggested_setting_mends_a_slow_uplink() -> None:
     assert estimated(*slow, f"--set={setting}")["warnings"] == []
 
 
+@pytest.mark.slow
 def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
     whole = estimated("--model=1b", "--kind=rtx3060")
     split = estimated("--model=1b", "--kind=rtx3060", "--stages=4")
@@ -75,6 +98,18 @@ def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
     assert split["swarm"]["is_uplink_bound"]
     assert split["swarm"]["speedup"] is None
     assert split["peer"]["daily_traffic_bytes"] == pytest.approx(2.5e6 * 86_400, rel=0.1)
+
+
+def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
+    options = ("--model=1b", "--kind=rtx4090", "--stages=4")
+    time = estimated(*options)["swarm"]["stage_time"]
+    assert time["sent_bytes"] == pytest.approx(8.7e6, rel=0.02)
+    most = time["computing_s"] / time["sending_s"]
+    assert 0.5 * most < time["computing_share"] < most < 0.1
+    words = f"computes about {100 * time['computing_share']:.2g} % of the time"
+    assert words in done("estimate", *options)
+    assert f"an RTX 4090 {words}" in " ".join(short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4})))
+    assert "of the time" not in " ".join(short_estimate_lines(planned_run("1b")))
 
 
 def test_a_faster_peer_downloads_more_text() -> None:

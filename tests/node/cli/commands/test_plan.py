@@ -21,6 +21,7 @@ def run_plan(folder: Path, fields: Any, *options: str) -> Result:
         return CliRunner().invoke(app, ["plan", str(folder / "case.json"), "--seconds", "0.3", *options])
 
 
+@pytest.mark.slow
 def test_the_command_prints_a_table_and_writes_the_plan_and_a_chart(tmp_path: Path) -> None:
     out, picture = tmp_path / "plan.json", tmp_path / "plan.svg"
     result = run_plan(tmp_path, case_fields(1), "--out", str(out), "--gantt", str(picture))

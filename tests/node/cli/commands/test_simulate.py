@@ -32,6 +32,7 @@ def test_the_result_is_printed_as_tables(path: Path) -> None:
     assert "│ 14 " in printed, "the last round must be shown even if others are left out"
 
 
+@pytest.mark.slow
 def test_the_result_can_be_printed_as_json_and_written_to_a_folder(path: Path, tmp_path: Path) -> None:
     printed = json.loads(done("simulate", path, "--json", "--out", tmp_path / "out", "--set", "swarm.peers=2"))
     assert printed["peers"] == 2

@@ -55,6 +55,6 @@ def document(*paths: tuple[int, ...], planner: int = 0, **changes: Any) -> PlanD
     return PlanDocument.model_validate(fields | changes)
 
 
-GOOD = ((0, 2, 4), (1, 3, 5), (0, 2, 6), (1, 3, 7), (0, 4, 6), (1, 5, 7))
+GOOD = ((0, 2, 4), (1, 3, 5), (0, 2, 6), (1, 3, 7), (0, 2, 4), (1, 3, 7))
 BAD = ((0, 3, 4), (0, 3, 4), (0, 3, 4), (1, 2, 5), (1, 2, 5), (1, 2, 5))
 """The paths of two plans. GOOD uses only fast links, BAD only slow ones."""

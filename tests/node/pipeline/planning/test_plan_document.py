@@ -7,7 +7,7 @@ import pytest
 from node.pipeline.planning.plan_document import PlanDocument
 from protocol.errors import ProtocolError
 from tests.node.pipeline.planning.cases import violations
-from tests.node.pipeline.planning.live_swarm import GOOD, SPEC, document, problem
+from tests.node.pipeline.planning.live_swarm import BAD, GOOD, SPEC, document, problem
 from tests.node.pipeline.records import RUN, identity, peer_id
 
 
@@ -28,6 +28,8 @@ def test_a_signed_plan_can_be_read_again() -> None:
         ({"paths": [[0] * 3] * 6}, "against the rules"),
         ({"paths": [*document(*GOOD).paths[:-1], [0, 99, 1]]}, "against the rules"),
         ({"paths": [path[:2] for path in document(*GOOD).paths]}, "against the rules"),
+        ({"paths": document(*GOOD[:-1], (1, 5, 7)).paths}, "skips a fixed stage"),
+        ({"paths": document(*GOOD[:-1], (1, 5, 3)).paths}, "steps back"),
         ({"paths": document(*GOOD[1:]).paths}, "too many or too few"),
         ({"paths": document(*GOOD, GOOD[0]).paths}, "too many or too few"),
         ({"stages": [0] * 8}, "against the rules"),
@@ -48,3 +50,8 @@ def test_a_damaged_plan_is_refused() -> None:
     for changed in (data[:-1] + bytes([data[-1] ^ 1]), data[:40], b""):
         with pytest.raises(ProtocolError):
             PlanDocument.read(changed, run=RUN, spec=SPEC)
+
+
+def test_a_plan_that_always_skips_one_stage_is_followed_only_half_of_the_time() -> None:
+    assert [document(*GOOD).is_followed_in(iteration, SPEC) for iteration in range(4)] == [True] * 4
+    assert [document(*BAD).is_followed_in(iteration, SPEC) for iteration in range(4)] == [True, False] * 2

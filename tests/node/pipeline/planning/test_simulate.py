@@ -42,20 +42,20 @@ def test_an_iteration_takes_as_long_as_its_passes_and_transfers() -> None:
     assert simulate(two, replace(plan, paths=((0, 1),) * 2))[0] == pytest.approx(2 * seconds)
 
 
-def test_simultaneous_transfers_share_the_bandwidth_of_a_line() -> None:
+def test_the_payloads_of_a_node_take_turns_on_its_line() -> None:
     case, plan = Case.model_validate(LINE | {"slots_per_node": 2}), Plan(((0,), (1,)), ((0, 1),) * 2)
     shared = case.model_copy(update={"uplink_s": (2.5, 0.1), "downlink_s": (0.1, 0.1)})
-    # The first transfer begins at 1 s. At 2 s, when it needs another 1.5 s, the second one begins. They share the line,
-    # so the first ends at 5 s and arrives 0.5 s later. The second arrives at 6.5 s, but node 1 is busy until 7.5 s.
+    # The first transfer begins at 1 s. The second waits until 3.25 s, when the first needs another 0.25 s. They share
+    # the line, so the first ends at 3.75 s and arrives 0.5 s later. The second ends at 6 s.
     found = starts(shared, plan)
-    assert (found[0, 1], found[1, 1]) == pytest.approx((5.5, 7.5))
+    assert (found[0, 1], found[1, 1]) == pytest.approx((4.25, 6.5))
     wide = case.model_copy(update={"uplink_s": (0.0, 0.0), "downlink_s": (0.0, 0.0)})
     assert simulate(wide, plan)[0] == simulate(case, plan)[0]
 
 
 def test_a_transfer_gets_the_bandwidth_that_another_one_cannot_use() -> None:
-    """Node 0 sends to the nodes 2 and 3 at the same time. Node 2 can only receive at a quarter of the speed of node 0,
-    so three quarters are left for node 3."""
+    """Node 0 sends to the nodes 2 and 3 at the same time. Node 2 can only receive at a quarter of the speed of node 0.
+    Its turn ends after 0.9 s, and then three quarters are left for node 3."""
     case = Case.model_validate(
         LINE
         | {
@@ -69,7 +69,7 @@ def test_a_transfer_gets_the_bandwidth_that_another_one_cannot_use() -> None:
         }
     )
     found = starts(case, Plan(((0, 1), (2, 3)), ((0, 2), (0, 3), (1, 2), (1, 3))))
-    assert (found[0, 2], found[1, 3]) == pytest.approx((4.0, 4 / 3 + 3.0))
+    assert (found[0, 2], found[1, 3]) == pytest.approx((4.0, 0.9 + 4 / 3 + 3.0))
 
 
 CROSSED = LINE | {

@@ -1,0 +1,31 @@
+"""The version of llm-node, and what to say if two versions cannot work together. docs/upgrading.md has the rules.
+
+The number is in the code, because the metadata of an editable installation stays the same after `git pull`.
+"""
+
+import re
+
+from protocol.helpers.install_hints import upgrade_remedy
+
+VERSION = "1.0.0"
+"""The same as in pyproject.toml."""
+VERSION_PATTERN = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"
+
+
+def checked_version(text: object) -> str:
+    """A version that another node has sent; empty unless it is three numbers. So it is safe to show anywhere."""
+    return text if isinstance(text, str) and re.fullmatch(VERSION_PATTERN, text) else ""
+
+
+def is_older(version: str, than: str) -> bool:
+    """Compare two versions. An empty or malformed one is older than all others."""
+    return _numbers(version) < _numbers(than)
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in checked_version(version).split(".") if part]
+
+
+def upgrade_here(cause: str) -> str:
+    """The error message if this installation is too old."""
+    return f"{cause}, but this machine has llm-node {VERSION} and must upgrade; {upgrade_remedy()}"

@@ -1,0 +1,1 @@
+"""Tests that this version still works with the data of earlier ones. Start with record.py."""
