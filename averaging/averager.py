@@ -166,10 +166,11 @@ class Averager:
         return [*first.result(), *results]
 
     async def _both_at_once(self, main: LaneRound, mixed: LaneRound) -> list[ExchangeResult]:
-        """Trusted peers answer late on purpose, so waiting for them is not a failure."""
+        """Trusted peers answer late and pause their payloads on purpose, so waiting for them is not a failure."""
+        max_pause_s = HEAD_START_SHARE * mixed.limits.round_s
         async with asyncio.TaskGroup() as tasks:
             first = tasks.create_task(self._main.exchange(main))
-            results = await self._mixed.exchange(replace(mixed, reports_waiting=False))
+            results = await self._mixed.exchange(replace(mixed, max_pause_s=max_pause_s, reports_waiting=False))
         return [*first.result(), *results]
 
     def _with_few_public(self, peers: list[PeerId], members: Mapping[PeerId, Member], *, round: int) -> list[PeerId]:

@@ -66,6 +66,7 @@ class LaneRound:
         num_partners: the number of partners to look for.
         on_update: called with each partner's update as soon as its exchange is committed.
         may_send: our payloads wait while this is not set; None if they never wait.
+        max_pause_s: how long a partner's payload may wait in that way.
         reports_waiting: whether a candidate that has timed out gets a result.
     """
 
@@ -76,6 +77,7 @@ class LaneRound:
     num_partners: int
     on_update: Callable[[RemoteUpdate], None]
     may_send: asyncio.Event | None = None
+    max_pause_s: float = 0.0
     reports_waiting: bool = True
 
     def is_trusted(self, peer: PeerId) -> bool:
@@ -130,7 +132,11 @@ class Lane:
                         self._transfers.add(transfer)
                         tasks.create_task(
                             transfer.run(
-                                payload, round_s=limits.round_s, may_send=work.may_send, on_update=work.on_update
+                                payload,
+                                round_s=limits.round_s,
+                                may_send=work.may_send,
+                                max_pause_s=work.max_pause_s,
+                                on_update=work.on_update,
                             )
                         )
 

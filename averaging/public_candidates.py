@@ -14,7 +14,8 @@ from protocol.records import ExchangeOutcome
 
 MIN_CHANCE = 1 / 16
 _FIRST, _HIGHEST = 2.0, 4.0
-"""A chance above 1 makes a rare failure free. A peer that waits for a silent candidate also seems silent."""
+"""The chance of a new peer, and the highest one. Values above 1 count as 1, and are a reserve against rare failures. Honest
+peers need that, because a peer that waits for a silent candidate also seems silent."""
 _MAX_REMEMBERED = 4096
 
 

@@ -1,7 +1,7 @@
 """Limits how much of our recent progress a public partner can undo.
 
 The loss check cannot do this. Old weights pass it, because any mean has less noise than one replica. Let m be our weights
-after the slice's last turn, and u the way that they have moved in the two periods before that. A partner with the weights w
+after the slice's last turn, and u their displacement in the two periods before that. A partner with the weights w
 *lags* by −(w − m)·u / |u|². That is 0 if it is level with m, and 1 if it is where we were two periods ago.
 
     bound     an update that lags by more than MAX_LAG gets the weight MAX_LAG / lag, so more lag undoes no more progress
@@ -23,9 +23,9 @@ from kernels import lattice
 
 MAX_LAG = 0.25
 ON_PATH_COSINES = (0.9, 0.75, 0.66)
-"""A partner lies on our path if the cosine between the way to it and the way back is larger than this. The values are for
-a path of one, two and three periods, including the present one. If all steps are independent noise, an honest partner that
-uses our updates has 0.71, 0.67 and 0.62."""
+"""A partner lies on our path if two vectors from our present weights have a larger cosine than this: one to the partner's
+weights, and one to the start of the path. The values are for a path of one, two and three periods, including the present
+one. If all steps are independent noise, an honest partner that uses our updates has 0.71, 0.67 and 0.62."""
 NUM_PERIODS = 2
 SAMPLE_BLOCKS = 128
 
@@ -80,9 +80,16 @@ class RecentProgress:
         return Lag(weight=allowed / behind if behind > allowed else 1.0, is_old=is_old)
 
     def _is_on_path(self, *, back: Tensor, path: Tensor) -> bool:
-        """Whether the partner lies well behind us on our path. `back` and `path` lead to us from it and from the path's start."""
-        cosine = ON_PATH_COSINES[len(self._starts) - 1]
-        return bool(back @ path > path.norm() * torch.maximum(MAX_LAG * path.norm(), cosine * back.norm()))
+        """Whether the partner lies well behind us on our path.
+
+        Args:
+            back: our weights minus the partner's.
+            path: our weights minus those at the start of the path.
+        """
+        product = back @ path
+        is_far_behind = product > MAX_LAG * (path @ path)
+        is_aligned = product > ON_PATH_COSINES[len(self._starts) - 1] * back.norm() * path.norm()
+        return bool(is_far_behind and is_aligned)
 
     def _sample(self, weights: Tensor) -> Tensor:
         if self._blocks is None:

@@ -47,8 +47,8 @@ _LAG_WEIGHT = 0.5
 """Weight of a partner whose round is one before or after ours. That is possible only if there is a single slice."""
 
 _PUBLIC_SIZE = 0.25
-"""Beside a trusted partner, a public one counts as this share of a peer in the swarm's size. It may not have trained at
-all, and larger steps would then only add noise."""
+"""Factor for a public partner's weight in the swarm's size, in rounds that also have a trusted partner. The public one
+may not have trained at all, and larger steps would then only add noise."""
 
 _PIECE = 1 << 20
 """Number of weights that are processed at a time. All at once would need memory for copies of the slice."""

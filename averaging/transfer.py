@@ -69,6 +69,7 @@ class PayloadTransfer:
         *,
         round_s: float,
         may_send: asyncio.Event | None,
+        max_pause_s: float,
         on_update: Callable[[RemoteUpdate], None],
     ) -> None:
         """Send our payload while receiving the partner's, then exchange Acks. Afterwards the stream is closed.
@@ -77,7 +78,7 @@ class PayloadTransfer:
         long as the payloads took, plus the time for one chunk or a round, whichever is shorter.
 
         Args:
-            may_send, on_update: see `LaneRound`.
+            may_send, max_pause_s, on_update: see `LaneRound`.
         """
         loop = asyncio.get_running_loop()
         stream = self.pairing.stream
@@ -86,7 +87,9 @@ class PayloadTransfer:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._send(payload, may_send))
-                tasks.create_task(read_bulk_into(stream, self._buffer, take_chunk=received.update))
+                tasks.create_task(
+                    read_bulk_into(stream, self._buffer, take_chunk=received.update, max_pause_s=max_pause_s)
+                )
             exchange.receive_payload(received.digest())
             self.has_payload = True
             self._payload_s = loop.time() - self.started_s

@@ -191,7 +191,7 @@ class InvitationStatus(_Strict):
     used: Count
     refused: Count
     waited: Count
-    """Updates for which a trusted peer has waited in vain."""
+    """Updates that a trusted peer waited for, but that did not arrive."""
     is_harmful: bool
 
     @property

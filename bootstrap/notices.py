@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import median
 from typing import TYPE_CHECKING
 
-from protocol.version import VERSION, is_older
+from protocol.version import FIRST_VERSION, VERSION, is_older
 
 if TYPE_CHECKING:
     from bootstrap.document import InvitationStatus
@@ -63,14 +63,16 @@ def harm_notice(invitation: InvitationStatus) -> str:
     total = invitation.num_updates
     return (
         f"Invitation {invitation.name or invitation.key} harms the run: trusted peers refused "
-        f"{100 * invitation.refused / total:.0f} % of its updates, and waited in vain for "
-        f"{100 * invitation.waited / total:.0f} %. The organiser can revoke it with `llm-node revoke {invitation.key}`."
+        f"{100 * invitation.refused / total:.0f} % of its updates, and {100 * invitation.waited / total:.0f} % did not "
+        f"arrive. The organiser can revoke it with `llm-node revoke {invitation.key}`."
     )
 
 
 def version_notices(min_version: str, records: Sequence[PeerRecord]) -> list[str]:
-    """A notice if some of these peers are too old for the run. Only the organiser's signed `min_version` decides that."""
-    num_old = sum(bool(record.version) and is_older(record.version, min_version) for record in records)
+    """A notice if some of these peers are too old for the run. Any peer can claim any version, so impossible ones are
+    ignored. Then there is no notice unless the organiser has raised `min_version`."""
+    versions = [record.version for record in records if not is_older(record.version, FIRST_VERSION)]
+    num_old = sum(is_older(version, min_version) for version in versions)
     if not num_old:
         return []
     owners = (

@@ -1,7 +1,7 @@
-"""The history behind the status page: an SQLite file with the newest record of each peer, and the validation losses
+"""The history behind the status page: an SQLite file with the newest record of each peer, and the held-out losses
 and exchanges of all peers.
 
-Each record contains the peer's newest validation loss and its last few exchanges. They are stored in tables of their
+Each record contains the peer's newest held-out loss and its last few exchanges. They are stored in tables of their
 own, whose keys prevent duplicates. The losses of a finished round are replaced by one row with their mean, so that the
 curve of a long run stays complete. The newest records are also kept in memory, so that the page works while the disk is
 full. In that case `problem` contains the error, and later records are written again as soon as there is space.
@@ -85,7 +85,7 @@ class RoundLoss(NamedTuple):
 
 
 class ValRound(NamedTuple):
-    """Validation losses of one round over peers."""
+    """Held-out losses of one round over peers."""
 
     round: Round
     mean: Loss
@@ -170,7 +170,7 @@ class StatusStore:
                 self._db.execute(f"DELETE FROM {table} WHERE round > ?", (round,))
 
     def val_rounds(self, *, max_round: int, max_loss: float) -> list[ValRound]:
-        """Validation losses by round, oldest first, without rounds after `max_round` and losses above `max_loss`.
+        """Held-out losses by round, oldest first, without rounds after `max_round` and losses above `max_loss`.
 
         If there are more than MAX_FINISHED finished rounds, only every n-th of them is listed. The list is empty if the
         file cannot be read; then `problem` is set.

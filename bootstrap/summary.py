@@ -1,7 +1,7 @@
 """Builds the status document (bootstrap/document.py) from the signed records of the peers.
 
 Peers may publish false numbers. To limit the effect, the swarm's round is the one that half of the training peers have
-reached. The validation curve leaves out rounds far ahead of it, and losses far above that of a uniform guess
+reached. The held-out curve leaves out rounds far ahead of it, and losses far above that of a uniform guess
 (ln vocab_size), which also cause a warning; a custom model has no such limit.
 Public peers count for the round and the losses only if no trusted peer does. All
 other numbers are shown as published, beside the name of the peer.
@@ -45,8 +45,8 @@ from protocol.version import VERSION
 _NAMED_STAGES = 10
 """A warning lists at most this many stages."""
 _NAMED_INVITATIONS = 5
-
-
+_MEASURING_ROUNDS = 2
+"""This many rounds later, all peers that measure the held-out loss of a round have usually reported it."""
 FORGET_AFTER_S = 600.0
 """After this time, silent peers and those that have left are removed from the list. The totals still include them."""
 CLOCK_SKEW_S = 30.0
@@ -247,7 +247,7 @@ def _swarm(
     max_loss = _credible_loss(manifest)
     counted = _most_trusted(training)
     losses = [peer.train_loss for peer in counted if peer.train_loss is not None and peer.train_loss <= max_loss]
-    newest = _newest_common(credible, len(counted))
+    newest = _newest_complete(credible, num_training=len(counted), swarm_round=clock.round)
     path_length = manifest.pipeline.path_length
     return SwarmStatus(
         peers=len(live),
@@ -289,11 +289,13 @@ def _swarm_round(training: list[PeerRecord], known: list[PeerRecord]) -> int:
     return sorted(rounds, reverse=True)[(len(rounds) - 1) // 2] if rounds else 0
 
 
-def _newest_common(points: list[ValRound], num_training: int) -> ValRound | None:
-    """The newest round in which at least half of the training peers have measured a loss. The mean over fewer peers
-    would change too much while the others finish."""
+def _newest_complete(points: list[ValRound], *, num_training: int, swarm_round: int) -> ValRound | None:
+    """The newest round in which at least half of the training peers have measured a loss, or have had the time for it.
+
+    The mean over fewer peers would change too much while the others finish. But slower peers leave out some rounds.
+    """
     for point in reversed(points):
-        if 2 * point.num_peers >= num_training:
+        if 2 * point.num_peers >= num_training or point.round + _MEASURING_ROUNDS <= swarm_round:
             return point
     return points[-1] if points else None
 

@@ -16,7 +16,7 @@ from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.invitations import Signature, Ticket
 from protocol.manifest import Manifest
 from protocol.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
-from protocol.version import VERSION, VERSION_PATTERN, is_older, upgrade_here
+from protocol.version import FIRST_VERSION, VERSION, VERSION_PATTERN, is_older, upgrade_here
 from protocol.wire import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, encode_message, pack
 
 MAX_REVOKED = 900
@@ -91,7 +91,7 @@ class Control(Message):
     """When this grows, all peers continue from `approved`."""
     open_ticket: Ticket | None = None
     """In an open run, the public invitation that every node hands out."""
-    min_version: Annotated[str, Field(pattern=VERSION_PATTERN)] = "1.0.0"
+    min_version: Annotated[str, Field(pattern=VERSION_PATTERN)] = FIRST_VERSION
     """Nodes with an older llm-node leave the run. A later version raises this when it uses a field that must not be ignored."""
 
     @classmethod

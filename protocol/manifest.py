@@ -12,8 +12,10 @@ not use it. This also means that a default must never change. If new runs need a
 """
 
 import hashlib
+import itertools
 import json
 import math
+import re
 import tomllib
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, Self, TypeVar, get_args
@@ -26,7 +28,6 @@ from tomlkit.items import Table
 from protocol.errors import UserError, first_problem
 from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId, RunId
-from protocol.version import upgrade_here
 from protocol.wire import Hash, PeerIdText
 
 FORMAT: Final = 13
@@ -192,7 +193,7 @@ class SourceSpec(Section):
     """One `--data` of the run."""
 
     name: str = Field(pattern=r"^[^\x00-\x1f\x7f-\x9f]{1,128}$")
-    """Name of the file, the folder, or the data set on the Hugging Face Hub."""
+    """Name of the file, the folder, or the dataset on the Hugging Face Hub."""
     train_tokens: int = Field(ge=0, lt=2**63)
     """Number of its tokens in all shards."""
     heldout_tokens: int = Field(ge=0, le=4_194_304)
@@ -208,7 +209,7 @@ class DataSpec(Section):
     index: Hash | None = None
     """Merkle root of the list of data shards; only for kind files and stdlib."""
     heldout: Hash
-    """Merkle root of the held-out tokens on which every peer measures the validation loss."""
+    """Merkle root of the held-out tokens on which every peer measures the loss."""
     heldout_tokens: int = Field(ge=17, le=4_194_304)
     """Number of held-out tokens."""
     train_tokens: int = Field(ge=0, lt=2**63)
@@ -542,7 +543,7 @@ class Manifest(Section):
         if isinstance(found, int) and found < FORMAT:
             raise ValueError(OLDER_FORMAT)
         if isinstance(found, int) and found > FORMAT:
-            raise ValueError(upgrade_here("the run has a newer format"))
+            raise ValueError("this machine is too old for this format and must upgrade; `llm-node upgrade` shows how")
         return data
 
     @model_validator(mode="after")
@@ -626,7 +627,7 @@ class Manifest(Section):
         try:
             manifest = cls.model_validate_json(data)
         except ValidationError as error:
-            raise UserError(first_problem(error, "manifest", remedy="")) from None
+            raise UserError(f"unknown {_setting_of(error)}") from None
         if manifest.canonical() != data:
             manifest._received = data
         return manifest
@@ -666,6 +667,14 @@ class Manifest(Section):
     def tokenizer_blob(self) -> BlobId:
         """The blob id of the tokenizer."""
         return BlobId(self.tokenizer.blob)
+
+
+def _setting_of(error: ValidationError) -> str:
+    """Names the first refused field. The manifest's author chooses the keys, and the message will contain a command to run.
+    So only plain names are shown."""
+    parts = map(str, error.errors(include_input=False)[0]["loc"])
+    name = ".".join(itertools.takewhile(re.compile(r"[a-z0-9_]{1,32}").fullmatch, parts))
+    return f"setting or value in {name}" if name else "settings"
 
 
 def canonical_json(fields: object) -> bytes:

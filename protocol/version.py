@@ -9,6 +9,8 @@ from protocol.helpers.install_hints import upgrade_remedy
 
 VERSION = "1.0.0"
 """The same as in pyproject.toml."""
+FIRST_VERSION = "1.0.0"
+"""The oldest version that can take part in a run."""
 VERSION_PATTERN = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"
 
 

@@ -172,13 +172,18 @@ async def read_bulk(stream: Stream, num_bytes: int) -> memoryview:
 
 
 async def read_bulk_into(
-    stream: Stream, out: memoryview, *, take_chunk: Callable[[memoryview], object] | None = None
+    stream: Stream,
+    out: memoryview,
+    *,
+    take_chunk: Callable[[memoryview], object] | None = None,
+    max_pause_s: float = 0.0,
 ) -> None:
     """Fill `out` from the stream, without copies.
 
     Args:
         out: one-dimensional, of single bytes. After an error it is partly filled.
         take_chunk: called with each complete chunk. It blocks the event loop, so it must be quick.
+        max_pause_s: how long the peer may pause before a chunk, in addition to the chunk's own time.
 
     Raises:
         DeadlineError: the peer sends too slowly.
@@ -186,7 +191,7 @@ async def read_bulk_into(
     for start in range(0, out.nbytes, CHUNK_BYTES):
         chunk = out[start : start + CHUNK_BYTES]
         try:
-            async with asyncio.timeout(chunk_time_s(chunk.nbytes)):
+            async with asyncio.timeout(max_pause_s + chunk_time_s(chunk.nbytes)):
                 await stream.read_into(chunk)
         except TimeoutError:
             raise DeadlineError(f"the peer sent too slowly, {start} of {out.nbytes} bytes arrived") from None

@@ -12,7 +12,7 @@ class SourcePlace:
     """Where a record is in its source.
 
     Attributes:
-        line: counts from 1. In parquet files, JSON arrays and Hub data sets, it is the number of the record. 0 stands
+        line: counts from 1. In parquet files, JSON arrays and Hub datasets, it is the number of the record. 0 stands
             for the whole file.
     """
 

@@ -21,7 +21,7 @@ import numpy as np
 from model.data.chat_template import ChatTemplate
 from model.data.documents import Document, SourcePlace
 from model.data.reading.report import ReadReport, UnusableRecordError
-from model.data.samples import Rendered, Sample, SampleWriter
+from model.data.samples import Rendered, SampleWriter, TrainingSample
 from model.data.shards import Tokens, boundary, token_dtype
 from model.tokenizer import Tokenizer
 from protocol.errors import DataError
@@ -168,7 +168,9 @@ class Encoder:
             report.change_answer(reason, place)
         return Encoded(np.concatenate(parts), hashlib.sha256(data).digest(), len(data), len(parts))
 
-    def _fitted(self, sample: Sample, ids: list[int], offsets: list[tuple[int, int]]) -> tuple[Tokens, Sample]:
+    def _fitted(
+        self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]
+    ) -> tuple[Tokens, TrainingSample]:
         """The stored tokens of a sample up to the last answer that fits into a sequence, and that part of the sample."""
         max_tokens = self.sequence_tokens + 1  # the last token is only predicted
         is_trained = np.zeros(len(ids), bool)
@@ -187,7 +189,7 @@ class Encoder:
         dtype = token_dtype(self.vocab_size)
         tokens = np.array([boundary(dtype), *ids, boundary(dtype)], dtype)
         np.invert(tokens[1:-1], out=tokens[1:-1], where=~is_trained[: len(ids)])
-        return tokens, Sample(text, spans)
+        return tokens, TrainingSample(text, spans)
 
     @property
     def _too_long(self) -> str:
@@ -196,7 +198,7 @@ class Encoder:
             "run with a higher --set inner.sequence_tokens"
         )
 
-    def _report_untrained(self, sample: Sample, place: SourcePlace, report: ReadReport) -> None:
+    def _report_untrained(self, sample: TrainingSample, place: SourcePlace, report: ReadReport) -> None:
         for start, end in sample.spans if self.only_answers else ():
             if name := next((name for name in self.untrained if name in sample.text[start:end]), ""):
                 remedy = "leave out --lora, or use the model's instruct version"

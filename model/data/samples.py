@@ -42,7 +42,7 @@ class Span(NamedTuple):
     end: int
 
 
-class Sample(NamedTuple):
+class TrainingSample(NamedTuple):
     """A text that is trained in one sequence."""
 
     text: str
@@ -59,7 +59,7 @@ class Rendered:
     """
 
     conversation: Conversation
-    samples: list[Sample] = field(default_factory=list)
+    samples: list[TrainingSample] = field(default_factory=list)
     changes: list[str] = field(default_factory=list)
     num_unrendered: int = 0
 
@@ -167,14 +167,14 @@ class SampleWriter:
         text += marker[0] if marker else self._end_of_turn
         return text, len(text)
 
-    def _add(self, samples: list[Sample], text: str, span: Span, messages: Sequence[Message]) -> None:
+    def _add(self, samples: list[TrainingSample], text: str, span: Span, messages: Sequence[Message]) -> None:
         """Add a turn to the last sample if it continues that sample, or else as a new one."""
         spans: list[Span] = []
         if samples and text.startswith(samples[-1].text[: samples[-1].spans[-1].end]):
             spans = samples.pop().spans
         if not self._only_answers:
             span = Span(min(span.start, self._start_of_questions(messages[:-1], text[: span.start])), span.end)
-        samples.append(Sample(text, [*spans, span]))
+        samples.append(TrainingSample(text, [*spans, span]))
 
     def _start_of_questions(self, messages: Sequence[Message], text: str) -> int:
         """Where the messages after the last answer begin in `text`. An answer that is not trained must stay before it."""

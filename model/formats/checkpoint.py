@@ -71,8 +71,7 @@ def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[s
         folder.mkdir(parents=True, exist_ok=True)
         for interrupted in folder.glob("*.tmp"):
             interrupted.unlink()
-        if 0 < shutil.disk_usage(folder).free < sum(tensor.nbytes for tensor in contents.values()):  # some drives say 0
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # do not fill the disk first
+        _make_room(folder, sum(tensor.nbytes for tensor in contents.values()), generation=generation)
         saved = write_atomically(folder / f"{generation:08d}-{HASH}.checkpoint", encode_chunks(contents))
     except OSError as error:
         raise CheckpointError(
@@ -83,6 +82,22 @@ def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[s
         _remove_others(saved)
     except OSError as error:  # the new checkpoint is complete, and the next save tries again
         _LOG.warning("could not remove old checkpoints from %s: %s", folder, error)
+
+
+def _make_room(folder: Path, num_bytes: int, *, generation: int) -> None:
+    """If space is short, remove old checkpoints before the save instead of after it. The previous one always stays.
+
+    Raises:
+        OSError: even that would not be enough. Then nothing is removed, and the save does not fill the disk.
+    """
+    free_bytes = shutil.disk_usage(folder).free
+    if not 0 < free_bytes < num_bytes:  # some drives always say 0
+        return
+    spare = [path for path in _checkpoints(folder) if int(path.name[:8]) < generation][1:]
+    if free_bytes + sum(path.stat().st_size for path in spare) < num_bytes:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    for path in spare:
+        path.unlink()
 
 
 def load_newest(folder: Path) -> LoadedCheckpoint | None:

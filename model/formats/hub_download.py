@@ -12,9 +12,9 @@ from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 
-from model.formats.huggingface import CARD_FILE, WEIGHT_FILES, WEIGHT_INDEX, weight_files
+from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, weight_files
 from model.formats.model_folder import ADAPTER_SETTINGS, check_file_names
-from model.formats.published_files import CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
+from model.formats.published_files import CARD_FILE, CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
 from protocol.errors import DataError, one_line
 from protocol.manifest import HUB_NAME
 

@@ -18,6 +18,7 @@ from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
 from model.formats.published_files import (
+    CARD_FILE,
     CHAT_TEMPLATE_FILE,
     FILE_NAMES,
     SETTINGS_FILES,
@@ -33,7 +34,6 @@ from protocol.errors import DataError, first_problem
 from protocol.helpers.install_hints import require_package
 from protocol.manifest import MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
 
-CARD_FILE = "README.md"
 WEIGHT_FILES = "model*.safetensors"
 WEIGHT_INDEX = "model.safetensors.index.json"
 _WEIGHT_TYPES = torch.float32, torch.float16, torch.bfloat16

@@ -8,8 +8,8 @@ from collections.abc import Collection
 from fnmatch import filter as matching
 from pathlib import Path
 
-from model.formats.huggingface import CARD_FILE, WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
-from model.formats.published_files import FILE_NAMES
+from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
+from model.formats.published_files import CARD_FILE, FILE_NAMES
 from model.symbolic_links import leads_outside
 from protocol.errors import DataError
 from protocol.helpers.safe_text import printable

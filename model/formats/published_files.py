@@ -17,6 +17,7 @@ import msgpack
 
 from protocol.errors import DataError
 
+CARD_FILE = "README.md"
 MAX_PUBLISHED_FILES_BYTES = 64 << 20
 CHAT_TEMPLATE_FILE = "chat_template.jinja"
 MODEL_SETTINGS = "config.json", "generation_config.json"

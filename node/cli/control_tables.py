@@ -19,7 +19,7 @@ _MAX_PEERS = 10
 
 def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus], *, run: str, now_s: float) -> Table:
     """Each invitation of the run, with what became of its updates."""
-    table = _table("key", "for", "kind", "state", "updates", "used", "refused", "waited")
+    table = _table("key", "for", "kind", "state", "updates", "used", "refused", "missing")
     for column in table.columns:
         column.no_wrap = column.header != "for"
     for column in table.columns[4:]:

@@ -4,6 +4,8 @@ import math
 import textwrap
 from dataclasses import replace
 
+import numpy as np
+
 from node.estimate.forecast import Budget, Outlook, PeerNeeds, outlook, peer_needs
 from node.estimate.length import MIN_PERIODS, is_too_short, repetition_warning, shortness_warning, whole_run
 from node.estimate.peer_kinds import PEER_KINDS
@@ -56,13 +58,20 @@ def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
 
 def _stage_text(time: StageTime) -> str:
     return (
-        f"computes about {100 * time.computing_share:.2g} % of the time: {time.computing_s:,.2f} s per micro-batch, "
-        f"and {time.sending_s:,.2f} s to send its {size(time.sent_bytes)}"
+        f"computes about {_two_digits(100 * time.computing_share)} % of the time: "
+        f"{_two_digits(time.computing_s)} s per micro-batch, "
+        f"and {_two_digits(time.sending_s)} s to send its {size(time.sent_bytes)}"
     )
+
+
+def _two_digits(number: float) -> str:
+    """Without an exponent: 100, 2.9, 0.000012."""
+    return np.format_float_positional(number, precision=2, fractional=False, trim="-")
 
 
 def _stage_lines(manifest: Manifest, budget: Budget) -> list[str]:
     """How much of the time the slowest and the fastest kind of peer would compute; empty if the model is not split."""
+    budget = replace(budget, uplink_bytes_per_s=manifest.sync.uplink_bytes_per_s)
     lines = [
         f"At {rate(budget.uplink_bytes_per_s)}, {name} {_stage_text(time)}"
         for name, kind in (("a small CPU", "cpu"), ("an RTX 4090", "rtx4090"))

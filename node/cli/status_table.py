@@ -7,19 +7,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from bootstrap.document import display_name
-from node.units import count, duration, epochs_done_text, size
-
-if TYPE_CHECKING:
-    pass
 from node.cli.printing import OUTCOME_STYLE
-from node.units import loss_text, speed_text
+from node.units import count, duration, epochs_done_text, loss_text, size, speed_text
 
 _MAX_ROWS = 20
 _NAME_CHARS = 18

@@ -28,7 +28,7 @@ class Measured:
     speedups: dict[int, float]
 
 
-MUON = Measured(kind="Muon from scratch", num_periods=80, speedups={1: 1.0, 2: 2.0, 8: 4.9, 32: 7.0})
+MUON = Measured(kind="Muon from scratch", num_periods=80, speedups={1: 1.0, 2: 1.82, 8: 4.85, 32: 7.0})
 ADAMW = Measured(kind="AdamW from scratch", num_periods=80, speedups={1: 1.0, 8: 1.9})
 FINE_TUNING = Measured(kind="fine-tuning", num_periods=40, speedups={1: 1.0, 8: 3.1})
 

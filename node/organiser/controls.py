@@ -23,6 +23,7 @@ from protocol.ledger import earliest_end
 from protocol.link import MAX_ADDRESSES, Link
 from protocol.manifest import Manifest
 from protocol.records import MAX_ROUND
+from protocol.version import FIRST_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -58,9 +59,9 @@ class Controls:
     def check_leads(self, control: Control | None = None) -> None:
         """Raise UserError unless this home's key may change the run."""
         control = control or self.file.read()
-        control.check_understood()  # otherwise the next record would lack the unknown fields
         leader, own = control.leader, self._identity.peer_id
         if leader == own:
+            control.check_understood()
             return
         if own == self.manifest.organiser:
             raise UserError(
@@ -219,7 +220,10 @@ class Controls:
             number = 1 if control.succession is None else control.succession.number + 1
             succession = Succession.sign(self._identity, run=control.run, number=number, successor=successor)
             # A new succession outranks all earlier records. The count restarts, because a successor may have used it up.
-            self.file.sign(control.model_copy(update={"succession": succession, "number": 0}), self._identity)
+            changes: dict[str, object] = {"succession": succession, "number": 0}
+            if control.leader != self.manifest.organiser:  # a successor may demand a version that does not exist
+                changes["min_version"] = FIRST_VERSION
+            self.file.sign(control.model_copy(update=changes), self._identity)
 
     def take_over(self) -> None:
         """Lead the run from now on, if the organiser has named this home's key as its successor."""

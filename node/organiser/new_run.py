@@ -143,7 +143,7 @@ def make_run(
 
 
 def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, Any] | None = None) -> Manifest:
-    """The manifest that `make_run` would make for a large data set, for estimates. Its hashes are placeholders.
+    """The manifest that `make_run` would make for a large dataset, for estimates. Its hashes are placeholders.
 
     Raises:
         UserError: unknown or unusable model, or settings that contradict each other.

@@ -2,7 +2,7 @@
 
 Other programs, such as games, take and free memory at any time. So it is measured before each stint. If not even
 the most frugal settings fit, the peer pauses. If memory runs out all the same, the estimate was too low or another
-program has grown. Then the next training plans with a smaller share of what is free.
+program has grown. Then the next stint plans with a smaller share of what is free.
 """
 
 import asyncio

@@ -2,9 +2,9 @@
 
 The peer that holds a micro-batch is responsible for it until another peer has accepted it. The holder
 tries the planned peer, then the other replicas of that peer's stage, and then, in a forward pass, the
-path without that stage. If all fail, it tells the previous peer or the origin. A peer that timed out
-is tried last, for four times the time it cost. The time limit of a peer begins only when the payload
-has its turn on this peer's line (uplink.py).
+path without that stage, if it may be skipped. If all fail, it tells the previous peer or the origin.
+A peer that timed out is tried last, for four times the time it cost. The time limit of a peer begins
+only when the payload has its turn on this peer's line (uplink.py).
 
 No stage counts a micro-batch twice. If a holder stops waiting for a peer that is only slow, two peers
 may compute the same forward pass, but the origin accepts only the first result. A peer counts its

@@ -3,8 +3,7 @@
 A greedy path is chosen as in SWARM (Ryabinin et al., arXiv 2301.11913): at every stage it takes the
 peer that is expected to be free first. The estimate uses the peer's speed and the number of
 micro-batches that this peer has sent it in the current iteration. The skipped stages are drawn at
-random for every micro-batch, so that over time every replica receives micro-batches of all origins and
-with all patterns of skipped stages.
+random for every micro-batch, so that over time every replica receives micro-batches of all origins.
 """
 
 import random
@@ -72,8 +71,9 @@ class StageMap:
 
     @property
     def has_paths(self) -> bool:
-        """Whether enough stages have a live peer for a path of full length."""
-        return len({0, *(each.stage for each in self._holders.values())}) >= self.path_length
+        """Whether all fixed stages have a live peer, and enough others for a path of full length."""
+        held = {0, *(each.stage for each in self._holders.values())}
+        return len(held) >= self.path_length and held.issuperset(range(self._fixed_stages))
 
     def stage_of(self, peer: str) -> int | None:
         """The stage that a peer holds; None for an unknown peer."""
@@ -96,7 +96,8 @@ class StageMap:
     def is_path(self, peers: Sequence[str]) -> bool:
         """Whether the rules allow a micro-batch to visit these peers in this order."""
         stages = [stage for peer in peers if (stage := self._last_stage_of(peer)) is not None]
-        return len(stages) == len(peers) and is_order(stages, self.num_stages)
+        has_fixed_stages = stages[: self._fixed_stages] == list(range(self._fixed_stages))
+        return len(stages) == len(peers) and has_fixed_stages and is_order(stages, self.num_stages)
 
     def path(self, origin: PeerId, *, seed: str, planned: Mapping[int, PeerId | None] | None = None) -> list[PeerId]:
         """Choose the path of one micro-batch, and count the micro-batch as sent to these peers.
@@ -130,11 +131,20 @@ class StageMap:
         return (self._num_given[peer] + 1) * forward_s
 
     def _draw_order(self, rng: random.Random, held: list[int]) -> list[int]:
-        """Choose among these stages, in ascending order: all fixed ones, and some of the others at random."""
+        """Choose among these stages, in ascending order: all fixed ones, and some of the late ones.
+
+        The late ones are evenly spaced from a random start, so all are equally likely. An independent choice would often
+        make steps that `is_order` refuses, and mostly those to the last stages.
+        """
         length = min(self.path_length - 1, len(held))
         fixed = [stage for stage in held if stage < self._fixed_stages]
+        late = held[len(fixed) :]
+        num_visits = length - len(fixed)
+        if not num_visits:
+            return fixed
         for _ in range(TRIES):
-            order = fixed + sorted(rng.sample(held[len(fixed) :], length - len(fixed)))
+            start = rng.randrange(len(late))
+            order = fixed + [late[(start + visit * len(late)) // num_visits] for visit in range(num_visits)]
             if is_order((0, *order), self.num_stages):
                 return order
         return held[:length]  # no valid order was found: too many neighbouring stages are lost

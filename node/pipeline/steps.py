@@ -195,7 +195,7 @@ class PipelineSteps:
             stats = await self._iterations.run(own, timeout_s=min(self._iteration_timeout_s, left_s))
         seconds = asyncio.get_running_loop().time() - started_s
         if stats.is_complete:
-            self._plans.note_iteration(plan, stats.seconds)
+            self._plans.note_iteration(plan, stats.seconds, iteration=stats.number)
         self._is_measured = stats.tokens > 0
         self._update_progress()
         self._session.events.emit(

@@ -19,11 +19,11 @@ from model.formats.huggingface_export import (
     kept_files,
     model_settings,
 )
-from model.formats.published_files import LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
+from model.formats.published_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
 from model.lora import AdaptedLinear, MergedWeights, adapters_of
 from model.wrapped.exporting import adapted_names, export_weights
 from model.wrapped.wrapped_model import WrappedModel
-from node.results.export_folder import CARD_FILE, GGUF_FILE, OLLAMA_FILE, write_folder
+from node.results.export_folder import GGUF_FILE, OLLAMA_FILE, write_folder
 from node.results.export_options import ExportOptions
 from node.results.model_card import model_card
 from node.results.trained_model import TrainedModel

@@ -18,11 +18,10 @@ from pathlib import Path
 
 import psutil
 
-from model.formats.published_files import FILE_NAMES, LICENCE_FILES
+from model.formats.published_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
 
-CARD_FILE = "README.md"
 GGUF_FILE = "model.gguf"
 OLLAMA_FILE = "Modelfile"
 _RECORD = ".llm-node-export.json"

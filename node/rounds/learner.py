@@ -1,7 +1,7 @@
 """The seam between the swarm, which knows a vector of weights θ, and a learner, which knows a model.
 
     the swarm                               a learner
-    rounds, partners, averaging,    ◄──►    our decoder on one device, on a cluster, or as one stage of a pipeline;
+    rounds, partners, averaging,    ◄──►    a language model on one device, on a cluster, or as one stage of a pipeline;
     snapshots, checkpoints                  the loop of a user's script; the simulator's toy
 
 The swarm asks a learner to take steps. Between two steps it changes a slice of θ, replaces all of θ, or asks for the loss
@@ -68,7 +68,7 @@ class Learner(ABC):
     def __init__(self, manifest: Manifest, flat: FlatWeights, *, keeps_ema: bool = False) -> None:
         self.manifest = manifest
         self.flat = flat
-        self.state = TrainingState(self, keeps_ema=keeps_ema)
+        self.state = TrainingState(self, flat, num_slices=manifest.num_slices, keeps_ema=keeps_ema)
 
     # ---- training
 

@@ -12,22 +12,34 @@ import hashlib
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from averaging.flat_parameters import FlatWeights
 from averaging.replica import Replica
 from averaging.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
 from node.rounds.divergence import LossHistory
 
-if TYPE_CHECKING:
-    from node.rounds.learner import Learner
-
 EMA_SHARE, MAX_EMA_PERIODS = 1 / 8, 16
 """The EMA covers about the last eighth of all rounds so far, but never more than 16 periods."""
 ALL_WEIGHTS = slice(None)
+
+
+class LearnerCalls(Protocol):
+    """The methods that a `TrainingState` calls on its learner. `Learner` (node/rounds/learner.py) explains them."""
+
+    def read_weights(self, span: slice) -> None: ...
+    def changing(self, span: slice) -> contextlib.AbstractContextManager[None]: ...
+    def restart(self) -> None: ...
+    def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None: ...
+    def sample_loss(self, span: slice, values: Tensor) -> float | None: ...
+    def state_dict(self) -> dict[str, Tensor]: ...
+    def saved_values(self) -> dict[str, Any]: ...
+    def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None: ...
+    def continue_from(self, meta: Mapping[str, Any]) -> None: ...
 
 
 class TrainingState:
@@ -38,12 +50,12 @@ class TrainingState:
             rate never falls, so the weights of a single round are noisy, and their EMA has a much lower loss.
     """
 
-    def __init__(self, learner: Learner, *, keeps_ema: bool) -> None:
+    def __init__(self, learner: LearnerCalls, flat: FlatWeights, *, num_slices: int, keeps_ema: bool) -> None:
         self._learner = learner
-        self.flat = flat = learner.flat
+        self.flat = flat
         self.replica = Replica(
             flat.theta,
-            num_slices=learner.manifest.num_slices,
+            num_slices=num_slices,
             num_buffer_values=flat.num_buffer_values,
             loss=learner.sample_loss,
         )

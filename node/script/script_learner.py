@@ -1,7 +1,7 @@
 """The learner of a model that a user's script trains, in another process.
 
 θ is a copy. The script trains on while the swarm works on it, so a change of θ goes back as a correction, which the script
-adds to its newer weights. A "step" here is all that the script has done since the last look at its counters.
+adds to its newer weights. A "step" here is all that the script has done since its counters were last polled.
 """
 
 import asyncio

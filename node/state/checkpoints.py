@@ -20,13 +20,13 @@ from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError, UserError
 
 MAX_UNSAVED_S = 3600.0
-"""The most training that a crash can cost. This counts more than the two budgets."""
+"""The most training that a crash can cost. It takes priority over the two budgets below."""
 SAVING_SHARE = 0.03
 """Saving may take this share of the time."""
 BYTES_PER_S = 3e6
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
 FULL_BYTES_PER_WEIGHT = 18
-"""The usual size of a full checkpoint. It decides until one has been measured."""
+"""The usual size of a full checkpoint. It is assumed until one has been saved."""
 
 
 class Checkpoints:
@@ -77,7 +77,7 @@ class Checkpoints:
             ) from None
 
     def is_overdue(self) -> bool:
-        """Whether MAX_UNSAVED_S have passed since the last attempt to save, or else since the first call."""
+        """Whether MAX_UNSAVED_S have passed since the last attempt to save. Before any, the first call starts the clock."""
         now_s = asyncio.get_running_loop().time()
         if self._overdue_at_s is None:
             self._overdue_at_s = now_s + MAX_UNSAVED_S

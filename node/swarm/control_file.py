@@ -59,7 +59,12 @@ class ControlFile:
                 write_state(self.path, signed)
 
     def sign(self, changed: Control, leader: Identity) -> None:
-        """Give a changed record the next number, sign it and store it. Call this inside `locked`."""
+        """Give a changed record the next number, sign it and store it. Call this inside `locked`.
+
+        Raises:
+            VersionError: the record has fields that must be obeyed, and this version would drop them.
+        """
+        changed.check_understood()
         signed = pack_control(
             changed.model_copy(update={"number": changed.number + 1, "leader": leader.peer_id}), leader
         )

@@ -1,4 +1,4 @@
-"""The learner of a whole decoder on one device."""
+"""The learner of a whole language model on one device."""
 
 from __future__ import annotations
 

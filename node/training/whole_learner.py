@@ -1,4 +1,4 @@
-"""A learner that has the whole decoder, and trains it on this peer's own batches.
+"""A learner that has the whole language model, and trains it on this peer's own batches.
 
 `step` is one inner step from beginning to end. The gradient is computed on one device (device_learner.py), or on a
 cluster (node/cluster/cluster_learner.py).

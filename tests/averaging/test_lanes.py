@@ -82,3 +82,20 @@ async def test_silent_public_peers_do_not_make_a_trusted_peer_sit_out_rounds() -
         for round in range(12):
             assert await swarm.meet(0, round=round)
         assert not swarm.averagers[0].is_link_too_slow
+
+
+@pytest.mark.parametrize(("round_s", "chunk_bytes"), [(170.0, 640), (60.0, 100)])
+@virtual
+async def test_a_public_peer_waits_while_its_payload_is_paused_for_the_next_trusted_exchange(
+    round_s: float, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a pause, a whole chunk may take 74 s, and a short one 20 s."""
+    for module in ("protocol.wire", "averaging.transfer"):
+        monkeypatch.setattr(f"{module}.CHUNK_BYTES", chunk_bytes)
+    network = SharedUplinks(lambda peer: NUM_BYTES / (0.55 * round_s), latency_s=0.01, turn_s=0.5)
+    async with open_swarm(3, network=network, partners=2, num_bytes=NUM_BYTES, num_slices=4) as swarm:
+        invite(swarm, num_trusted=2)
+        first, _ = await asyncio.gather(
+            *(swarm.all_meet(round=round, at_s=round * round_s, deadline_s=round_s, num_rounds=4) for round in (0, 1))
+        )
+    assert {each.outcome for each in first[2]} == {"averaged"}

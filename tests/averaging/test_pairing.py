@@ -20,12 +20,12 @@ def ranking(turn: int, me: PeerId, candidates: Iterable[PeerId]) -> list[PeerId]
     return sorted(candidates, key=lambda peer: priority(SEED, turn, me, peer), reverse=True)
 
 
-def matcher(me: PeerId, candidates: list[PeerId], *, turn: int = 5, lag: int = 1) -> Matcher:
+def matcher(me: PeerId, candidates: list[PeerId], *, turn: int = 5) -> Matcher:
     return Matcher(
         me=me,
         turn=turn,
         candidates=dict.fromkeys(candidates, 0),
-        terms=Terms(run=RunId(SEED.decode()), turns_per_round=lag),
+        terms=Terms(run=RunId(SEED.decode()), turns_per_round=1),
     )
 
 

@@ -15,8 +15,6 @@ from tests.model.data.datasets import build_dataset
 
 VOCABULARY = 1024
 SEQUENCE_TOKENS = 64
-SEQUENCES = 16
-"""Sequences per step."""
 HELDOUT_TOKENS = 32_769
 MODEL = PRESETS["3m"].model_copy(
     update={

@@ -5,10 +5,7 @@ from typing import Any, get_args
 import pytest
 
 from protocol.records import PauseReason
-from tests.bootstrap.samples import NOW_S, document_of, manifest, note, peer_id, record
-from tests.protocol.samples import ticket
-
-PUBLIC = ticket("forum", kind="public", run=manifest().run_id).certify(peer_id(1))
+from tests.bootstrap.samples import NOW_S, document_of, note, peer_id, record
 
 
 def first_peer(own: dict[str, Any], partner: dict[str, Any], *, now_s: float = NOW_S) -> dict[str, Any]:

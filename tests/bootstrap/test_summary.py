@@ -89,6 +89,17 @@ def test_the_current_loss_is_of_the_last_round_that_half_of_the_peers_have_measu
     assert (second["swarm"]["val_round"], second["swarm"]["val_loss"]) == (7, 3.25)
 
 
+def test_a_loss_that_only_one_peer_has_measured_becomes_the_current_one_two_rounds_later() -> None:
+    with StatusStore(":memory:") as store:
+        store.observe([record(i, round=9, val_loss=6.0, val_round=4) for i in (1, 2, 3)], now_s=NOW_S)
+        store.observe([record(1, sequence=2, round=9, val_loss=5.0, val_round=8)], now_s=NOW_S)
+        first = swarm_status(store, manifest(), now_s=NOW_S)
+        store.observe([record(i, sequence=3, round=10, val_loss=6.0, val_round=4) for i in (2, 3)], now_s=NOW_S)
+        second = swarm_status(store, manifest(), now_s=NOW_S)
+    assert (first["swarm"]["val_round"], first["swarm"]["val_loss"]) == (4, 6.0)
+    assert (second["swarm"]["val_round"], second["swarm"]["val_loss"]) == (8, 5.0)
+
+
 def test_the_round_and_losses_of_a_finished_run_stay_visible() -> None:
     gone = [record(i, state="leaving", round=30, val_loss=2.0, val_round=29) for i in (1, 2)]
     document = document_of(*gone, record(3, role="bootstrap", state="serving", round=0))

@@ -9,12 +9,19 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from averaging.pairing import priority, speed_gap
 from averaging.replica import slice_spans
 from bootstrap.document import StatusDocument
+from model.initial_weights import initial_sha256
+from model.transformer import stage_layers
 from node.limits.settings import Limits
+from node.pipeline.planning.plan_book import plan_number, planners
+from protocol.directory import bucket_key, bucket_to_visit, speed_groups_of
+from protocol.identity import RunId
 from protocol.lots import Lots
-from protocol.manifest import Manifest
+from protocol.manifest import Manifest, PipelineSpec
 from protocol.wire import Message
+from tests.protocol import samples
 
 ROOT = Path(__file__).parents[2]
 _PACKAGES = ("averaging", "bootstrap", "node", "protocol")
@@ -68,6 +75,23 @@ def _plain(schema: Any) -> Any:
 def manifest_defaults() -> dict[str, Any]:
     """The default of each field of the manifest that has one."""
     return {name: field["default"] for name, field in schemas_of(Manifest).items() if "default" in field}
+
+
+def shared_rules() -> dict[str, Any]:
+    """Results of the rules that no message contains, but that all nodes must compute alike."""
+    run = RunId(samples.RUN)
+    peers = [samples.identity(number).peer_id for number in range(6)]
+    splits = [PipelineSpec(stages=stages) for stages in (2, 3, 4, 8, 12)]
+    rules = {
+        "bucket": bucket_key(run, 9, bucket_to_visit(run, 5, peers[0])),
+        "speed groups": speed_groups_of(samples.record(samples.identity(1), tokens_per_s=3000.0)),
+        "pairing": [f"{priority(run.encode(), 5, peers[0], peers[1]):x}", speed_gap(100.0, 3000.0)],
+        "planners": [peers.index(peer) for peer in planners(peers, run=run, number=plan_number(100))],
+        "layers of stages": [len(layers) for layers in stage_layers(22, 4)],
+        "paths": [[split.path_length, split.fixed_stages] for split in splits],
+        "initial weights": initial_sha256(samples.manifest().decoder, 5),
+    }
+    return dict(json.loads(json.dumps(rules)))
 
 
 def meaning_of(manifest: Manifest) -> Any:

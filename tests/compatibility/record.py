@@ -6,6 +6,7 @@ with that data, the code has broken the promise in CHANGELOG.md.
     homes.tar.xz    the homes of an organiser and of a peer after a short run with real processes, and run.toml
     run.json        that run's link and status document
     messages.json   signed manifests, a record, an exchange, and the payloads of a pipeline
+    rules.json      results of rules that all nodes must compute alike
     formats.json    the names of the streams, the fields of all messages, and the manifest's defaults
 
 The keys in these files are only for tests.
@@ -29,7 +30,7 @@ from protocol.records import pack_record
 from protocol.signed_manifest import SignedManifest
 from protocol.version import VERSION
 from tests.compatibility.exchanges import DISTANCE, NUM_VALUES, play, weights_of
-from tests.compatibility.formats import ROOT, manifest_defaults, meaning_of, message_schemas, stream_names
+from tests.compatibility.formats import ROOT, manifest_defaults, meaning_of, message_schemas, shared_rules, stream_names
 from tests.net.swarm import RUN_SETTINGS, RealSwarm, status_until
 from tests.protocol.samples import ORGANISER, identity, largest_record, manifest
 
@@ -49,6 +50,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         _write(folder / "run.json", _record_run(Path(temporary), folder / "homes.tar.xz"))
     _write(folder / "messages.json", _messages())
+    _write(folder / "rules.json", shared_rules())
     _write(folder / "formats.json", {"streams": stream_names(), "defaults": manifest_defaults()} | message_schemas())
 
 

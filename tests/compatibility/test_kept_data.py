@@ -32,7 +32,7 @@ from protocol.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire import pack, unpack
 from tests.compatibility.exchanges import DISTANCE, play, weights_of
-from tests.compatibility.formats import manifest_defaults, meaning_of, message_schemas, stream_names
+from tests.compatibility.formats import manifest_defaults, meaning_of, message_schemas, shared_rules, stream_names
 from tests.compatibility.record import hidden_states, small_codec
 from tests.node.virtual_swarm import Recorded, StepCompute, VirtualCompute, recording
 from tests.protocol.samples import RUN, virtual
@@ -69,6 +69,11 @@ def test_a_manifest_keeps_its_id_and_its_meaning_even_if_it_is_signed_again(rele
             assert signed.pack().hex() == each["signed"]
             assert meaning_of(signed.manifest) == each["meaning"], name
             assert Manifest.from_toml(signed.manifest.to_toml()).run_id == each["meaning"]["run"], name
+
+
+def test_nodes_find_each_other_and_split_the_model_by_the_same_rules(release: Path) -> None:
+    old, new = kept(release, "rules"), shared_rules()
+    assert {name: new.get(name) for name in old} == old
 
 
 def test_streams_and_fields_stay_as_they_are_and_new_fields_have_defaults(release: Path) -> None:

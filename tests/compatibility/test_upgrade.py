@@ -47,7 +47,7 @@ def later(tmp_path_factory: pytest.TempPathFactory) -> Program:
         opening, docstring, rest = after.split('"""', 2)
         (source / name).write_text(f'{before}{found}{opening}"""{docstring}"""\n    {field}{rest}')
     version = source / "protocol" / "version.py"
-    version.write_text(version.read_text().replace(f'"{VERSION}"', f'"{LATER}"'))
+    version.write_text(version.read_text().replace(f'\nVERSION = "{VERSION}"', f'\nVERSION = "{LATER}"'))
     return functools.partial(_become, source)
 
 

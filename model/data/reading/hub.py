@@ -1,6 +1,6 @@
-"""Streams a data set from the Hugging Face Hub with the `datasets` library.
+"""Streams a dataset from the Hugging Face Hub with the `datasets` library.
 
-A data set is written as `owner/name`, optionally followed by `,config=NAME` and `,split=NAME`.
+A dataset is written as `owner/name`, optionally followed by `,config=NAME` and `,split=NAME`.
 """
 
 import gc
@@ -22,10 +22,10 @@ _ARROW_STOP_S = 0.3
 
 
 def read_hub(name: str, report: ReadReport, *, text_field: str) -> Iterator[Document]:
-    """The documents of a data set. Its stored size is not known, so `report.total_bytes` is not set.
+    """The documents of a dataset. Its stored size is not known, so `report.total_bytes` is not set.
 
     Raises:
-        UnusableFileError: the data set cannot be found or read.
+        UnusableFileError: the dataset cannot be found or read.
     """
     require_extra("datasets", f"reading {name} from the Hugging Face Hub")
     start_bytes = report.done_bytes - report.num_bytes
@@ -74,5 +74,5 @@ def _explained(error: Exception) -> str:
     if "is a gated dataset" in message or type(error).__name__ == "GatedRepoError":
         return "it needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`"
     if type(error).__name__ in ("DatasetNotFoundError", "RepositoryNotFoundError"):
-        return "neither a path nor a data set on the Hugging Face Hub; check its spelling, or run `hf auth login`"
+        return "neither a path nor a dataset on the Hugging Face Hub; check its spelling, or run `hf auth login`"
     return f"reading from the Hugging Face Hub failed ({escaped(message, 200)}); try again, or download its files"

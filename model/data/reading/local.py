@@ -42,7 +42,7 @@ def read_local(path: Path, report: ReadReport, *, text_field: str) -> Iterator[D
         end_bytes = report.done_bytes + _size_bytes(file)
         try:
             if is_data_set and _DESCRIPTION.fullmatch(file.name):
-                raise UnusableFileError("describes the data set")
+                raise UnusableFileError("describes the dataset")
             yield from _read(file, name, report, text_field=text_field, is_named=num_files == 1)
         except UnusableFileError as error:
             report.skip(str(error), SourcePlace(name))
@@ -59,9 +59,9 @@ def _read(path: Path, name: str, report: ReadReport, *, text_field: str, is_name
 
 
 def _survey(folder: Path) -> tuple[int, bool, int]:
-    """The size of a folder, whether it is a data set, and the number of its files without descriptions.
+    """The size of a folder, whether it is a dataset, and the number of its files without descriptions.
 
-    A data set has a card from the Hugging Face Hub, or more bytes in records than in plain text.
+    A dataset has a card from the Hugging Face Hub, or more bytes in records than in plain text.
     """
     total_bytes = record_bytes = other_bytes = num_files = 0
     for path in iter_paths(folder, ReadReport()):

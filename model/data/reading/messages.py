@@ -110,7 +110,7 @@ def _tool_call(call: Any) -> dict[str, Any]:
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise UnusableRecordError("a tool call has no name")
     arguments = _first(function, ("arguments", "parameters")) or {}
-    for _ in range(2):  # some data sets have encoded them twice
+    for _ in range(2):  # some datasets have encoded them twice
         arguments = from_json(arguments, "the arguments of a tool call")
     if not isinstance(arguments, dict):
         raise UnusableRecordError("the arguments of a tool call are not an object")

@@ -1,4 +1,4 @@
-"""Turns the records of a file or data set into documents, and counts them."""
+"""Turns the records of a file or dataset into documents, and counts them."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Counts what was read, repaired and skipped, so that no part of the data is lost without a word."""
+"""Counts what was read, repaired and skipped, so that no part of the data is lost silently."""
 
 import re
 from dataclasses import dataclass, field

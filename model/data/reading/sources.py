@@ -1,6 +1,6 @@
 """From the arguments of `--data` to documents.
 
-A source is a file, a folder, an http or https address, a data set on the Hugging Face Hub, or `stdlib`. It may end with
+A source is a file, a folder, an http or https address, a dataset on the Hugging Face Hub, or `stdlib`. It may end with
 a weight, as in `books:0.3`. `owner/name` means the Hub only if it does not look like a mistyped path, and
 `hf:owner/name` always does.
 """
@@ -35,7 +35,7 @@ class Source:
     """One argument of `--data`.
 
     Attributes:
-        location: a path, an address, `hf:` and the name of a data set, or `stdlib`.
+        location: a path, an address, `hf:` and the name of a dataset, or `stdlib`.
         weight: its share of the tokens, relative to the other sources.
     """
 
@@ -74,7 +74,7 @@ def parse_sources(arguments: Sequence[str]) -> list[Source]:
 
 def _parse(argument: str) -> Source:
     if not argument.strip():
-        raise DataError("--data is empty; give a file, a folder, a Hub data set or an https address")
+        raise DataError("--data is empty; give a file, a folder, a Hub dataset or an https address")
     location, weight = _split_weight(argument)
     source = Source(_checked_location(location), weight)
     if weight is not None and not 1e-9 <= weight <= 1e15:
@@ -112,7 +112,7 @@ def _checked_location(location: str) -> str:
     if "://" in location:
         raise DataError(f"--data cannot read {escaped(location.partition('://')[0])}:// addresses; use https or a path")
     hub_form = f"hf:{name}" if HUB_NAME.fullmatch(name) else "owner/name[,config=NAME][,split=NAME]"
-    raise DataError(f"{shown} does not exist; give a file or a folder, or write {hub_form} for a data set on the Hub")
+    raise DataError(f"{shown} does not exist; give a file or a folder, or write {hub_form} for a dataset on the Hub")
 
 
 def _checked_address(address: str) -> str:

@@ -100,7 +100,7 @@ def init(
             "--data",
             metavar="SOURCE[:WEIGHT]",
             help="Text or conversations to train on: a file or folder (text, json, jsonl, csv or parquet, also compressed), "
-            "a data set on the Hugging Face Hub, an https address, `stdlib` (the source code of Python's standard library) or "
+            "a dataset on the Hugging Face Hub, an https address, `stdlib` (the source code of Python's standard library) or "
             "`local` (each volunteer trains on local data). May be repeated, with weights that hold in tokens: `--data "
             "books:0.3 --data code:0.7` [default: stdlib]",
         ),

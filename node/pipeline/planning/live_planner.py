@@ -45,8 +45,10 @@ class LivePlanner(PlanBook):
         self._took_s: tuple[int, list[float]] = 0, []
         """Number of a plan, and the seconds that each iteration with it took."""
 
-    def note_iteration(self, number: int, seconds: float) -> None:
+    def note_iteration(self, number: int, seconds: float, *, iteration: int) -> None:
         """Record how long an iteration with plan `number` (0 for none) took, without the inner step."""
+        if self.newest is not None and not self.newest.is_followed_in(iteration, self._spec):
+            return
         if number != self._took_s[0]:
             self._took_s = number, []
         self._took_s[1].append(seconds)

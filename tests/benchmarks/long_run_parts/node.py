@@ -87,11 +87,16 @@ class Node:
         self.process = None
 
     def record_resources(self) -> None:
-        """Add a line to resources.jsonl, if the node runs. Memory is the sum of the resident sets."""
+        """Add a line to resources.jsonl, if the node runs.
+
+        Memory is the sum of the resident sets, without mapped files. Linux drops and reloads pages of libraries at any
+        time, which can look like a leak, or hide one.
+        """
         rows = []
         for process in self._processes():
             with contextlib.suppress(psutil.Error):
-                rows.append((process.memory_info().rss, process.num_fds(), process.num_threads()))
+                memory = process.memory_info()
+                rows.append((memory.rss - memory.shared, process.num_fds(), process.num_threads()))
         if not rows or self.process is None or (sent_bytes := _sent_bytes(self.process.pid)) is None:
             return
         kept = {each.approved.parts[0].root: each for run in self.home.glob("runs/*") for each in read_approved(run)}

@@ -70,7 +70,7 @@ def _training(folder: Folder, problems: list[str]) -> Line:
         "trusted_epochs": status["swarm"]["epochs"],
         "final_loss": next((lines[-1]["loss"] for lines in ends.values() if lines), None),
         "loss_by_round": {line["val_round"]: round(line["val_loss"], 3) for line in curve if line["val_loss"]},
-        "page_warnings": sorted({text for line in curve for text in line["warnings"]}),
+        "page_warnings": sorted({_without_numbers(text) for line in curve for text in line["warnings"]}),
         "screenshots": sorted(path.name for path in folder.path.glob("page-*.png")),
     }
 
@@ -87,8 +87,12 @@ def _logs(folder: Folder, problems: list[str]) -> Line:
         problems += sorted({f"{name} logged: {line['text']}" for line in logged if line["level"] != "warning"})
         shown = re.findall(r"^[\d:]+ warning: (.*)", texts.get(f"logs/{name}.log", ""), re.MULTILINE)
         unshown = [line["text"] for line in logged if line["text"] not in shown]
-        warnings.update(f"{name}: {re.sub(r'[0-9]+', '#', text)}" for text in [*shown, *unshown])
+        warnings.update(f"{name}: {_without_numbers(text)}" for text in [*shown, *unshown])
     return {"num_tracebacks": sum(tracebacks.values()), "warnings": dict(warnings)}
+
+
+def _without_numbers(text: str) -> str:
+    return re.sub(r"[0-9]+", "#", text)
 
 
 def _work(folder: Folder, name: str, problems: list[str]) -> Line:

@@ -76,8 +76,6 @@ class CheckedCompute(StepCompute):
         super().__init__(sequence_s, call_s=0.002)
         self._sequence_tokens = sequence_tokens
         self._owed_s = 0.0
-        self.checked_tokens = 0
-        """The tokens of all forward passes for loss checks."""
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         state = getattr(function, "__self__", None)
@@ -86,7 +84,6 @@ class CheckedCompute(StepCompute):
             return await super().run(function, *args, **kwargs)
         with mock.patch.object(learner, "_using_slice", wraps=learner._using_slice) as check:
             result = function(*args, **kwargs)
-        self.checked_tokens += check.call_count * learner.sample_tokens
         self._owed_s += check.call_count * LOSS_CHECK_STEPS * learner.manifest.inner.step_sequences * self._step_s
         return result
 

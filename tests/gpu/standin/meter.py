@@ -22,8 +22,6 @@ class Meter(ctypes.Structure):
 
     num_launches: int
     num_syncs: int
-    to_device_bytes: int
-    to_host_bytes: int
     allocated_bytes: int
     reserved_bytes: int
     peak_bytes: int
@@ -53,7 +51,7 @@ class Activity:
 
 
 class Recorder:
-    """Counts each activity, and passes it to the `observers`. An observer that keeps tensors keeps their memory in use."""
+    """Counts launches and syncs, and passes every activity to the `observers`. Tensors that they keep stay in memory."""
 
     def __init__(self, meter: Meter) -> None:
         self.meter = meter
@@ -67,9 +65,5 @@ class Recorder:
                     self.meter.num_launches += 1
                 case "sync":
                     self.meter.num_syncs += 1
-                case "to_device":
-                    self.meter.to_device_bytes += activity.result.nbytes
-                case "to_host":
-                    self.meter.to_host_bytes += activity.result.nbytes
         for observer in self.observers:
             observer(activity)

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -63,6 +64,18 @@ def test_if_the_disk_is_full_the_previous_checkpoint_stays(tmp_path: Path) -> No
         save(tmp_path, 3)
     assert loaded(tmp_path).generation == 2
     assert generations(tmp_path) == [1, 2], "the next save needs the space of an unfinished checkpoint"
+
+
+def test_saving_goes_on_if_the_disk_has_room_for_only_two_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save(tmp_path, 1, 2)
+    monkeypatch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=10))
+    save(tmp_path, 3, 4)
+    assert generations(tmp_path) == [3, 4]
+    with pytest.raises(CheckpointError, match="No space left"):
+        save_checkpoint(tmp_path, {"large": torch.zeros(300)}, {}, generation=5)
+    assert generations(tmp_path) == [3, 4]
 
 
 @pytest.mark.parametrize("num_times", [1, 2, 7])

@@ -102,6 +102,7 @@ class Pipeline:
     Args:
         num_stages: the number of stages.
         replicas: the number of peers in each stage.
+        fixed_stages: the number of first stages that may not be skipped.
         codec: a value of `pipeline.codec`; by default nothing is rounded.
         latency_s: of every link.
         transports: one for each peer, in the order of the stages; by default on a simulated network.
@@ -113,13 +114,14 @@ class Pipeline:
         num_stages: int,
         *,
         replicas: int = 1,
+        fixed_stages: int = 1,
         codec: str | None = None,
         latency_s: float = 0.01,
         transports: Iterable[Transport] | None = None,
         **terms: Any,
     ) -> None:
         self.network, self.num_stages = MemoryNetwork(link=LinkSpec(latency_s=latency_s)), num_stages
-        self.stages = StageMap(num_stages=num_stages, path_length=num_stages)
+        self.stages = StageMap(num_stages=num_stages, path_length=num_stages, fixed_stages=fixed_stages)
         options: dict[str, Any] = {"slots": 4, "hop_timeout_s": 5.0} | terms
         shape = (SEQUENCES, TOKENS, CONFIG.hidden_size)
         exact = FloatFormat(shape, torch.float32)

@@ -46,6 +46,15 @@ async def test_a_stage_whose_only_peer_has_crashed_is_skipped() -> None:
 
 
 @virtual
+async def test_an_early_stage_is_not_skipped_even_if_its_only_peer_has_crashed() -> None:
+    async with Pipeline(4, fixed_stages=3) as pipeline:
+        pipeline.network.crash(pipeline.at(2).peer)
+        (loss,) = await pipeline.train(pipeline.path(0, 1, 2, 3))
+        assert isinstance(loss, MicrobatchLostError)
+        assert pipeline.counted() == [0, 0, 0, 0]
+
+
+@virtual
 async def test_a_microbatch_that_no_peer_accepts_is_lost_and_counts_in_no_stage() -> None:
     async with Pipeline(2) as pipeline:
         pipeline.network.crash(pipeline.at(1).peer)

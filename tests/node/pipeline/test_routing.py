@@ -1,5 +1,7 @@
 """Greedy paths, and planned paths whose peers have left."""
 
+from collections import Counter
+
 import pytest
 
 from node.pipeline.planning.problem import is_order, orders
@@ -12,6 +14,12 @@ def stages(*holders: tuple[int, float], num_stages: int = 4, path_length: int = 
     """A map of peers. Each holder is the stage of a peer and the seconds of its forward pass."""
     made = StageMap(num_stages=num_stages, path_length=path_length)
     made.update({peer_id(i): Holder(stage=stage, forward_s=seconds) for i, (stage, seconds) in enumerate(holders)})
+    return made
+
+
+def one_peer_per_stage(spec: PipelineSpec, *, without: int | None = None) -> StageMap:
+    made = StageMap(num_stages=spec.stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
+    made.update({peer_id(stage): Holder(stage=stage) for stage in range(spec.stages) if stage != without})
     return made
 
 
@@ -31,13 +39,26 @@ def test_greedy_paths_are_valid_and_over_time_visit_all_peers() -> None:
 @pytest.mark.parametrize(("num_stages", "fixed"), [(3, 1), (4, 2), (8, 5), (12, 8), (24, 16)])
 def test_greedy_and_planned_paths_skip_only_late_stages_and_never_step_back(num_stages: int, fixed: int) -> None:
     spec = PipelineSpec(stages=num_stages)
-    known = StageMap(num_stages=num_stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
-    known.update({peer_id(stage): Holder(stage=stage) for stage in range(num_stages)})
+    known = one_peer_per_stage(spec)
     drawn = {tuple(map(known.stage_of, known.path(peer_id(0), seed=str(number)))) for number in range(300)}
     allowed = orders(num_stages, spec.path_length, spec.fixed_stages)
-    assert drawn == set(allowed)
+    assert drawn <= set(allowed)
     assert all(order[:fixed] == tuple(range(fixed)) and list(order) == sorted(order) for order in allowed)
     assert {stage for order in allowed for stage in order} == set(range(num_stages))
+
+
+@pytest.mark.parametrize(("num_stages", "skip_ratio"), [(4, 0.25), (12, 0.25), (12, 0.5), (16, 0.25), (32, 0.25)])
+def test_greedy_paths_give_each_stage_its_share(num_stages: int, skip_ratio: float) -> None:
+    spec = PipelineSpec(stages=num_stages, skip_ratio=skip_ratio)
+    known = one_peer_per_stage(spec)
+    visits = Counter(peer for number in range(600) for peer in known.path(peer_id(0), seed=str(number)))
+    shares = [visits[peer_id(stage)] / 600 for stage in range(num_stages)]
+    assert shares == pytest.approx([spec.visit_share(stage) for stage in range(num_stages)], abs=0.06)
+
+
+def test_there_is_no_path_while_an_early_stage_has_no_peer() -> None:
+    found = [one_peer_per_stage(PipelineSpec(stages=4), without=stage).has_paths for stage in (1, 2, 3)]
+    assert found == [False, True, True]
 
 
 def test_a_peer_that_leaves_can_be_replaced_until_the_iteration_ends() -> None:

@@ -77,7 +77,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Any:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_")}
     with serving(pages) as address:
         environment |= {"HF_ENDPOINT": address, "HF_HOME": str(folder), "USE_TORCH": "0"}
-        # `datasets` also asks a server with a fixed address about each data set. This proxy refuses that at once.
+        # `datasets` also asks a server with a fixed address about each dataset. This proxy refuses that at once.
         environment |= {"https_proxy": address, "no_proxy": "127.0.0.1"}
         command = [sys.executable, "-c", READER, *NAMES]
         output = subprocess.check_output(command, env=environment, cwd=Path(__file__).parents[4], timeout=300)
@@ -99,4 +99,4 @@ def test_a_wrong_name_is_refused_with_the_choices(results: Any) -> None:
     assert results["o/texts,split=dev"].endswith("add ,split=NAME to its name, with one of: train, test")
     assert results["o/two"].endswith("add ,config=NAME to its name, with one of: en, de")
     assert results["o/two,config=fr"].endswith("with one of: en, de")
-    assert "neither a path nor a data set on the Hugging Face Hub" in results["o/none"]
+    assert "neither a path nor a dataset on the Hugging Face Hub" in results["o/none"]

@@ -112,14 +112,14 @@ def test_a_folder_without_text_is_refused(tmp_path: Path, content: bytes | None)
 
 
 def test_a_folder_may_mix_formats_and_the_description_of_a_data_set_is_left_out(tmp_path: Path) -> None:
-    written(tmp_path / "README.md", "About this data set. " * 100)
+    written(tmp_path / "README.md", "About this dataset. " * 100)
     written(tmp_path / "dataset_info.json", '{"text": "about"}')
     written(tmp_path / "a.jsonl", jsonl({"text": "one"}))
     written(tmp_path / "b.csv", "id,content\n1,two\n")
     written(tmp_path / "c.txt", "three")
     texts, summary = read(tmp_path)
     assert texts == ["one", "two", "three"]
-    assert "skipped 2 files (first: README.md): describes the data set" in summary
+    assert "skipped 2 files (first: README.md): describes the dataset" in summary
 
 
 def test_a_card_from_the_hub_is_left_out_beside_plain_text(tmp_path: Path) -> None:

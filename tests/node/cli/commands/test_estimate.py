@@ -1,6 +1,7 @@
 """`llm-node estimate`, and its short form in `llm-node init`."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +111,16 @@ def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
     assert words in done("estimate", *options)
     assert f"an RTX 4090 {words}" in " ".join(short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4})))
     assert "of the time" not in " ".join(short_estimate_lines(planned_run("1b")))
+
+
+def test_init_computes_the_share_with_the_uplink_of_the_run() -> None:
+    lines = short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4, "sync.uplink_mbit": 500}))
+    assert any(line.startswith("At 500 Mbit/s, an RTX 4090 computes") for line in lines)
+
+
+def test_a_very_small_share_and_time_are_shown_as_plain_numbers() -> None:
+    shown = done("estimate", "--model=1m", "--stages=2", "--tflops=1000", "--uplink-mbit=0.01")
+    assert re.search(r"about 0\.0000+[1-9]+ % of the time: 0\.00+[1-9]+ s", " ".join(shown.split()))
 
 
 def test_a_faster_peer_downloads_more_text() -> None:

@@ -11,7 +11,7 @@ from node.pipeline.planning.live_planner import LivePlanner
 from node.pipeline.planning.plan_book import PLAN_ITERATIONS, planners
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from tests.node.pipeline.planning.live_swarm import GOOD, PAYLOAD, document, records
+from tests.node.pipeline.planning.live_swarm import BAD, GOOD, PAYLOAD, document, records
 from tests.node.pipeline.records import identity, peer_id
 from tests.node.pipeline.stages import staged_manifest
 from tests.node.virtual_swarm import VirtualCompute
@@ -29,10 +29,13 @@ class WatchingCompute(VirtualCompute):
         raise TimeoutError
 
 
-@pytest.mark.parametrize(("followed", "took_s"), [((1, 1), 5.0), ((1, 0), None)])
+@pytest.mark.parametrize(
+    ("paths", "followed", "took_s"), [(GOOD, (1, 1), 60.0), (GOOD, (1, 0), None), (BAD, (1, 1), 5.0)]
+)
 def test_the_length_of_iterations_counts_only_if_all_origins_follow_the_plan(
-    followed: tuple[int, int], took_s: float | None
+    paths: tuple[tuple[int, ...], ...], followed: tuple[int, int], took_s: float | None
 ) -> None:
+    """BAD always skips the last stage, so it is followed only in even iterations."""
     manifest = staged_manifest(4)
     plans = dict(zip(("p0", "p1"), ({"plan": number} for number in followed), strict=True))
     drawn = planners(records(), run=manifest.run_id, number=2)[0]
@@ -41,8 +44,8 @@ def test_the_length_of_iterations_counts_only_if_all_origins_follow_the_plan(
     session: Any = SimpleNamespace(manifest=manifest, identity=own, compute=compute, events=EventLog())
     session.service = SimpleNamespace(transport=transport)
     planner = LivePlanner(session, payload_bytes=PAYLOAD, judges=False)
-    planner.keep(document(*GOOD, number=1), b"")
-    for seconds in (4.0, 5.0, 60.0):
-        planner.note_iteration(1, seconds)
+    planner.keep(document(*paths, number=1), b"")
+    for iteration, seconds in enumerate((4.0, 70.0, 5.0, 70.0, 60.0)):
+        planner.note_iteration(1, seconds, iteration=iteration)
     run_virtual(planner.poll(records(**plans), 2 * PLAN_ITERATIONS - 1))
     assert compute.took_s == [took_s]
