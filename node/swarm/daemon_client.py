@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 
 from node.machine.home import Home
-from node.swarm.fetch_request import FetchFailure, FetchRequest
+from node.swarm.fetch_request import PROTOCOL_REFUSED, FetchFailure, FetchRequest
 from protocol.errors import DeadlineError, PeerUnreachableError, StreamClosedError
 from protocol.gate import Gate
 from protocol.identity import Identity
@@ -51,7 +51,7 @@ async def _ask(transport: Libp2pTransport, request: FetchRequest) -> bytes | Fet
     try:
         async with await transport.open(request.peer, request.protocol, timeout_s=request.timeout_s) as stream:
             return await read_frame(stream, max_bytes=request.max_bytes)
-    except PeerUnreachableError:
-        return FetchFailure.NOT_SERVED
+    except PeerUnreachableError as error:
+        return FetchFailure.NOT_SERVED if PROTOCOL_REFUSED in str(error) else FetchFailure.CUT_SHORT
     except StreamClosedError:
         return FetchFailure.CUT_SHORT

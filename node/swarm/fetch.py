@@ -22,7 +22,7 @@ def fetch_status(address: str, *, timeout_s: float = 15.0) -> dict[str, Any]:
 
     Args:
         address: multiaddress, as peers print it.
-        timeout_s: limit for connecting and transfer together.
+        timeout_s: limit for connecting and transfer together, in each attempt.
 
     Returns:
         A document with the fields of `bootstrap.document.StatusDocument`.
@@ -39,13 +39,14 @@ def fetch_status(address: str, *, timeout_s: float = 15.0) -> dict[str, Any]:
 def fetch_frame(address: str, protocol: str, *, what: str, max_bytes: int, timeout_s: float = 15.0) -> bytes:
     """Open a stream of `protocol` to the peer at `address`, and return the frame that the peer sends.
 
-    This function runs its own event loop, so it must not be called from another one.
+    If the stream breaks, it tries once more on a new connection. This function runs its own event loop, so it must not be
+    called from another one.
 
     Args:
         address: TCP multiaddress ending in `/p2p/<peer id>`, as peers print it.
         what: name of the requested document, for error messages.
         max_bytes: longest frame to accept.
-        timeout_s: limit for connecting and transfer together.
+        timeout_s: limit for connecting and transfer together, in each attempt.
 
     Raises:
         UserError: the address is malformed, no peer or a wrong peer answers, or the peer does not serve the protocol.
@@ -56,7 +57,10 @@ def fetch_frame(address: str, protocol: str, *, what: str, max_bytes: int, timeo
     if is_relayed(path):
         raise UserError(f"{address} leads through a relay; ask a peer that can be dialled directly")
     request = FetchRequest(path=_resolved(path), peer=peer, protocol=protocol, max_bytes=max_bytes, timeout_s=timeout_s)
-    outcome = _client()(request)
+    fetch = _client()
+    outcome = fetch(request)
+    if outcome is FetchFailure.CUT_SHORT:  # for instance, a busy peer's p2pd resets a new stream after 10 s
+        outcome = fetch(request)
     if isinstance(outcome, FetchFailure):
         raise UserError(outcome.value.format(address=address, what=what, timeout_s=timeout_s))
     return outcome

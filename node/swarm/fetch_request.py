@@ -5,6 +5,9 @@ from enum import Enum
 
 from protocol.identity import PeerId
 
+PROTOCOL_REFUSED = "protocols not supported"
+"""Part of the error of go-libp2p and py-libp2p if the peer has refused a stream. Other errors mean that the stream broke."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class FetchRequest:
@@ -32,4 +35,4 @@ class FetchFailure(Enum):
     NOT_A_PEER = "{address} closed the connection; is it an llm-node peer?"
     OTHER_PEER = "another peer answers at {address}; ask for the current address"
     NOT_SERVED = "{address} answers but does not provide its {what}; is it an llm-node peer of this version?"
-    CUT_SHORT = "{address} closed the connection in the middle of its {what}; try again"
+    CUT_SHORT = "{address} closed the connection before it had sent its whole {what}; try again"

@@ -23,7 +23,7 @@ from libp2p.security.tls.transport import PROTOCOL_ID as TLS
 from libp2p.security.tls.transport import TLSTransport
 from multiaddr import Multiaddr
 
-from node.swarm.fetch_request import FetchFailure, FetchRequest
+from node.swarm.fetch_request import PROTOCOL_REFUSED, FetchFailure, FetchRequest
 from protocol.errors import LlmNodeError, ProtocolError
 
 _READ_BYTES = 1 << 16
@@ -54,7 +54,6 @@ def fetch_with_py_libp2p(request: FetchRequest) -> bytes | FetchFailure:
 async def _fetch(request: FetchRequest) -> bytes | Exception:
     """The frame or an error. The error is returned, because py-libp2p would raise it as part of a group."""
     peer = info_from_p2p_addr(Multiaddr(request.address))
-    protocols = [TProtocol(request.protocol)]
     keys = new_ed25519_keys()
     patient = ConnectionConfig(outbound_upgrade_timeout=request.timeout_s)  # its 10 s are too short for a busy machine
     host = libp2p.new_host(key_pair=keys, sec_opt={TLS: TLSTransport(keys)}, connection_config=patient)
@@ -63,10 +62,7 @@ async def _fetch(request: FetchRequest) -> bytes | Exception:
         async with host.run(listen_addrs=[]):
             try:
                 await host.connect(peer)
-                try:
-                    stream = await host.new_stream(peer.peer_id, protocols)
-                except StreamFailure:  # a busy peer's p2pd gives up after 10 s, even if it serves the protocol
-                    stream = await host.new_stream(peer.peer_id, protocols)
+                stream = await host.new_stream(peer.peer_id, [TProtocol(request.protocol)])
                 outcome = await _read_frame(stream, request.max_bytes)
             except (LlmNodeError, *_NETWORK_ERRORS) as error:
                 outcome = error
@@ -93,9 +89,9 @@ async def _read_exactly(stream: INetStream, num_bytes: int) -> bytes:
 def _failure(error: Exception) -> FetchFailure:
     if isinstance(error, TimeoutError):
         return FetchFailure.TIMEOUT
-    if isinstance(error, StreamFailure):
+    if any(PROTOCOL_REFUSED in str(cause) for cause in _causes(error)):
         return FetchFailure.NOT_SERVED
-    if isinstance(error, EOFError):
+    if isinstance(error, StreamFailure | EOFError):
         return FetchFailure.CUT_SHORT
     if any("Peer ID mismatch" in str(cause) for cause in _causes(error)):
         return FetchFailure.OTHER_PEER

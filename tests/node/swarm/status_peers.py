@@ -11,12 +11,16 @@ from contextlib import AsyncExitStack
 
 import libp2p
 import trio
-from libp2p.abc import INetStream
+from libp2p.abc import IHost, INetStream
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.custom_types import TProtocol
+from libp2p.network.swarm import Swarm
+from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from bootstrap.document import STATUS_PROTOCOL
+
+_NUM_BROKEN_CLIENTS = {"broken": 100, "broken_once": 1}
 
 
 def _frame(data: bytes) -> bytes:
@@ -48,9 +52,30 @@ async def _hang(_stream: INetStream) -> None:
     await trio.sleep_forever()
 
 
+def _break_streams(host: IHost, *, num_clients: int) -> None:
+    """Reset the streams of the first clients before a protocol is agreed, as a failing connection would."""
+    network = host.get_network()
+    assert isinstance(network, Swarm)
+    accept = network.common_stream_handler
+    clients: list[ID] = []
+
+    async def handle(stream: INetStream) -> None:
+        client = stream.muxed_conn.peer_id
+        if client not in clients:
+            clients.append(client)
+        await (stream.reset() if client in clients[:num_clients] else accept(stream))
+
+    network.set_stream_handler(handle)
+
+
 async def main() -> None:
-    """Run all peers. `hanging` never answers, and `other` does not offer the protocol."""
+    """Run all peers.
+
+    `hanging` never answers, and `other` does not offer the protocol. `broken` resets all streams, and `broken_once`
+    those of its first client.
+    """
     handlers = {kind: _handler(answer) for kind, answer in answers(sys.stdin.buffer.readline().strip()).items()}
+    handlers |= dict.fromkeys(_NUM_BROKEN_CLIENTS, handlers["honest"])
     async with AsyncExitStack() as stack:
         addresses = {}
         for kind, handler in {**handlers, "hanging": _hang, "other": None}.items():
@@ -58,6 +83,7 @@ async def main() -> None:
             await stack.enter_async_context(host.run(listen_addrs=[Multiaddr("/ip4/127.0.0.1/tcp/0")]))
             if handler is not None:
                 host.set_stream_handler(TProtocol(STATUS_PROTOCOL), handler)
+            _break_streams(host, num_clients=_NUM_BROKEN_CLIENTS.get(kind, 0))
             port = host.get_addrs()[0].value_for_protocol("tcp")
             addresses[kind] = f"/ip4/127.0.0.1/tcp/{port}/p2p/{host.get_id()}"
         sys.stdout.write(json.dumps(addresses) + "\n")

@@ -92,6 +92,7 @@ EXPECTED = {
     "huge": ("ProtocolError", "are allowed"),
     "short": ("UserError", "closed the connection"),
     "empty": ("UserError", "closed the connection"),
+    "broken": ("UserError", "closed the connection"),
     "other": ("UserError", "does not provide its status"),
     "hanging": ("UserError", "did not answer within 1 s"),
 }
@@ -102,13 +103,13 @@ EXPECTED = {
 def test_invalid_answers_and_missing_ones_are_reported_in_one_line(ask: Ask) -> None:
     peers = Program("tests.node.swarm.status_peers")
     addresses = peers.ask(DOCUMENT)
-    assert set(addresses) == {"honest", *EXPECTED}
+    assert set(addresses) == {"honest", "broken_once", *EXPECTED}
     hanging = addresses.pop("hanging")
     outcomes = dict(zip(addresses, ask(*addresses.values()), strict=True))
     (outcomes["hanging"],) = ask(hanging, timeout_s=1.0)
     peers.process.kill()
     peers.process.communicate()
-    assert outcomes["honest"]["document"] == DOCUMENT
+    assert outcomes["honest"] == outcomes["broken_once"] == {"document": DOCUMENT}
     for kind, (error, text) in EXPECTED.items():
         assert outcomes[kind]["error"] == error, kind
         assert text in outcomes[kind]["text"], kind
