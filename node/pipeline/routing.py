@@ -96,8 +96,7 @@ class StageMap:
     def is_path(self, peers: Sequence[str]) -> bool:
         """Whether the rules allow a micro-batch to visit these peers in this order."""
         stages = [stage for peer in peers if (stage := self._last_stage_of(peer)) is not None]
-        has_fixed_stages = stages[: self._fixed_stages] == list(range(self._fixed_stages))
-        return len(stages) == len(peers) and has_fixed_stages and is_order(stages, self.num_stages)
+        return len(stages) == len(peers) and is_order(stages, self.num_stages, self._fixed_stages)
 
     def path(self, origin: PeerId, *, seed: str, planned: Mapping[int, PeerId | None] | None = None) -> list[PeerId]:
         """Choose the path of one micro-batch, and count the micro-batch as sent to these peers.

@@ -70,10 +70,12 @@ class PlanDocument(Message):
         starts = Counter(path[0] for path in self.paths)
         for path in self.paths:
             stages = [self.stages[place] for place in path if place < len(self.members)]
-            if len(stages) != spec.path_length or max(stages) >= spec.stages or not is_order(stages, spec.stages):
+            if len(stages) != spec.path_length or max(stages) >= spec.stages:
                 raise ProtocolError("plan with a path against the rules")
-            if stages != sorted(stages) or stages[spec.fixed_stages - 1] != spec.fixed_stages - 1:
-                raise ProtocolError("plan with a path against the rules: it steps back, or skips a fixed stage")
+            if not is_order(stages, spec.stages, spec.fixed_stages):
+                raise ProtocolError(
+                    "plan with a path against the rules: it steps back, jumps too far or skips a fixed stage"
+                )
         if any(starts[place] != spec.microbatches for place, stage in enumerate(self.stages) if stage == 0):
             raise ProtocolError("plan with too many or too few micro-batches of an origin")
 

@@ -41,9 +41,10 @@ MAX_FILE_BYTES = 256 << 20
 Partition = tuple[tuple[int, ...], ...]
 
 
-def is_order(stages: Sequence[int], num_stages: int) -> bool:
-    """Whether a micro-batch may visit these stages in this order."""
-    if not stages or stages[0] != 0 or len(set(stages)) != len(stages):
+def is_order(stages: Sequence[int], num_stages: int, fixed_stages: int = 0) -> bool:
+    """Whether a micro-batch may visit these stages in this order. See `Case` for `fixed_stages`."""
+    first = list(range(max(fixed_stages, 1)))
+    if list(stages[: len(first)]) != first or len(set(stages)) != len(stages):
         return False
     if len(stages) == num_stages:
         return list(stages) == sorted(stages)
@@ -53,7 +54,7 @@ def is_order(stages: Sequence[int], num_stages: int) -> bool:
         if not furthest - 1 <= stage <= furthest + MAX_STEP:
             return False
         furthest = max(furthest, stage)
-    return num_swaps <= MAX_SWAPS
+    return num_swaps <= (0 if fixed_stages else MAX_SWAPS)
 
 
 @functools.cache

@@ -116,3 +116,9 @@ def test_peers_of_a_planned_path_that_have_left_are_replaced() -> None:
     anew = known.path(peer_id(0), seed="", planned={1: peer_id(1), 3: peer_id(9)})
     assert len(anew) == 3
     assert known.is_path(anew)
+
+
+def test_a_path_that_steps_back_is_refused() -> None:
+    known = stages((0, 0.1), (1, 0.1), (2, 0.1))
+    assert known.is_path([peer_id(0), peer_id(1), peer_id(2)])
+    assert not known.is_path([peer_id(0), peer_id(2), peer_id(1)])

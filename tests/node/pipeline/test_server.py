@@ -107,9 +107,9 @@ async def test_packed_conversations_stay_apart_in_all_stages_and_in_a_repeated_p
                 torch.testing.assert_close(parameter.grad, whole.get_parameter(name).grad)
 
 
-@pytest.mark.parametrize("stages", [(0, 2), (0, 2, 1), (0, 1, 3)])
+@pytest.mark.parametrize("stages", [(0, 2), (0, 2, 3), (0, 1, 3)])
 @virtual
-async def test_a_path_may_skip_stages_and_swap_neighbouring_ones(stages: tuple[int, ...]) -> None:
+async def test_a_path_may_skip_stages(stages: tuple[int, ...]) -> None:
     async with Pipeline(4) as pipeline:
         (loss,) = await pipeline.train(pipeline.path(*stages))
         expected = run_path([pipeline.at(stage).worker.stage for stage in stages], microbatches(1)[0])

@@ -28,10 +28,14 @@ def test_only_some_orders_of_stages_are_allowed(stages: tuple[int, ...], is_allo
     assert is_order(stages, 10) == is_allowed
 
 
-@pytest.mark.parametrize(("num_stages", "path_length"), [(1, 1), (4, 3), (6, 4), (7, 7), (7, 2)])
-def test_all_allowed_orders_are_found(num_stages: int, path_length: int) -> None:
+@pytest.mark.parametrize(
+    ("num_stages", "path_length", "fixed_stages"),
+    [(1, 1, 0), (4, 3, 0), (6, 4, 0), (7, 7, 0), (7, 2, 0), (4, 3, 2), (7, 4, 1), (7, 5, 3), (7, 7, 7)],
+)
+def test_all_allowed_orders_are_found(num_stages: int, path_length: int, fixed_stages: int) -> None:
     permutations = itertools.permutations(range(num_stages), path_length)
-    assert sorted(orders(num_stages, path_length)) == [each for each in permutations if is_order(each, num_stages)]
+    allowed = [each for each in permutations if is_order(each, num_stages, fixed_stages)]
+    assert sorted(orders(num_stages, path_length, fixed_stages)) == allowed
 
 
 def test_a_pipeline_with_too_many_possible_orders_is_refused() -> None:
