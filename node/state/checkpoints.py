@@ -2,8 +2,9 @@
 
 Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
 memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
-once an hour. If a full checkpoint per hour would exceed a budget, it saves *light* ones, which have only the weights. When a peer
-pauses or leaves, it always saves a full one.
+once an hour. If a full checkpoint per hour would exceed a budget, it saves *light* ones, which have only the weights. It also
+does so for an hour after a full one has failed, since a light one may still fit. When a peer pauses or leaves, it always
+saves a full one.
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ class Checkpoints:
         """Loop time at which a checkpoint is saved even within a round."""
         self._full_pause_s: float | None = None
         """The pause that the budgets demand after a full checkpoint; None until one has been saved."""
+        self._light_until_s = float("-inf")
+        """Loop time before which only light checkpoints are saved, because a full one has failed."""
 
     async def load(self) -> LoadedCheckpoint | None:
         """The newest checkpoint that is not damaged; None if there is none.
@@ -77,7 +80,7 @@ class Checkpoints:
             ) from None
 
     def is_overdue(self) -> bool:
-        """Whether MAX_UNSAVED_S have passed since the last attempt to save. Before any, the first call starts the clock."""
+        """Whether a full save has just failed, or the last attempt was MAX_UNSAVED_S ago. The first call starts the clock."""
         now_s = asyncio.get_running_loop().time()
         if self._overdue_at_s is None:
             self._overdue_at_s = now_s + MAX_UNSAVED_S
@@ -94,7 +97,8 @@ class Checkpoints:
             return True
         generation = self._generation = self._generation + 1
         usual_pause_s = FULL_BYTES_PER_WEIGHT * len(state.flat.theta) / BYTES_PER_S
-        is_full = final or (self._full_pause_s or usual_pause_s) <= MAX_UNSAVED_S
+        is_within_budgets = (self._full_pause_s or usual_pause_s) <= MAX_UNSAVED_S
+        is_full = final or (is_within_budgets and loop.time() >= self._light_until_s)
 
         def write() -> tuple[float, int]:
             started_s = time.perf_counter()
@@ -103,16 +107,18 @@ class Checkpoints:
             return time.perf_counter() - started_s, sum(tensor.nbytes for tensor in tensors.values())
 
         self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile
-        pause_s = 0.0
+        pause_s, overdue_in_s = 0.0, MAX_UNSAVED_S
         try:
             seconds, num_bytes = await self._compute.run(write)
             pause_s = max(seconds / SAVING_SHARE, num_bytes / BYTES_PER_S)
         except CheckpointError as error:
             self._events.emit(CheckpointFailed(reason=str(error)))
+            if is_full:
+                self._light_until_s, overdue_in_s = loop.time() + MAX_UNSAVED_S, 0.0
             return False
         finally:
             self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
-            self._overdue_at_s = loop.time() + MAX_UNSAVED_S
+            self._overdue_at_s = loop.time() + overdue_in_s
         if is_full:
             self._full_pause_s = pause_s
         self._events.emit(CheckpointSaved(seconds=round(seconds, 3)))

@@ -13,6 +13,7 @@ import torch
 from bootstrap.document import parse_document
 from bootstrap.store import StatusStore
 from kernels import lattice
+from model.formats.checkpoint import load_newest, save_checkpoint
 from node.limits.settings import read_limits
 from node.machine.home import Home, blobs_of, kept_manifest, read_certificate
 from node.organiser.controls import Controls
@@ -171,10 +172,22 @@ async def run_node(network: MemoryNetwork, home: Home, recorded: Recorded, certi
         await Peer(signed, resources, compute=StepCompute(1.0, 0.05), options=options).run()
 
 
+def keep_only_the_weights(home: Home) -> None:
+    """Add the light checkpoint that version 1.0.0 would have saved if the model were large."""
+    (path,) = home.root.rglob("*.checkpoint")
+    full = load_newest(path.parent)
+    assert full is not None
+    meta = {name: value for name, value in full.meta.items() if name != "replica"}
+    save_checkpoint(path.parent, {"theta": full.tensors["theta"]}, meta, generation=full.generation + 1)
+
+
+@pytest.mark.parametrize("checkpoint", ["full", "light"])
 @virtual
 async def test_the_run_goes_on_from_both_homes(
-    release: Path, homes: tuple[Home, Home], caplog: pytest.LogCaptureFixture
+    release: Path, homes: tuple[Home, Home], caplog: pytest.LogCaptureFixture, checkpoint: str
 ) -> None:
+    if checkpoint == "light":
+        keep_only_the_weights(homes[1])
     network, of_organiser, of_peer = MemoryNetwork(), Recorded(), Recorded()
     serving = asyncio.create_task(run_node(network, homes[0], of_organiser, None))
     await asyncio.sleep(5.0)

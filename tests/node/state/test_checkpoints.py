@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from model.formats.checkpoint import load_newest
+from model.formats.checkpoint import load_newest, save_checkpoint
 from node.results.assemble import weights_in_checkpoint
 from node.state.checkpoints import BYTES_PER_S, MAX_UNSAVED_S, Checkpoints
+from protocol.errors import CheckpointError
 from tests.node.runs import Run, tiny_run
 from tests.node.training.learners import batches_of, learner_of, step
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm, recording
@@ -80,6 +81,31 @@ async def test_after_a_slow_save_only_the_weights_are_saved(
         assert (saved := load_newest(tmp_path)) is not None
         assert (saved.generation, "replica.base" in saved.tensors) == (generation, is_full)
         await asyncio.sleep(MAX_UNSAVED_S)
+
+
+@virtual
+async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *arguments: Any, **options: Any) -> None:
+        if len(tensors) > 1:
+            raise CheckpointError("No space left on device")
+        save_checkpoint(folder, tensors, *arguments, **options)
+
+    monkeypatch.setattr("node.state.checkpoints.save_checkpoint", save_to_small_disk)
+    state = learner_of(run[0].manifest, run[1]).state
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
+    assert not await checkpoints.save(state)
+    assert checkpoints.is_overdue()
+    assert await checkpoints.save(state)
+    assert (saved := load_newest(tmp_path)) is not None
+    assert [*saved.tensors] == ["theta"]
+
+    monkeypatch.undo()  # the owner has made room
+    await asyncio.sleep(MAX_UNSAVED_S + 1.0)
+    await checkpoints.save(state)
+    assert (saved := load_newest(tmp_path)) is not None
+    assert "replica.base" in saved.tensors
 
 
 def test_a_light_checkpoint_of_diverged_weights_has_the_last_good_ones(run: Run) -> None:
