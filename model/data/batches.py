@@ -17,10 +17,10 @@ from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
 from model.data.packing import has_conversations, pack
-from model.data.shards import Tokens
+from model.data.shards import Tokens, decode_tokens
 from model.secret_random import draw_each
 from protocol.errors import DataError
-from protocol.manifest import DataSpec
+from protocol.manifest import DataSpec, Manifest
 
 
 def num_targets(batch: Tensor) -> int:
@@ -115,6 +115,16 @@ def heldout_batches(tokens: Tokens, *, sequence_tokens: int, num_sequences: int)
     windows = _all_windows(tokens, sequence_tokens, "a held-out set")[::stride]
     for first in range(0, len(windows), num_sequences):
         yield _batch(windows[first : first + num_sequences])
+
+
+def has_sequence(data: bytes, run: Manifest) -> bool:
+    """Whether stored tokens give at least one sequence with a token that counts in the loss."""
+    tokens = decode_tokens(data, run.model.vocab_size)
+    try:
+        _all_windows(tokens, run.inner.sequence_tokens, "data")
+    except DataError:
+        return False
+    return True
 
 
 def heldout_by_source(tokens: Tokens, data: DataSpec) -> dict[str, Tokens]:

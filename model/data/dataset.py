@@ -13,7 +13,9 @@ from collections.abc import Iterable, Iterator
 from model.data.token_file import Piece, TokenFile
 
 
-def hold_out(file: TokenFile, source: int, num_tokens: int, *, max_tokens: int) -> list[Piece]:
+def hold_out(
+    file: TokenFile, source: int, num_tokens: int, *, max_tokens: int, max_documents: float = math.inf
+) -> list[Piece]:
     """Choose `num_tokens` tokens of a source for testing, or fewer if it does not have that many.
 
     Short texts are taken first. Of long texts only the beginning is taken, so that the held-out set is varied.
@@ -27,7 +29,7 @@ def hold_out(file: TokenFile, source: int, num_tokens: int, *, max_tokens: int) 
     # If there are too few short texts, long ones follow, and at last more of each long one.
     for takes_long, most in ((False, limit), (True, limit), (True, num_tokens)):
         for document in file.documents(source):
-            if total >= num_tokens:
+            if total >= num_tokens or len(held) >= max_documents:
                 return list(held.values())
             if document.num_tokens > limit and not takes_long and not document.is_conversation:
                 continue
@@ -60,22 +62,28 @@ def training_documents(file: TokenFile, source: int, heldout: Iterable[Piece]) -
 
 def add_training_pieces(
     file: TokenFile, source: int, *, heldout: list[Piece], num_tokens: int, piece_tokens: int
-) -> None:
+) -> int:
     """Choose `num_tokens` tokens of a source for `make_shards`. Its documents are repeated if necessary.
 
     Conversations are taken whole, so the last one may exceed the number.
 
     Args:
         piece_tokens: longer texts are cut into pieces of this length.
+
+    Returns:
+        The number of different documents that are used.
     """
+    num_documents = 0
 
     def pieces() -> Iterator[Piece]:
+        nonlocal num_documents
         missing = num_tokens
         for epoch in itertools.count():
             before = missing
             for document in training_documents(file, source, heldout):
                 if not missing:
                     return
+                num_documents += not epoch
                 digest = hashlib.sha256(document.digest + bytes([epoch])).digest() if epoch else document.digest
                 piece = document._replace(digest=digest)
                 yield from [piece] if piece.is_conversation else _cut(piece.first(missing), piece_tokens)
@@ -84,6 +92,7 @@ def add_training_pieces(
                 return
 
     file.add_pieces(pieces())
+    return num_documents
 
 
 def _cut(document: Piece, piece_tokens: int) -> Iterator[Piece]:

@@ -40,3 +40,10 @@ class Conversation:
 
 
 Document = str | Conversation
+
+
+def plain_text(document: Document) -> str:
+    """For a conversation, about the text that the simple chat template writes."""
+    if isinstance(document, str):
+        return document
+    return "".join(f"### {each['role'].capitalize()}:\n{each['content']}\n\n" for each in document.messages)

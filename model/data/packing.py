@@ -8,12 +8,12 @@ The first token of each conversation is marked (batch_format.py), so that the mo
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from model.data.batch_format import START
-from model.data.shards import Tokens, boundary
+from model.data.shards import Tokens, between_boundaries
 
 _PADDING = ~0
 
@@ -23,18 +23,25 @@ def has_conversations(tokens: Tokens) -> bool:
     return bool(tokens.min(initial=0) < 0)
 
 
-def pack(tokens: Tokens, length: int) -> Tokens:
-    """Sequences, int32 [N, length], that contain each piece of `tokens` once. In each, at least one token is trained."""
-    rows: list[list[Tokens]] = []
+def best_fit(sizes: Sequence[int], length: int) -> list[list[int]]:
+    """For each sequence of this length, the indexes of the pieces in it. No piece may be longer."""
+    rows: list[list[int]] = []
     rooms: list[tuple[int, int]] = []  # (free places, number of the row), sorted
-    for piece in sorted(_pieces(tokens, length), key=len, reverse=True):
-        found = bisect_left(rooms, (len(piece), 0))
+    for index, size in sorted(enumerate(sizes), key=lambda each: -each[1]):
+        found = bisect_left(rooms, (size, 0))
         room, number = rooms.pop(found) if found < len(rooms) else (length, len(rows))
         if number == len(rows):
             rows.append([])
-        rows[number].append(piece)
-        if room > len(piece):
-            insort(rooms, (room - len(piece), number))
+        rows[number].append(index)
+        if room > size:
+            insort(rooms, (room - size, number))
+    return rows
+
+
+def pack(tokens: Tokens, length: int) -> Tokens:
+    """Sequences, int32 [N, length], that contain each piece of `tokens` once. In each, at least one token is trained."""
+    unpacked = list(_pieces(tokens, length))
+    rows = [[unpacked[index] for index in row] for row in best_fit([*map(len, unpacked)], length)]
     packed = np.full((len(rows), length), _PADDING, np.int32)
     for number, (row, pieces) in enumerate(zip(packed, rows, strict=True)):
         # A prompt begins at position 0, so short conversations must also be trained there, not only after a long one.
@@ -50,9 +57,8 @@ def pack(tokens: Tokens, length: int) -> Tokens:
 
 def _pieces(tokens: Tokens, length: int) -> Iterator[Tokens]:
     """The tokens between boundaries, cut into pieces of at most `length`. Pieces with nothing to train are left out."""
-    ends = np.flatnonzero(tokens == boundary(tokens.dtype)).tolist()
-    for before, end in zip([-1, *ends], [*ends, len(tokens)], strict=True):
-        for start in range(before + 1, end, length):
-            piece = tokens[start : min(start + length, end)]
+    for part in between_boundaries(tokens):
+        for start in range(0, len(part), length):
+            piece = part[start : start + length]
             if (piece[1:] >= 0).any():
                 yield piece

@@ -31,6 +31,13 @@ def boundary(dtype: np.dtype[Any]) -> int:
     return -1 << (8 * dtype.itemsize - 1)
 
 
+def between_boundaries(tokens: Tokens) -> list[Tokens]:
+    """The samples of conversations in stored tokens, and the plain text between them."""
+    ends = np.flatnonzero(tokens == boundary(tokens.dtype)).tolist()
+    spans = zip([-1, *ends], [*ends, len(tokens)], strict=True)
+    return [tokens[before + 1 : end] for before, end in spans if end > before + 1]
+
+
 def decode_tokens(data: bytes | bytearray | memoryview, vocab_size: int) -> Tokens:
     """Read the bytes of a shard or of the held-out set, without copying them.
 

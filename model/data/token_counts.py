@@ -20,14 +20,21 @@ class TokenCounts:
     num_trained: int = 0
     num_bytes: int = 0
     num_duplicates: int = 0
+    num_documents: int = 0
     num_conversations: int = 0
     num_samples: int = 0
+
+    @property
+    def is_chat(self) -> bool:
+        """Whether all documents are conversations."""
+        return self.num_conversations == self.num_documents
 
     def add(self, document: Encoded, *, is_duplicate: bool) -> None:
         """Count a document."""
         if is_duplicate:
             self.num_duplicates += 1
             return
+        self.num_documents += 1
         self.num_tokens += len(document.tokens)
         self.num_trained += int(np.count_nonzero(document.tokens >= 0))
         self.num_bytes += document.num_bytes

@@ -58,6 +58,11 @@ class TokenFile:
         query = "SELECT digest, start, size, is_conversation FROM documents WHERE source = ? ORDER BY digest"
         return map(Piece._make, self._index.execute(query, (source,)))
 
+    def is_whole(self, piece: Piece) -> bool:
+        """Whether a piece is a whole document."""
+        query = "SELECT 1 FROM documents WHERE digest = ? AND size = ?"
+        return bool(self._index.execute(query, (piece.digest, piece.num_tokens)).fetchone())
+
     def add_pieces(self, pieces: Iterable[Piece]) -> None:
         """Remember pieces for `shuffled_pieces`."""
         self._index.executemany("INSERT INTO pieces VALUES (?, ?, ?, ?)", pieces)

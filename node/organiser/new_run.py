@@ -36,6 +36,7 @@ from model.initial_weights import initial_sha256
 from model.presets import PRESETS
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.wrapped.importing import published_files, random_files, read_spec
+from node.organiser.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
 from node.organiser.defaults import inner_spec, snapshot_rounds, with_chosen_context
 from node.organiser.published_model import with_description
 from node.organiser.run_data import Progress, RunData
@@ -70,6 +71,7 @@ class RunRequest:
         heldout: the source of the held-out text of a `local` run.
         text_field: the column with the text; empty if it should be found.
         train_on: see `DataSpec`.
+        heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
         max_chars: use at most this many characters of each source; 0 means all.
         is_open: whether a bare address is enough to join.
@@ -84,7 +86,7 @@ class RunRequest:
     heldout: str | None = None
     text_field: str = ""
     train_on: Literal["answers", "all"] = "answers"
-    heldout_tokens: int = 1 << 13
+    heldout_tokens: int = 0
     seed: int = 0
     max_chars: int = 0
     is_open: bool = False
@@ -111,10 +113,13 @@ def make_run(
         if request.model not in PRESETS:
             folder = _model_folder(request.model, with_weights=False)
         config = PRESETS[request.model] if folder is None else _published_spec(folder)
-        draft = _draft(request, config, weights=None if request.from_scratch else folder)
+        weights = None if request.from_scratch else folder
+        draft = _draft(request, config, weights=weights)
         request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
         encoder = _encoder(draft, Tokenizer(tokenizer_json, end_of_text=end_of_text), chat_template)
+        if longest := _longest_sequence_to_choose(request, config, weights):
+            encoder = replace(encoder, sequence_tokens=longest)
         data.check(encoder)
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
             draft = _with_published_weights(draft, request.model, store, private)
@@ -123,6 +128,10 @@ def make_run(
         if draft.inner.lora_rank and (head := read_head(_model_folder(request.model, with_weights=True))) is not None:
             encoder, data.notes = for_frozen_head(encoder, head)
             del head
+        if longest:
+            length = data.sequence_tokens(encoder, is_from_scratch=weights is None)
+            draft = _with_sequence_tokens(draft, length, request=request, config=config, weights=weights)
+            encoder = replace(encoder, sequence_tokens=length)
         stored = data.store(draft, encoder, store, private=private)
         has_chat = chat_template or any(result.counts.num_conversations for result in data.results)
         spec = TokenizerSpec(
@@ -256,7 +265,7 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
             kind=kind,
             index=index,
             heldout=NO_HASH,
-            heldout_tokens=request.heldout_tokens,
+            heldout_tokens=max(request.heldout_tokens or HELDOUT_TOKENS, inner.sequence_tokens + 1),
             train_tokens=0,
             train_on=request.train_on,
         ),
@@ -270,6 +279,23 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
             f"--set cannot change {next(iter(overrides))!r}; choose a field of model, inner, sync or pipeline"
         )
     return draft.model_copy(update={"sync": SyncSpec(**{"snapshot_rounds": snapshot_rounds(draft)} | sync)})
+
+
+def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None) -> int:
+    """0 if the sequence length does not follow the data. The local data of volunteers is not known."""
+    overrides = request.overrides or {}
+    if "inner.sequence_tokens" in overrides or "local" in request.data or (weights and is_own_model(weights)):
+        return 0
+    return min(int(overrides.get("model.max_sequence_tokens", config.max_sequence_tokens)), MAX_CHOSEN_SEQUENCE_TOKENS)
+
+
+def _with_sequence_tokens(
+    draft: Manifest, length: int, *, request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None
+) -> Manifest:
+    """The draft as if the organiser had set this sequence length."""
+    overrides = (request.overrides or {}) | {"inner.sequence_tokens": length}
+    changed = _draft(replace(request, overrides=overrides), config, weights=weights)
+    return changed.model_copy(update={"initial_state": draft.initial_state, "transformers": draft.transformers})
 
 
 def _planned_state(model: ModelSpec | TransformersSpec, *, seed: int, is_pretrained: bool) -> InitialStateSpec:
@@ -320,7 +346,14 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
     if len(request.data) > MAX_SOURCES:
         raise UserError(f"--data can be given at most {MAX_SOURCES} times; put files of one kind into a folder")
     sources = parse_sources(request.data if request.heldout is None else [request.heldout])
-    return RunData(sources, text_field=request.text_field, max_chars=request.max_chars, progress=progress)
+    return RunData(
+        sources,
+        text_field=request.text_field,
+        max_chars=request.max_chars,
+        heldout_tokens=request.heldout_tokens,
+        run_tokens=request.length.tokens,
+        progress=progress,
+    )
 
 
 def _encoder(draft: Manifest, tokenizer: Tokenizer, chat_template: str) -> Encoder:

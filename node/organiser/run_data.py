@@ -5,22 +5,23 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
-from model.data.batches import heldout_batches
-from model.data.dataset import add_training_pieces, hold_out, make_shards, split_position, training_documents
-from model.data.documents import Document
+from model.data.batches import has_sequence
+from model.data.dataset import add_training_pieces, make_shards, training_documents
+from model.data.documents import Document, plain_text
 from model.data.encoding import Encoded, Encoder
-from model.data.mixing import MAX_EPOCHS, heldout_sizes, training_sizes
+from model.data.mixing import MAX_EPOCHS, training_sizes
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.reading.text import sample_texts
-from model.data.shards import ShardIndex, decode_tokens, token_dtype
+from model.data.shards import ShardIndex, token_dtype
+from model.data.survey import Survey, survey
 from model.data.token_counts import TokenCounts
-from model.data.token_file import Piece, TokenFile, temporary_token_file
-from node.units import size
+from model.data.token_file import TokenFile, temporary_token_file
+from node.organiser.data_defaults import choose_sequence_tokens
+from node.organiser.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
 from protocol.blobs import BlobStore
-from protocol.errors import DataError, UserError
+from protocol.errors import UserError
 from protocol.helpers.state_files import write_state
 from protocol.manifest import DataSpec, Manifest, SourceSpec
 
@@ -31,6 +32,8 @@ LEAST_PIECE_TOKENS = 2048
 """Long documents are spread over the shards in pieces. A piece is 8 sequences long, but at least 2,048 tokens. So at most one
 sequence in eight contains a cut."""
 TOKENIZER_SAMPLE_CHARS = 4 << 20
+REMOTE_SURVEY_CHARS = 4 << 20
+"""This much of a download shows that it is large enough for the usual sequence length."""
 _TOO_LITTLE = "there is too little text for training besides the held-out set; add text, or lower --heldout-tokens"
 
 
@@ -51,14 +54,6 @@ class SourceResult:
     epochs: float = 1.0
 
 
-class _Heldout(NamedTuple):
-    """The held-out part of one source. `public` and `private` divide the stored tokens of `pieces` between them."""
-
-    pieces: list[Piece]
-    public: bytes = b""
-    private: bytes = b""
-
-
 Progress = Callable[[str, ReadReport], None]
 """Is called for each document, with a label such as "Tokenising books" and the report of the source being read."""
 
@@ -69,9 +64,22 @@ class RunData:
     Args:
         text_field: see `read_source`.
         max_chars: each source is read only up to this many characters; 0 for no limit.
+        heldout_tokens: 0 if the size follows the data.
+        run_tokens: the length of the run, if it is given in tokens.
     """
 
-    def __init__(self, sources: Sequence[Source], *, text_field: str, max_chars: int, progress: Progress) -> None:
+    def __init__(
+        self,
+        sources: Sequence[Source],
+        *,
+        text_field: str,
+        max_chars: int,
+        heldout_tokens: int,
+        run_tokens: int | None,
+        progress: Progress,
+    ) -> None:
+        self._heldout_tokens = heldout_tokens
+        self._run_tokens = run_tokens or math.inf
         self._sources = sources
         self._text_field = text_field
         self._max_chars = max_chars or math.inf
@@ -80,6 +88,9 @@ class RunData:
         """One for each source, after `store`."""
         self.notes: list[str] = []
         """Lines for the report that concern all sources."""
+        self.num_trained_examples = 0
+        self.num_heldout_examples = 0
+        """Conversations and texts in both held-out sets. A text of which only a part is held out counts as trained."""
 
     def check(self, encoder: Encoder) -> None:
         """Find unusable sources before the slow steps.
@@ -103,6 +114,16 @@ class RunData:
                 sample += sample_texts(partial(self._texts, source, math.inf), num_chars)
         return sample
 
+    def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool) -> int:
+        """The sequence length that suits the data. It is at most that of the encoder."""
+        surveys = [self._survey(source, encoder) for source in self._sources]
+        return choose_sequence_tokens(
+            min(sum(each.num_tokens for each in surveys), self._run_tokens),
+            context_tokens=int(encoder.sequence_tokens),
+            is_from_scratch=is_from_scratch,
+            conversation_tokens=[each.conversation_tokens for each in surveys],
+        )
+
     def store(self, draft: Manifest, encoder: Encoder, store: BlobStore, *, private: Path | None) -> DataSpec:
         """Tokenise all sources and store the blobs.
 
@@ -113,13 +134,12 @@ class RunData:
         with temporary_token_file(width) as file:
             for source in self._sources:
                 self._tokenise(source, encoder, file)
-            held = [
-                self._hold_out(draft, file, number, public=public, has_private=private is not None)
-                for number, public in enumerate(self._heldout_sizes(draft))
-            ]
+            held = self._hold_out(draft, file, has_private=private is not None)
+            self.num_heldout_examples = sum(file.is_whole(piece) for part in held for piece in part.pieces)
             heldout = _store_heldout(draft, held, store, private)
             training = [0] * len(held) if draft.data.kind == "local" else self._mix(draft, file, held)
             shards = {} if draft.data.kind == "local" else _store_shards(draft, file, sum(training), store)
+        self.notes.append(self._totals_line(draft, sum(training), held))
         sizes = [len(each.public) // width for each in held]
         sources = [
             SourceSpec(name=result.name, train_tokens=num_training, heldout_tokens=num_heldout)
@@ -134,12 +154,16 @@ class RunData:
         for document in read_source(source, report, text_field=self._text_field):
             self._progress(label, report)
             yield document[: int(left)] if isinstance(document, str) and len(document) > left else document
-            if left < math.inf and (left := left - len(_plain_text(document))) <= 0:
+            if left < math.inf and (left := left - len(plain_text(document))) <= 0:
                 report.note(f"reading stopped after {self._max_chars:,} characters (--max-chars)", source.name)
                 return
 
+    def _survey(self, source: Source, encoder: Encoder) -> Survey:
+        max_chars = REMOTE_SURVEY_CHARS if source.is_remote else math.inf
+        return survey(self._read(source, ReadReport(), "Measuring", max_chars), encoder)
+
     def _texts(self, source: Source, max_chars: float) -> Iterator[str]:
-        return map(_plain_text, self._read(source, ReadReport(), "Sampling", max_chars))
+        return map(plain_text, self._read(source, ReadReport(), "Sampling", max_chars))
 
     def _tokenise(self, source: Source, encoder: Encoder, file: TokenFile) -> None:
         number = len(self.results)
@@ -154,38 +178,33 @@ class RunData:
             raise UserError(f"all text of {name} is also in an earlier --data; leave it out")
         self.results.append(result)
 
-    def _heldout_sizes(self, draft: Manifest) -> list[int]:
-        """The number of public held-out tokens of each source. At least half of a source is left for training."""
-        tokens = [result.counts.num_tokens for result in self.results]
-        parts = 1 if draft.data.kind == "local" else 2
-        wanted = draft.data.heldout_tokens
-        least = draft.inner.sequence_tokens + 1
-        weights = [source.weight or own for source, own in zip(self._sources, tokens, strict=True)]
-        sizes = heldout_sizes([each // parts for each in tokens], weights, total=wanted, least=least)
-        if sum(tokens) < parts * wanted or not any(sizes):
-            needed = max(parts * wanted, parts * least * len(tokens) * (not any(sizes)))
-            num_bytes = sum(result.counts.num_bytes for result in self.results)
-            lower = f", or use --heldout-tokens {sum(tokens) // parts}" if min(tokens) // parts >= least else ""
-            raise UserError(
-                f"the data has only {sum(tokens):,} tokens (duplicates count once), but {needed:,} are needed to hold out "
-                f"{wanted:,} for testing; add about {size(num_bytes * (needed / sum(tokens) - 1))} of text{lower}"
-                + "".join(f" | {each.read.skipped_lines()[0]}" for each in self.results if each.read.num_skipped)
-            )
-        return sizes
+    def _hold_out(self, draft: Manifest, file: TokenFile, *, has_private: bool) -> list[HeldoutPart]:
+        sources = [
+            HeldoutSource(number, result.counts, source.weight or result.counts.num_tokens, draft.data.kind != "local")
+            for number, (source, result) in enumerate(zip(self._sources, self.results, strict=True))
+        ]
+        chooser = HeldoutChooser(
+            draft=draft, file=file, sources=sources, asked_tokens=self._heldout_tokens, has_private=has_private
+        )
+        try:
+            return chooser.choose()
+        except UserError as error:
+            reasons = [each.read.skipped_lines()[0] for each in self.results if each.read.num_skipped]
+            raise UserError(" | ".join([str(error), *reasons])) from None
 
-    def _hold_out(self, draft: Manifest, file: TokenFile, number: int, *, public: int, has_private: bool) -> _Heldout:
-        """About `public` tokens of a source, and up to as many private ones. Nothing if no loss can be measured on them."""
-        num_tokens = self.results[number].counts.num_tokens
-        is_local = draft.data.kind == "local"
-        spare = num_tokens - public * (1 if is_local else 2)
-        wanted = public + min(public, spare // 2) * has_private
-        max_tokens = min(wanted + draft.data.heldout_tokens, num_tokens if is_local else num_tokens // 2)
-        pieces = hold_out(file, number, wanted, max_tokens=max_tokens)
-        data = b"".join(map(file.read, pieces))
-        end = split_position(pieces, public) * token_dtype(draft.model.vocab_size).itemsize
-        return _Heldout(pieces, data[:end], data[end:]) if _has_sequence(draft, data[:end]) else _Heldout([])
+    def _totals_line(self, draft: Manifest, train_tokens: int, held: Sequence[HeldoutPart]) -> str:
+        counts = [result.counts for result in self.results]
+        if all(each.is_chat or each.num_tokens <= each.num_documents * draft.inner.sequence_tokens for each in counts):
+            unit = "Examples"
+            trained = self.num_trained_examples
+            heldout = self.num_heldout_examples
+        else:
+            unit = "Tokens"
+            trained = train_tokens
+            heldout = sum(piece.num_tokens for part in held for piece in part.pieces)
+        return f"{unit}: {f'{trained:,} trained, ' if trained else ''}{heldout:,} held out for measuring the loss"
 
-    def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[_Heldout]) -> list[int]:
+    def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[HeldoutPart]) -> list[int]:
         """Choose the training pieces of all sources, and return the number of tokens of each."""
         available = [
             sum(document.num_tokens for document in training_documents(file, number, each.pieces))
@@ -204,42 +223,22 @@ class RunData:
             raise UserError(_TOO_LITTLE)
         piece_tokens = max(PIECE_SEQUENCES * draft.inner.sequence_tokens, LEAST_PIECE_TOKENS)
         for number, each in enumerate(held):
-            add_training_pieces(file, number, heldout=each.pieces, num_tokens=sizes[number], piece_tokens=piece_tokens)
+            self.num_trained_examples += add_training_pieces(
+                file, number, heldout=each.pieces, num_tokens=sizes[number], piece_tokens=piece_tokens
+            )
         return sizes
 
 
-def _plain_text(document: Document) -> str:
-    """For a conversation, about the text that the simple chat template writes."""
-    if isinstance(document, str):
-        return document
-    return "".join(f"### {each['role'].capitalize()}:\n{each['content']}\n\n" for each in document.messages)
-
-
-def _store_heldout(draft: Manifest, held: Sequence[_Heldout], store: BlobStore, private: Path | None) -> str:
+def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStore, private: Path | None) -> str:
     """Store the public tokens as a blob, whose id is returned, and the others in the folder `private`."""
-    if not any(each.public for each in held):
-        raise UserError(
-            "no conversation is short enough to be held out for testing; add more conversations, split long ones, or "
-            "raise --heldout-tokens"
-        )
     blob = store.put(b"".join(each.public for each in held))
     secret = b"".join(each.private for each in held)
-    if private is not None and _has_sequence(draft, secret):
+    if private is not None and has_sequence(secret, draft):
         try:
             write_state(private_text_file(private, blob), secret)
         except OSError as error:
             raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
     return blob
-
-
-def _has_sequence(draft: Manifest, data: bytes) -> bool:
-    """Whether stored tokens give at least one sequence with a token that counts in the loss."""
-    tokens = decode_tokens(data, draft.model.vocab_size)
-    try:
-        next(heldout_batches(tokens, sequence_tokens=draft.inner.sequence_tokens, num_sequences=1))
-    except DataError:
-        return False
-    return True
 
 
 def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore) -> dict[str, object]:
@@ -249,7 +248,7 @@ def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: Blob
     """
     width = token_dtype(draft.model.vocab_size).itemsize
     shards = make_shards(file, num_tokens=num_tokens, shard_tokens=SHARD_TOKENS)
-    entries = [(str(store.put(shard)), len(shard) // width) for shard in shards if _has_sequence(draft, shard)]
+    entries = [(str(store.put(shard)), len(shard) // width) for shard in shards if has_sequence(shard, draft)]
     entries = [(blob, size) for blob, size in entries if size > draft.inner.sequence_tokens]
     if not entries:
         raise UserError(_TOO_LITTLE)

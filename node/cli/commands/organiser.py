@@ -144,8 +144,14 @@ def init(
         int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
     ] = 0,
     heldout_tokens: Annotated[
-        int, typer.Option("--heldout-tokens", help="Number of tokens kept for testing the model.")
-    ] = 1 << 13,
+        int,
+        typer.Option(
+            "--heldout-tokens",
+            min=0,
+            show_default=False,
+            help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
+        ),
+    ] = 0,
     is_open: Annotated[
         bool,
         typer.Option("--open", help="Let anyone who knows an address join, with the rights of a public invitation."),

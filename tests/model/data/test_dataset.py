@@ -5,7 +5,7 @@ import tempfile
 import numpy as np
 import pytest
 
-from model.data.mixing import heldout_sizes, training_sizes
+from model.data.mixing import training_sizes
 from model.data.shards import boundary, decode_tokens
 from protocol.errors import DataError
 from tests.model.data.chats import SIMPLE, TOKENIZER, conversation
@@ -96,7 +96,3 @@ def test_no_conversation_is_divided_between_shards_or_between_training_and_the_h
 )
 def test_weights_hold_in_tokens(available: list[int], weights: list[float], expected: list[int]) -> None:
     assert training_sizes(available, weights) == expected
-
-
-def test_each_source_has_at_least_one_held_out_sequence_if_it_is_large_enough() -> None:
-    assert heldout_sizes([9000, 9000, 50], [0.98, 0.01, 0.01], total=1000, least=65) == [980, 65, 0]

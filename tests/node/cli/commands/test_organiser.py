@@ -158,7 +158,14 @@ def test_init_says_how_much_text_is_missing_and_its_remedy_works(tmp_path: Path)
     data = f"--data={write_conversations(tmp_path / 'train.jsonl', num=100)}"
     longer = "--set=inner.sequence_tokens=64"
     line = refused(
-        "init", tmp_path / "run.toml", f"--home={tmp_path / 'home'}", "--model=1m", data, *settings(), longer
+        "init",
+        tmp_path / "run.toml",
+        f"--home={tmp_path / 'home'}",
+        "--model=1m",
+        data,
+        *settings(),
+        longer,
+        "--heldout-tokens=8192",
     )
     found = re.search(r"but 16,384 are needed .*; add about [\d.]+ kB of text, or use (--heldout-tokens \d+)$", line)
     assert found is not None, line

@@ -1,0 +1,85 @@
+"""Estimates the tokens of a source and the lengths of its conversations, before it is tokenised.
+
+Reading is much faster than tokenising. So all documents are read, but only a random sample of
+limited size is tokenised. The same documents always give the same result.
+"""
+
+import heapq
+import random
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from model.data.documents import Document, plain_text
+from model.data.encoding import Encoded, Encoder
+from model.data.reading.report import ReadReport
+from model.data.shards import between_boundaries
+from protocol.errors import DataError
+
+_MAX_DOCUMENTS = 1000
+_MAX_CHARS = 4 << 20
+_PIECE_CHARS = 512
+_DOCUMENTS_PER_LONGEST = 200
+"""A sample would miss the longest conversations, so one of them is added for this many documents."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Survey:
+    """The size of a source.
+
+    Attributes:
+        num_chars: of the `plain_text` of all documents.
+        num_tokens: an estimate, which includes duplicates.
+        conversation_tokens: the lengths of some training samples (samples.py), with the longest ones.
+    """
+
+    num_chars: int
+    num_tokens: int
+    conversation_tokens: list[int]
+
+
+def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
+    """Read all documents. Conversations that the encoder drops have no tokens."""
+    draw = random.Random(0).random
+    sample: list[tuple[float, int, int, Document]] = []
+    longest: list[tuple[int, int, Document]] = []
+    num_chars = sample_chars = 0
+    threshold = 0.0
+    for number, document in enumerate(_pieces(documents)):
+        size = len(plain_text(document))
+        num_chars += size
+        if (priority := draw()) >= threshold:
+            heapq.heappush(sample, (priority, number, size, document))
+            sample_chars += size
+        while len(sample) > _MAX_DOCUMENTS or (sample_chars > _MAX_CHARS and len(sample) > 1):
+            threshold, _, removed_chars, _ = heapq.heappop(sample)
+            sample_chars -= removed_chars
+        if not isinstance(document, str):
+            heapq.heappush(longest, (size, number, document))
+            if len(longest) > _MAX_DOCUMENTS // _DOCUMENTS_PER_LONGEST:
+                heapq.heappop(longest)
+    chosen = {number: document for _, number, _, document in sample}
+    longest = heapq.nlargest(len(chosen) // _DOCUMENTS_PER_LONGEST, longest)
+    encoded = _encoded(chosen.values(), encoder)
+    added = _encoded([document for _, number, document in longest if number not in chosen], encoder)
+    return Survey(
+        num_chars=num_chars,
+        num_tokens=round(sum(len(each.tokens) for each in encoded) * num_chars / max(sample_chars, 1)),
+        conversation_tokens=[
+            len(part) for each in encoded + added if each.is_conversation for part in between_boundaries(each.tokens)
+        ],
+    )
+
+
+def _pieces(documents: Iterable[Document]) -> Iterator[Document]:
+    for document in documents:
+        if isinstance(document, str):
+            yield from (document[start : start + _PIECE_CHARS] for start in range(0, len(document), _PIECE_CHARS))
+        else:
+            yield document
+
+
+def _encoded(documents: Iterable[Document], encoder: Encoder) -> list[Encoded]:
+    try:
+        return list(encoder.encode(documents, ReadReport(), name="the sample"))
+    except DataError:  # it is reported, with the right counts, when the source is tokenised
+        return []

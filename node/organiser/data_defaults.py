@@ -1,0 +1,90 @@
+"""The defaults of a new run that follow from its data: the held-out size and the sequence length.
+
+All functions are pure. docs/decisions.md has the reasons for the numbers.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from model.data.packing import best_fit
+
+HELDOUT_TOKENS = 8192
+"""The size of the public held-out set, and of the private one, if the data is large."""
+HELDOUT_SHARE = 0.08
+"""Conversations are held out whole, so this leaves some room below `heldout_limit`."""
+NUM_SEQUENCES = 512
+"""Small data is divided into about this many sequences, so that the run has enough steps."""
+MIN_SEQUENCE_TOKENS = 128
+MIN_CONTEXT_TOKENS = 256
+"""For a model that is trained from scratch, whose context is the sequence length."""
+USUAL_SEQUENCE_TOKENS = 1024
+MAX_CHOSEN_SEQUENCE_TOKENS = 4096
+_MULTIPLE = 16
+_OUTLIER_FACTOR = 1.5
+_HARMLESS_PADDING = 0.05
+_PADDING_PER_DOUBLING = 0.1
+"""Twice or half the intended length is chosen only if that lowers the share of padding by this much."""
+
+
+class HeldoutSize(NamedTuple):
+    """The tokens of the held-out set that all peers get, and of the one that stays with the organiser."""
+
+    public_tokens: int
+    private_tokens: int
+
+
+def choose_heldout_size(data_tokens: int) -> HeldoutSize:
+    """The held-out sets for data of this size. There is a private set only if both can have their full size."""
+    available = max(1, int(HELDOUT_SHARE * data_tokens))
+    return HeldoutSize(min(available, HELDOUT_TOKENS), HELDOUT_TOKENS if available >= 2 * HELDOUT_TOKENS else 0)
+
+
+def heldout_limit(amount: int) -> int:
+    """The most tokens or conversations that both held-out sets may take of this amount: under a tenth."""
+    return (amount - 1) // 10
+
+
+def choose_sequence_tokens(
+    num_tokens: float,
+    *,
+    context_tokens: int,
+    is_from_scratch: bool = False,
+    conversation_tokens: Sequence[Sequence[int]] = (),
+) -> int:
+    """The sequence length of a run.
+
+    Args:
+        num_tokens: the tokens of the data, or those of the run if they are fewer.
+        context_tokens: the longest sequence that the model allows.
+        conversation_tokens: for each source, the lengths of its conversations, or of a fair sample of them.
+    """
+    most = min(context_tokens, MAX_CHOSEN_SEQUENCE_TOKENS)
+    least = MIN_CONTEXT_TOKENS if is_from_scratch else MIN_SEQUENCE_TOKENS
+    intended = 1 << round(math.log2(min(max(num_tokens / NUM_SEQUENCES, least), USUAL_SEQUENCE_TOKENS)))
+    # A sequence holds one token more than its length, because the last token is only predicted.
+    lengths = [each for source in conversation_tokens for each in _without_outliers(source) if each <= most + 1]
+    least = max(least, _MULTIPLE * math.ceil((max(lengths, default=0) - 1) / _MULTIPLE))
+    intended = min(max(intended, least), most)
+    if padding_share(lengths, intended) <= _HARMLESS_PADDING:
+        return intended
+
+    def cost(length: int) -> float:
+        distance = abs(math.log2(length / intended))
+        return max(padding_share(lengths, length), _HARMLESS_PADDING) + _PADDING_PER_DOUBLING * distance
+
+    nearby = [each for each in range(least, most + 1, _MULTIPLE) if intended / 2 <= each <= 2 * intended]
+    return min([intended, *nearby], key=cost)
+
+
+def padding_share(lengths: Sequence[int], sequence_tokens: int) -> float:
+    """The share of padding if conversations of these lengths are packed. The last, partly filled sequence is ignored."""
+    rows = best_fit(lengths, sequence_tokens + 1)[:-1]
+    num_used = sum(lengths[index] for row in rows for index in row)
+    return 1 - num_used / (len(rows) * (sequence_tokens + 1)) if rows else 0.0
+
+
+def _without_outliers(lengths: Sequence[int]) -> list[int]:
+    """An outlier is among the longest hundredth, and much longer than all the rest."""
+    ordered = sorted(lengths, reverse=True)
+    return [each for each in ordered if each <= _OUTLIER_FACTOR * ordered[len(ordered) // 100]]
