@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from model.data.chat_template import ChatTemplate
-from model.data.documents import Document, SourcePlace
+from model.data.documents import Conversation, Document, SourcePlace
 from model.data.reading.report import ReadReport, UnusableRecordError
 from model.data.samples import Rendered, SampleWriter, TrainingSample
 from model.data.shards import Tokens, boundary, token_dtype
@@ -37,6 +37,18 @@ _MAX_CHARS_PER_TOKEN = 32
 """Real text has about 4. A prompt with more than this for each token of a sequence is too long without being tokenised."""
 
 
+class Question(NamedTuple):
+    """What the user says in a conversation, for overlap.py.
+
+    Attributes:
+        digest: a hash of the user's messages, apart from case, spacing and final punctuation; empty if there are none.
+        start: the number of tokens before the first of them, which hold the system prompt and the tools.
+    """
+
+    digest: bytes = b""
+    start: int = 0
+
+
 class Encoded(NamedTuple):
     """A tokenised document.
 
@@ -50,6 +62,7 @@ class Encoded(NamedTuple):
     digest: bytes
     num_bytes: int
     num_samples: int = 0
+    question: Question = Question()
 
     @property
     def is_conversation(self) -> bool:
@@ -151,9 +164,13 @@ class Encoder:
         place = rendered.conversation.place
         parts = []
         data = b""
+        question = Question()
         num_dropped = rendered.num_unrendered
         for sample in rendered.samples:
-            tokens, kept = self._fitted(sample, *next(tokenised))
+            ids, offsets = next(tokenised)
+            if sample is rendered.samples[0]:
+                question = _question(rendered.conversation, sample.text, offsets)
+            tokens, kept = self._fitted(sample, ids, offsets)
             num_dropped += len(sample.spans) - len(kept.spans)
             if kept.spans:
                 parts.append(tokens)
@@ -166,7 +183,7 @@ class Encoder:
             report.omit_answer(self._too_long, place)
         for reason in rendered.changes:
             report.change_answer(reason, place)
-        return Encoded(np.concatenate(parts), hashlib.sha256(data).digest(), len(data), len(parts))
+        return Encoded(np.concatenate(parts), hashlib.sha256(data).digest(), len(data), len(parts), question)
 
     def _fitted(
         self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]
@@ -205,6 +222,17 @@ class Encoder:
                 report.change_answer(
                     f"adapters cannot teach the model to write its untrained token {name}; {remedy}", place
                 )
+
+
+def _question(conversation: Conversation, text: str, offsets: list[tuple[int, int]]) -> Question:
+    asked = [each["content"].strip() for each in conversation.messages if each["role"] == "user"]
+    if not any(asked):
+        return Question()
+    words = "\n".join(" ".join(each.casefold().split()).rstrip("?!. ") for each in asked)
+    first = conversation.messages[0]
+    position = text.find(asked[0], len(first["content"].strip()) if first["role"] == "system" else 0)
+    start = bisect_right(offsets, position, key=lambda offset: offset[1])
+    return Question(hashlib.sha256(words.encode()).digest()[:8], start)
 
 
 def _one_ahead(started: Iterable[tuple[T, Future[U]]]) -> Iterator[tuple[T, U]]:

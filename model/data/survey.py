@@ -28,13 +28,18 @@ class Survey:
 
     Attributes:
         num_chars: of the `plain_text` of all documents.
-        num_tokens: an estimate, which includes duplicates.
+        num_tokens: an estimate. Only duplicates within the sample are noticed.
         conversation_tokens: the lengths of some training samples (samples.py), with the longest ones.
     """
 
     num_chars: int
     num_tokens: int
     conversation_tokens: list[int]
+
+    def usable_tokens(self, sequence_tokens: float) -> float:
+        """A low estimate of the tokens that remain if longer conversations are dropped."""
+        dropped = sum(each for each in self.conversation_tokens if each > sequence_tokens + 1)
+        return self.num_tokens * (1 - dropped / max(sum(self.conversation_tokens), 1))
 
 
 def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
@@ -61,9 +66,10 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
     longest = heapq.nlargest(len(chosen) // _DOCUMENTS_PER_LONGEST, longest)
     encoded = _encoded(chosen.values(), encoder)
     added = _encoded([document for _, number, document in longest if number not in chosen], encoder)
+    sample_tokens = sum({each.digest: len(each.tokens) for each in encoded}.values())
     return Survey(
         num_chars=num_chars,
-        num_tokens=round(sum(len(each.tokens) for each in encoded) * num_chars / max(sample_chars, 1)),
+        num_tokens=round(sample_tokens * num_chars / max(sample_chars, 1)),
         conversation_tokens=[
             len(part) for each in encoded + added if each.is_conversation for part in between_boundaries(each.tokens)
         ],

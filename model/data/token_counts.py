@@ -42,13 +42,12 @@ class TokenCounts:
             self.num_conversations += 1
             self.num_samples += document.num_samples
 
-    def lines(self) -> list[str]:
+    def lines(self, *, is_trained: bool = True) -> list[str]:
         """The counts in words."""
         share = self.num_trained / max(self.num_tokens - 2 * self.num_samples, 1)
         percent = f"{100 * share:.0f}" if share >= 0.01 else f"{100 * share:.2g}"
-        lines = [
-            f"{self.num_tokens:,} tokens, of which {percent} % are trained; duplicates dropped: {self.num_duplicates:,}"
-        ]
+        use = "are trained" if is_trained else "count in the loss"
+        lines = [f"{self.num_tokens:,} tokens, of which {percent} % {use}; duplicates dropped: {self.num_duplicates:,}"]
         if self.num_samples > self.num_conversations:
             lines.append(
                 f"{self.num_conversations:,} conversations give {self.num_samples:,} samples, because the chat template "

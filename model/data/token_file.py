@@ -4,6 +4,7 @@ The tokens are appended to one temporary file. A temporary SQLite database lists
 duplicate is found at once, and the order of the hashes is a shuffle that is the same on every machine.
 """
 
+import hashlib
 import os
 import sqlite3
 import tempfile
@@ -11,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from typing import IO, NamedTuple
 
-from model.data.encoding import Encoded
+from model.data.documents import Document
+from model.data.encoding import Encoded, Question
 from protocol.errors import DataError
 
 
@@ -40,14 +42,26 @@ class TokenFile:
         self._index = index
         self._token_bytes = token_bytes
         self._num_tokens = 0
+        self._has_reserved = False
         index.execute("PRAGMA journal_mode = OFF")
-        index.execute("CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source) WITHOUT ROWID")
+        index.execute(
+            "CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source, question, question_start) "
+            "WITHOUT ROWID"
+        )
+        index.execute("CREATE TABLE reserved (digest PRIMARY KEY) WITHOUT ROWID")
         index.execute("CREATE TABLE pieces (digest, start, size, is_conversation)")
 
     def add(self, document: Encoded, source: int) -> bool:
         """Store a document of the source with this number. Returns False for a duplicate, which is not stored."""
-        row = document.digest, self._num_tokens, len(document.tokens), document.is_conversation, source
-        if not self._index.execute("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?, ?)", row).rowcount:
+        row = (
+            document.digest,
+            self._num_tokens,
+            len(document.tokens),
+            document.is_conversation,
+            source,
+            *document.question,
+        )
+        if not self._index.execute("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?, ?, ?, ?)", row).rowcount:
             return False
         self._file.write(document.tokens.data)
         self._num_tokens += len(document.tokens)
@@ -57,6 +71,26 @@ class TokenFile:
         """The documents of a source in the order of their hashes."""
         query = "SELECT digest, start, size, is_conversation FROM documents WHERE source = ? ORDER BY digest"
         return map(Piece._make, self._index.execute(query, (source,)))
+
+    def reserve(self, document: Document) -> None:
+        """Remember a document that must not be trained. It need not be tokenised."""
+        self._has_reserved = True
+        self._index.execute("INSERT OR IGNORE INTO reserved VALUES (?)", (_digest(document),))
+
+    def is_reserved(self, document: Document) -> bool:
+        query = "SELECT 1 FROM reserved WHERE digest = ?"
+        return self._has_reserved and bool(self._index.execute(query, (_digest(document),)).fetchone())
+
+    def question(self, piece: Piece) -> Question:
+        """The question of the document that a piece belongs to."""
+        query = "SELECT question, question_start FROM documents WHERE digest = ?"
+        return Question(*self._index.execute(query, (piece.digest,)).fetchone())
+
+    def questions(self, source: int) -> Iterator[tuple[bytes, bytes]]:
+        """The hash of each conversation of a source that has a question, and the hash of that question."""
+        return self._index.execute(
+            "SELECT digest, question FROM documents WHERE source = ? AND question != x''", (source,)
+        )
 
     def is_whole(self, piece: Piece) -> bool:
         """Whether a piece is a whole document."""
@@ -75,6 +109,11 @@ class TokenFile:
         """The tokens of a piece, as they are stored in a shard."""
         self._file.flush()
         return os.pread(self._file.fileno(), piece.num_tokens * self._token_bytes, piece.start * self._token_bytes)
+
+
+def _digest(document: Document) -> bytes:
+    text = document if isinstance(document, str) else repr((document.messages, document.tools))
+    return hashlib.sha256(text.encode()).digest()
 
 
 @contextmanager

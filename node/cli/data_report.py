@@ -13,7 +13,7 @@ from rich.console import Console
 from model.data.reading.report import ReadReport
 from model.data.shards import Tokens, boundary
 from model.tokenizer import Tokenizer
-from node.organiser.run_data import Progress, SourceResult
+from node.organiser.source_reader import Progress, SourceResult
 from protocol.blobs import BlobStore
 from protocol.helpers.safe_text import escaped
 from protocol.manifest import Manifest
@@ -56,18 +56,24 @@ def progress_bar() -> Iterator[Progress]:
 def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobStore) -> list[str]:
     """For each source what was read, repaired and skipped, and a sample. An empty line follows each source."""
     tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
+    num_trained = sum(result.use.is_trained for result in results)
     lines = []
     for result, source in zip(results, manifest.data.sources, strict=True):
-        details = [*result.read.lines(), *result.counts.lines()]
-        if len(results) > 1:
+        details = [
+            *result.read.lines(),
+            *filter(None, [result.sampling]),
+            *result.counts.lines(is_trained=result.use.is_trained),
+        ]
+        if result.use.is_trained and num_trained > 1:
             share = 100 * source.train_tokens / manifest.data.train_tokens
             details.append(f"{share:.0f} % of the run's tokens{_repetition(result.epochs)}")
-        if not source.heldout_tokens:
+        if result.use.is_tested and not source.heldout_tokens:
             details.append("No held-out loss of its own: it is too small, or its conversations are too long")
-        if result.sample is not None:
+        if result.sample is not None and (result.use.is_trained or not num_trained):
             sample = textwrap.indent(marked_sample(result.sample.tokens, tokenizer), "| ", lambda line: True)
             details += ["A sample as the model sees it, with the trained part in [[ ]]:", *sample.split("\n")]
-        lines += [f"Data {result.name}", *(f"  {line}".rstrip() for line in details), ""]
+        heading = "Data" if result.use.is_trained else "Held-out data"
+        lines += [f"{heading} {result.name}", *(f"  {line}".rstrip() for line in details), ""]
     return lines
 
 

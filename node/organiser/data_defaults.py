@@ -1,4 +1,4 @@
-"""The defaults of a new run that follow from its data: the held-out size and the sequence length.
+"""The defaults of a new run that follow from its data: the held-out size, the sequence length and the sample size.
 
 All functions are pure. docs/decisions.md has the reasons for the numbers.
 """
@@ -20,6 +20,11 @@ MIN_CONTEXT_TOKENS = 256
 """For a model that is trained from scratch, whose context is the sequence length."""
 USUAL_SEQUENCE_TOKENS = 1024
 MAX_CHOSEN_SEQUENCE_TOKENS = 4096
+MIN_SAMPLE_TOKENS = 1 << 18
+"""A sample of this size still gives both held-out sets their full size."""
+MIN_SOURCE_SAMPLE_TOKENS = 1 << 15
+"""For a source with a low weight. The size of a smaller sample would vary too much."""
+_SAMPLE_MARGIN = 1.5
 _MULTIPLE = 16
 _OUTLIER_FACTOR = 1.5
 _HARMLESS_PADDING = 0.05
@@ -43,6 +48,11 @@ def choose_heldout_size(data_tokens: int) -> HeldoutSize:
 def heldout_limit(amount: int) -> int:
     """The most tokens or conversations that both held-out sets may take of this amount: under a tenth."""
     return (amount - 1) // 10
+
+
+def choose_sample_tokens(run_tokens: float, *, heldout_tokens: int = 0) -> float:
+    """The tokens to prepare for a run of this length. The margin covers duplicates and errors of the estimate."""
+    return max(_SAMPLE_MARGIN * (run_tokens + 4 * (heldout_tokens or HELDOUT_TOKENS)), MIN_SAMPLE_TOKENS)
 
 
 def choose_sequence_tokens(

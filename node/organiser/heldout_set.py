@@ -76,7 +76,7 @@ class HeldoutChooser:
             return self._padded(parts)
         if any(source.counts.num_conversations for source in self.sources):
             raise UserError("there are too few conversations to hold one out for testing; add more conversations")
-        raise self._too_little(self._window_tokens * len(self.sources), "")
+        raise self._too_little(self._window_tokens * len(self.sources), ", or use a lower --set inner.sequence_tokens")
 
     @property
     def _window_tokens(self) -> int:

@@ -20,7 +20,6 @@ from pydantic import ValidationError
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import for_frozen_head, with_end_of_turn
-from model.data.reading.sources import parse_sources
 from model.formats.hub_download import download, plain_name
 from model.formats.huggingface import (
     is_our_decoder,
@@ -39,13 +38,14 @@ from model.wrapped.importing import published_files, random_files, read_spec
 from node.organiser.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
 from node.organiser.defaults import inner_spec, snapshot_rounds, with_chosen_context
 from node.organiser.published_model import with_description
-from node.organiser.run_data import Progress, RunData
+from node.organiser.run_data import RunData
 from node.organiser.run_length import FINE_TUNING_EPOCHS, RunLength
+from node.organiser.run_sources import run_sources
+from node.organiser.source_reader import Progress
 from protocol.blobs import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.manifest import (
-    MAX_SOURCES,
     DataSpec,
     InitialStateSpec,
     Manifest,
@@ -68,7 +68,7 @@ class RunRequest:
         model: a preset, the folder of a published model, or its name or address on the Hugging Face Hub.
         from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
-        heldout: the source of the held-out text of a `local` run.
+        heldout: the source of the held-out set, or the name of a split of `data`.
         text_field: the column with the text; empty if it should be found.
         train_on: see `DataSpec`.
         heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
@@ -337,17 +337,8 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
     Raises:
         UserError: a source does not exist, or the options contradict each other.
     """
-    if "local" in request.data and len(request.data) > 1:
-        raise UserError("--data local cannot be mixed with other data; use only one of them")
-    if "local" in request.data and request.heldout is None:
-        raise UserError("a run with --data local needs text for testing the model; name public text with --heldout")
-    if "local" not in request.data and request.heldout is not None:
-        raise UserError("--heldout is only for a run with --data local; other runs keep a part of --data for testing")
-    if len(request.data) > MAX_SOURCES:
-        raise UserError(f"--data can be given at most {MAX_SOURCES} times; put files of one kind into a folder")
-    sources = parse_sources(request.data if request.heldout is None else [request.heldout])
     return RunData(
-        sources,
+        run_sources(request.data, request.heldout),
         text_field=request.text_field,
         max_chars=request.max_chars,
         heldout_tokens=request.heldout_tokens,

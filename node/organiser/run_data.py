@@ -1,27 +1,23 @@
 """The data part of `llm-node init`: reads the sources, and stores them as shards and a held-out set."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 
 from model.data.batches import has_sequence
 from model.data.dataset import add_training_pieces, make_shards, training_documents
-from model.data.documents import Document, plain_text
-from model.data.encoding import Encoded, Encoder
+from model.data.encoding import Encoder
 from model.data.mixing import MAX_EPOCHS, training_sizes
-from model.data.reading.report import ReadReport
-from model.data.reading.sources import Source, read_source
-from model.data.reading.text import sample_texts
+from model.data.overlap import PASSAGE_TOKENS, find_overlap
 from model.data.shards import ShardIndex, token_dtype
-from model.data.survey import Survey, survey
-from model.data.token_counts import TokenCounts
 from model.data.token_file import TokenFile, temporary_token_file
-from node.organiser.data_defaults import choose_sequence_tokens
+from node.organiser.data_defaults import MIN_SOURCE_SAMPLE_TOKENS, choose_sample_tokens, choose_sequence_tokens
 from node.organiser.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
+from node.organiser.run_sources import RunSource
+from node.organiser.source_reader import Progress, SourceReader, SourceResult
 from protocol.blobs import BlobStore
 from protocol.errors import UserError
+from protocol.helpers.safe_text import escaped
 from protocol.helpers.state_files import write_state
 from protocol.manifest import DataSpec, Manifest, SourceSpec
 
@@ -32,30 +28,8 @@ LEAST_PIECE_TOKENS = 2048
 """Long documents are spread over the shards in pieces. A piece is 8 sequences long, but at least 2,048 tokens. So at most one
 sequence in eight contains a cut."""
 TOKENIZER_SAMPLE_CHARS = 4 << 20
-REMOTE_SURVEY_CHARS = 4 << 20
-"""This much of a download shows that it is large enough for the usual sequence length."""
+_EXAMPLE_CHARS = 60
 _TOO_LITTLE = "there is too little text for training besides the held-out set; add text, or lower --heldout-tokens"
-
-
-@dataclass(kw_only=True)
-class SourceResult:
-    """The counts and the sample that `init` reports for a source.
-
-    Attributes:
-        name: differs from the names of all other sources.
-        sample: the first conversation, or else the first text.
-        epochs: how often its training text is in the shards; less than 1 if a part is left out.
-    """
-
-    name: str
-    read: ReadReport = field(default_factory=ReadReport)
-    counts: TokenCounts
-    sample: Encoded | None = None
-    epochs: float = 1.0
-
-
-Progress = Callable[[str, ReadReport], None]
-"""Is called for each document, with a label such as "Tokenising books" and the report of the source being read."""
 
 
 class RunData:
@@ -70,7 +44,7 @@ class RunData:
 
     def __init__(
         self,
-        sources: Sequence[Source],
+        sources: Sequence[RunSource],
         *,
         text_field: str,
         max_chars: int,
@@ -80,12 +54,19 @@ class RunData:
     ) -> None:
         self._heldout_tokens = heldout_tokens
         self._run_tokens = run_tokens or math.inf
-        self._sources = sources
-        self._text_field = text_field
-        self._max_chars = max_chars or math.inf
-        self._progress = progress
         self.results: list[SourceResult] = []
-        """One for each source, after `store`."""
+        """One for each source. `store` fills them in."""
+        for number, use in enumerate(sources, 1):
+            name = use.source.name
+            is_taken = any(result.name == name for result in self.results)
+            self.results.append(SourceResult(name=f"{name[:120]} ({number})" if is_taken else name, use=use))
+        self._readers = [
+            SourceReader(result, text_field=text_field, max_chars=max_chars, progress=progress)
+            for result in self.results
+        ]
+        self._trained = [reader for reader in self._readers if reader.result.use.is_trained]
+        """They come first, so their indexes are their numbers."""
+        self._weights = [reader.source.weight for reader in self._trained if reader.source.weight is not None]
         self.notes: list[str] = []
         """Lines for the report that concern all sources."""
         self.num_trained_examples = 0
@@ -98,30 +79,25 @@ class RunData:
         Raises:
             DataError: a source has no document that can be trained on.
         """
-        for source in self._sources:
-            report = ReadReport()
-            encoder.check(self._read(source, report, "Checking"), report, name=source.name)
+        for reader in self._readers:
+            reader.check(encoder)
 
     def tokenizer_sample(self) -> list[str]:
-        """A few megabytes of text on which to train a tokenizer. Of a source on the internet, only the beginning is read."""
+        """A few megabytes of text on which to train a tokenizer. Only a `local` run takes it from a held-out source."""
         sample: list[str] = []
-        weights = [source.weight or 1.0 for source in self._sources]
-        for source, weight in zip(self._sources, weights, strict=True):
-            num_chars = math.ceil(TOKENIZER_SAMPLE_CHARS * weight / sum(weights))
-            if source.is_remote:
-                sample += self._texts(source, num_chars)
-            else:
-                sample += sample_texts(partial(self._texts, source, math.inf), num_chars)
+        readers = self._trained or self._readers
+        weights = self._weights or [1.0] * len(readers)
+        for reader, weight in zip(readers, weights, strict=True):
+            sample += reader.texts(math.ceil(TOKENIZER_SAMPLE_CHARS * weight / sum(weights)))
         return sample
 
     def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool) -> int:
         """The sequence length that suits the data. It is at most that of the encoder."""
-        surveys = [self._survey(source, encoder) for source in self._sources]
         return choose_sequence_tokens(
-            min(sum(each.num_tokens for each in surveys), self._run_tokens),
+            min(sum(reader.survey(encoder).num_tokens for reader in self._trained), self._run_tokens),
             context_tokens=int(encoder.sequence_tokens),
             is_from_scratch=is_from_scratch,
-            conversation_tokens=[each.conversation_tokens for each in surveys],
+            conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers],
         )
 
     def store(self, draft: Manifest, encoder: Encoder, store: BlobStore, *, private: Path | None) -> DataSpec:
@@ -132,14 +108,15 @@ class RunData:
         """
         width = token_dtype(draft.model.vocab_size).itemsize
         with temporary_token_file(width) as file:
-            for source in self._sources:
-                self._tokenise(source, encoder, file)
+            self._tokenise(encoder, file)
             held = self._hold_out(draft, file, has_private=private is not None)
             self.num_heldout_examples = sum(file.is_whole(piece) for part in held for piece in part.pieces)
             heldout = _store_heldout(draft, held, store, private)
-            training = [0] * len(held) if draft.data.kind == "local" else self._mix(draft, file, held)
-            shards = {} if draft.data.kind == "local" else _store_shards(draft, file, sum(training), store)
-        self.notes.append(self._totals_line(draft, sum(training), held))
+            training = self._mix(draft, file, held[: len(self._trained)]) if self._trained else []
+            shards = _store_shards(draft, file, sum(training), store) if self._trained else {}
+            self.notes.append(self._totals_line(draft, sum(training), held))
+            self.notes += self._overlap_lines(encoder, file, held) if self._trained else []
+        training += [0] * (len(held) - len(training))
         sizes = [len(each.public) // width for each in held]
         sources = [
             SourceSpec(name=result.name, train_tokens=num_training, heldout_tokens=num_heldout)
@@ -148,49 +125,64 @@ class RunData:
         found = {"heldout": heldout, "heldout_tokens": sum(sizes), "train_tokens": sum(training)}
         return DataSpec(**draft.data.model_dump() | shards | found | {"sources": sources})
 
-    def _read(self, source: Source, report: ReadReport, doing: str, max_chars: float = math.inf) -> Iterator[Document]:
-        left = min(self._max_chars, max_chars)
-        label = f"{doing} {source.name}"
-        for document in read_source(source, report, text_field=self._text_field):
-            self._progress(label, report)
-            yield document[: int(left)] if isinstance(document, str) and len(document) > left else document
-            if left < math.inf and (left := left - len(plain_text(document))) <= 0:
-                report.note(f"reading stopped after {self._max_chars:,} characters (--max-chars)", source.name)
-                return
+    def _tokenise(self, encoder: Encoder, file: TokenFile) -> None:
+        for number in range(len(self._trained), len(self._readers)):
+            wanted = choose_sample_tokens(0, heldout_tokens=self._heldout_tokens)
+            self._readers[number].tokenise(encoder, file=file, number=number, wanted_tokens=wanted)
+        for number, wanted in enumerate(self._sample_sizes(encoder)):
+            self._readers[number].tokenise(encoder, file=file, number=number, wanted_tokens=wanted)
 
-    def _survey(self, source: Source, encoder: Encoder) -> Survey:
-        max_chars = REMOTE_SURVEY_CHARS if source.is_remote else math.inf
-        return survey(self._read(source, ReadReport(), "Measuring", max_chars), encoder)
-
-    def _texts(self, source: Source, max_chars: float) -> Iterator[str]:
-        return map(plain_text, self._read(source, ReadReport(), "Sampling", max_chars))
-
-    def _tokenise(self, source: Source, encoder: Encoder, file: TokenFile) -> None:
-        number = len(self.results)
-        is_name_taken = any(result.name == source.name for result in self.results)
-        name = f"{source.name[:120]} ({number + 1})" if is_name_taken else source.name
-        result = SourceResult(name=name, counts=TokenCounts())
-        for document in encoder.encode(self._read(source, result.read, "Tokenising"), result.read, name=name):
-            result.counts.add(document, is_duplicate=not file.add(document, number))
-            if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
-                result.sample = document
-        if not result.counts.num_tokens:
-            raise UserError(f"all text of {name} is also in an earlier --data; leave it out")
-        self.results.append(result)
+    def _sample_sizes(self, encoder: Encoder) -> list[float]:
+        """The tokens that the run needs of each trained source."""
+        total = choose_sample_tokens(self._run_tokens, heldout_tokens=self._heldout_tokens)
+        if total == math.inf:
+            return [total] * len(self._trained)
+        if self._weights:
+            return [max(total * weight / sum(self._weights), MIN_SOURCE_SAMPLE_TOKENS) for weight in self._weights]
+        local = [reader for reader in self._trained if not reader.source.is_remote]
+        sizes = {reader: max(reader.survey(encoder).usable_tokens(encoder.sequence_tokens), 1) for reader in local}
+        # The size of a download is unknown, so each must suffice alone.
+        return [total * sizes[reader] / sum(sizes.values()) if reader in sizes else total for reader in self._trained]
 
     def _hold_out(self, draft: Manifest, file: TokenFile, *, has_private: bool) -> list[HeldoutPart]:
-        sources = [
-            HeldoutSource(number, result.counts, source.weight or result.counts.num_tokens, draft.data.kind != "local")
-            for number, (source, result) in enumerate(zip(self._sources, self.results, strict=True))
-        ]
+        """A part for each source."""
+        sources = []
+        for number, result in enumerate(self.results):
+            if result.use.is_tested:
+                trained = result if result.use.split_of is None else self.results[result.use.split_of]
+                weight = trained.use.source.weight or trained.counts.num_tokens
+                sources.append(HeldoutSource(number, result.counts, weight, result.use.is_trained))
         chooser = HeldoutChooser(
             draft=draft, file=file, sources=sources, asked_tokens=self._heldout_tokens, has_private=has_private
         )
         try:
-            return chooser.choose()
+            parts = iter(chooser.choose())
         except UserError as error:
             reasons = [each.read.skipped_lines()[0] for each in self.results if each.read.num_skipped]
             raise UserError(" | ".join([str(error), *reasons])) from None
+        return [next(parts) if result.use.is_tested else HeldoutPart([]) for result in self.results]
+
+    def _overlap_lines(self, encoder: Encoder, file: TokenFile, held: Sequence[HeldoutPart]) -> list[str]:
+        lines = []
+        if num_copies := sum(result.num_heldout_copies for result in self.results):
+            lines.append(f"Overlap: exact copies of held-out data are not trained; dropped: {num_copies:,}")
+        pieces = [piece for part in held for piece in part.pieces]
+        found = find_overlap(
+            file, heldout=pieces, trained=range(len(self._trained)), dtype=token_dtype(encoder.vocab_size)
+        )
+        if found.example is not None:
+            kinds = {
+                "their question": found.num_questions,
+                f"a passage of {PASSAGE_TOKENS} tokens or more": found.num_passages,
+            }
+            shared = " and ".join(f"{count:,} share {kind}" for kind, count in kinds.items() if count)
+            example = " ".join(encoder.tokenizer.decode(found.example.tolist()).split())
+            lines.append(
+                f"Overlap: of {found.num_checked:,} held-out examples, {shared} with the training data (first: "
+                f'"{escaped(example, _EXAMPLE_CHARS)}"). The held-out loss may look too good; remove the repetitions, or '
+                "name separate data with --heldout"
+            )
+        return lines or ["Overlap: none found between training and held-out data"]
 
     def _totals_line(self, draft: Manifest, train_tokens: int, held: Sequence[HeldoutPart]) -> str:
         counts = [result.counts for result in self.results]
@@ -210,11 +202,17 @@ class RunData:
             sum(document.num_tokens for document in training_documents(file, number, each.pieces))
             for number, each in enumerate(held)
         ]
-        weights = [source.weight for source in self._sources if source.weight is not None]
-        sizes = training_sizes(available, weights) if weights else available
-        for result, num_used, num_available in zip(self.results, sizes, available, strict=True):
+        results = [reader.result for reader in self._trained]
+        sampled = [number for number, result in enumerate(results) if result.sampling]
+        sizes = training_sizes(available, self._weights, sampled=sampled) if self._weights else available
+        for result, num_used, num_available in zip(results, sizes, available, strict=True):
             result.epochs = num_used / num_available
             if num_used < min(num_available, draft.inner.sequence_tokens):
+                if sampled:
+                    raise UserError(
+                        f"with these weights only {num_used:,} tokens of {result.name} would be trained; raise its weight "
+                        "or --tokens, or add text to the smallest source"
+                    )
                 raise UserError(
                     f"with these weights only {num_used:,} tokens of {result.name} would be trained, because no source is "
                     f"used more than {MAX_EPOCHS} times; raise its weight, or add text to the smallest source"

@@ -72,7 +72,9 @@ def _data(data: DataSpec) -> str:
         return "Each volunteer trained on local data, which was not shared."
     what = "the source code of Python's standard library" if data.kind == "stdlib" else "data that the organiser chose"
     # Names are shown as code, so that they cannot add links or images.
-    sources = [f"- `{each.name.replace('`', ' ')}`: {each.train_tokens:,} tokens" for each in data.sources]
+    sources = [
+        f"- `{each.name.replace('`', ' ')}`: {each.train_tokens:,} tokens" for each in data.sources if each.train_tokens
+    ]
     return "\n".join([f"{data.train_tokens:,} tokens of {what}.", "", *sources]).strip()
 
 

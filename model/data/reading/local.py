@@ -14,6 +14,7 @@ from model.data.documents import Document, SourcePlace
 from model.data.reading.folders import iter_paths
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
+from model.data.reading.splits import find_splits, split_of
 from model.data.reading.streams import CHUNK_BYTES
 from model.symbolic_links import leads_outside
 
@@ -25,8 +26,11 @@ _DESCRIPTION = re.compile(
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 
 
-def read_local(path: Path, report: ReadReport, *, text_field: str) -> Iterator[Document]:
+def read_local(path: Path, report: ReadReport, *, text_field: str, split: str = "") -> Iterator[Document]:
     """The documents of a file, or of all files in a folder and its subfolders.
+
+    Args:
+        split: the only one that is read if the folder has splits; train by default.
 
     Raises:
         UnusableFileError: `path` is a file that cannot be read completely.
@@ -35,9 +39,10 @@ def read_local(path: Path, report: ReadReport, *, text_field: str) -> Iterator[D
         report.total_bytes = report.done_bytes + _size_bytes(path)
         yield from _read(path, path.name, report, text_field=text_field, is_named=True)
         return
-    total_bytes, is_data_set, num_files = _survey(path)
+    split = split or ("train" if folder_splits(path) else "")
+    total_bytes, is_data_set, num_files = _survey(path, split)
     report.total_bytes = report.done_bytes + total_bytes
-    for file in iter_paths(path, report):
+    for file in _paths(path, report, split):
         name = str(file.relative_to(path))
         end_bytes = report.done_bytes + _size_bytes(file)
         try:
@@ -49,6 +54,23 @@ def read_local(path: Path, report: ReadReport, *, text_field: str) -> Iterator[D
         report.done_bytes = end_bytes
 
 
+def folder_splits(folder: Path) -> set[str]:
+    """The splits into which a folder is divided; usually none."""
+    paths = (path for path in iter_paths(folder, ReadReport()) if not _DESCRIPTION.fullmatch(path.name))
+    return find_splits((path.relative_to(folder), _size_bytes(path)) for path in paths)
+
+
+def _paths(folder: Path, report: ReadReport, split: str) -> Iterator[Path]:
+    for path in iter_paths(folder, report):
+        name = path.relative_to(folder)
+        if not split or (found := split_of(name)) == split:
+            yield path
+        elif split == "train" and found:
+            report.note(f"the {found} split, which is never trained", str(name))
+        elif split == "train":
+            report.skip("not in the train split; to train on it, name it with --data", SourcePlace(str(name)))
+
+
 def _read(path: Path, name: str, report: ReadReport, *, text_field: str, is_named: bool) -> Iterator[Document]:
     try:
         with path.open("rb") as stored:
@@ -58,13 +80,13 @@ def _read(path: Path, name: str, report: ReadReport, *, text_field: str, is_name
         raise UnusableFileError(str(error.strerror or error)) from None
 
 
-def _survey(folder: Path) -> tuple[int, bool, int]:
+def _survey(folder: Path, split: str) -> tuple[int, bool, int]:
     """The size of a folder, whether it is a dataset, and the number of its files without descriptions.
 
     A dataset has a card from the Hugging Face Hub, or more bytes in records than in plain text.
     """
     total_bytes = record_bytes = other_bytes = num_files = 0
-    for path in iter_paths(folder, ReadReport()):
+    for path in _paths(folder, ReadReport(), split):
         size = _size_bytes(path)
         total_bytes += size
         if not _DESCRIPTION.fullmatch(path.name):

@@ -2,21 +2,22 @@
 
 A source is a file, a folder, an http or https address, a dataset on the Hugging Face Hub, or `stdlib`. It may end with
 a weight, as in `books:0.3`. `owner/name` means the Hub only if it does not look like a mistyped path, and
-`hf:owner/name` always does.
+`hf:owner/name` always does. `,split=NAME` chooses a split of a folder or of a dataset on the Hub.
 """
 
 import os
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from model.data.documents import Document
 from model.data.reading.hub import HUB_NAME, read_hub
-from model.data.reading.local import read_local
+from model.data.reading.local import folder_splits, read_local
 from model.data.reading.readers import RECORD_SUFFIXES, format_suffix
 from model.data.reading.report import ReadReport, UnusableFileError
+from model.data.reading.splits import SPLIT_NAMES
 from model.data.reading.stdlib import iter_stdlib
 from model.data.reading.streams import COMPRESSED_SUFFIXES
 from model.data.reading.web import file_name, read_address
@@ -37,26 +38,49 @@ class Source:
     Attributes:
         location: a path, an address, `hf:` and the name of a dataset, or `stdlib`.
         weight: its share of the tokens, relative to the other sources.
+        split: of a folder (splits.py). That of a dataset on the Hub is a part of its location.
     """
 
     location: str
     weight: float | None = None
+    split: str = ""
 
     @property
     def name(self) -> str:
         """A short name that can be published. It has no parent folders, credentials or query."""
         if _ADDRESS.match(self.location):
             name = file_name(self.location)
-        elif self.location.startswith(_HUB_PREFIX):
+        elif self.is_on_hub:
             name = self.location.removeprefix(_HUB_PREFIX)
         else:
             name = os.path.basename(os.path.abspath(self.location)) or "/"
-        return escaped(name, _MAX_NAME_CHARS)
+        return escaped(f"{name},split={self.split}" if self.split else name, _MAX_NAME_CHARS)
 
     @property
     def is_remote(self) -> bool:
         """Whether each reading downloads it."""
-        return self.location.startswith(_HUB_PREFIX) or bool(_ADDRESS.match(self.location))
+        return self.is_on_hub or bool(_ADDRESS.match(self.location))
+
+    @property
+    def is_on_hub(self) -> bool:
+        return self.location.startswith(_HUB_PREFIX)
+
+    def folder_splits(self) -> set[str]:
+        """Empty unless it is a folder with splits."""
+        return (
+            folder_splits(Path(self.location)) if self.location != _STDLIB and os.path.isdir(self.location) else set()
+        )
+
+    def with_split(self, name: str) -> "Source":
+        """Another split of the same folder, or of the same dataset on the Hub."""
+        if self.is_on_hub:
+            return replace(self, location=f"{re.sub(',split=[^,]*', '', self.location)},split={name}")
+        return replace(self, split=SPLIT_NAMES.get(name, name))
+
+    def preferring(self, *names: str) -> "Source":
+        """The first of these splits that a folder has, unless a split is chosen already."""
+        splits = set() if self.split else self.folder_splits()
+        return next((self.with_split(name) for name in names if name in splits), self)
 
 
 def parse_sources(arguments: Sequence[str]) -> list[Source]:
@@ -76,7 +100,14 @@ def _parse(argument: str) -> Source:
     if not argument.strip():
         raise DataError("--data is empty; give a file, a folder, a Hub dataset or an https address")
     location, weight = _split_weight(argument)
-    source = Source(_checked_location(location), weight)
+    folder, _, split = location.rpartition(",split=")
+    if os.path.isdir(os.path.expanduser(folder)):
+        source = Source(_checked_location(folder), weight).with_split(split)
+        if source.split not in (splits := source.folder_splits()):
+            remedy = f"choose one of: {', '.join(sorted(splits))}" if splits else "name a file or a subfolder"
+            raise DataError(f"{escaped(folder)} has no split {escaped(split)}; {remedy}")
+    else:
+        source = Source(_checked_location(location), weight)
     if weight is not None and not 1e-9 <= weight <= 1e15:
         raise DataError(f"the weight of {source.name} is {weight:g}; give a number from 1e-9 to 1e15, as in books:0.3")
     return source
@@ -146,7 +177,7 @@ def read_source(source: Source, report: ReadReport | None = None, *, text_field:
     report = report or ReadReport()
     is_empty = True
     try:
-        for document in _documents(source.location, report, text_field):
+        for document in _documents(source, report, text_field):
             is_empty = False
             yield document
     except UnusableFileError as error:
@@ -159,11 +190,12 @@ def read_source(source: Source, report: ReadReport | None = None, *, text_field:
         raise DataError(f"{source.name} has no usable record: {remedy}")
 
 
-def _documents(location: str, report: ReadReport, text_field: str) -> Iterator[Document]:
+def _documents(source: Source, report: ReadReport, text_field: str) -> Iterator[Document]:
+    location = source.location
     if location == _STDLIB:
         return iter_stdlib(report)
     if _ADDRESS.match(location):
         return read_address(location, report, text_field=text_field)
     if location.startswith(_HUB_PREFIX):
         return read_hub(location.removeprefix(_HUB_PREFIX), report, text_field=text_field)
-    return read_local(Path(location), report, text_field=text_field)
+    return read_local(Path(location), report, text_field=text_field, split=source.split)

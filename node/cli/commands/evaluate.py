@@ -18,7 +18,8 @@ def evaluate(
         typer.Option(
             "--data",
             metavar="SOURCE",
-            help="Also measure on this text or these conversations, in the formats of `llm-node init`; may be repeated.",
+            help="Also measure on this text or these conversations, in the formats of `llm-node init`; may be repeated. "
+            "Of a folder with splits, the test split is used, or else the validation split.",
         ),
     ] = None,
     text_field: TextFieldOption = "",
@@ -54,7 +55,7 @@ def evaluate(
     from node.results.tasks import HarnessTasks
     from node.results.trained_model import load_trained
 
-    sources = parse_sources(data or [])
+    sources = [source.preferring("test", "validation") for source in parse_sources(data or [])]
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None
     trained = load_trained(Home.at(home), run, device=device)

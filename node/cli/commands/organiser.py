@@ -119,8 +119,9 @@ def init(
             "--heldout",
             metavar="SOURCE",
             show_default=False,
-            help="Text for testing the model, which is not trained on; only with --data local. It is sent to all "
-            "volunteers, so choose public text. If volunteers have conversations, it should have some too.",
+            help="Data for testing the model, which is never trained: a source as for --data, or a split of --data such as "
+            "`validation`. It is sent to all volunteers. --data local needs it, with conversations if volunteers have some "
+            "[default: a folder's validation split, or else a part of --data]",
         ),
     ] = "",
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,

@@ -144,8 +144,10 @@ def test_unusable_data_is_refused(store: BlobStore, tmp_path: Path, kind: str) -
     assert store.blobs() == []
 
 
-def test_only_a_local_run_has_a_folder_of_held_out_text(corpus: Path, store: BlobStore) -> None:
+def test_a_local_run_needs_held_out_text_and_other_runs_cannot_hold_out_everything(
+    corpus: Path, store: BlobStore
+) -> None:
     with pytest.raises(UserError, match="--heldout"):
         make_run(request(Path("local")), store)
-    with pytest.raises(UserError, match="--heldout is only for"):
+    with pytest.raises(UserError, match="also in the held-out data"):
         make_run(request(corpus, heldout=str(corpus)), store)

@@ -1,0 +1,40 @@
+"""Takes a fair sample of a source while it is read, so that the rest need not be tokenised.
+
+The sample is stratified: one document is drawn from each group of consecutive ones. Taking every
+n-th document instead would fail on data that repeats a pattern, such as two alternating languages.
+"""
+
+import random
+from collections.abc import Iterable, Iterator
+from io import StringIO
+
+from model.data.documents import Document
+
+
+def fair_sample(documents: Iterable[Document], *, share: float, piece_chars: int) -> Iterator[Document]:
+    """About this share of the documents, but at least one. The same documents always give the same sample.
+
+    Args:
+        piece_chars: longer texts are first cut at the next line end, so that a single book is sampled evenly too.
+    """
+    draw = random.Random(0).random
+    num_taken = 0
+    position = draw() / share
+    piece = None
+    for number, piece in enumerate(_pieces(documents, piece_chars), 1):
+        if number > position:
+            yield piece
+            num_taken += 1
+            position = (num_taken + draw()) / share
+    if piece is not None and not num_taken:
+        yield piece
+
+
+def _pieces(documents: Iterable[Document], piece_chars: int) -> Iterator[Document]:
+    for document in documents:
+        if isinstance(document, str) and len(document) > piece_chars:
+            text = StringIO(document)
+            while piece := text.read(piece_chars) + text.readline(piece_chars):
+                yield piece
+        else:
+            yield document
