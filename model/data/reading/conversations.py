@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from model.data.documents import REASONING_KEYS, Conversation, SourcePlace
-from model.data.reading.labels import LABEL_KEYS, Labels, has_partial_weight
+from model.data.reading.labels import LABEL_KEYS, Labels, has_partial_weight, is_label
 from model.data.reading.messages import (
     as_message_list,
     from_json,
@@ -32,6 +32,7 @@ CONVERSATION_COLUMNS = frozenset(
 MEDIA_COLUMNS = frozenset({"image", "images", "audio", "audios", "video", "videos"})
 _SIDE_COLUMNS = frozenset({"system", "system_prompt", "tools", "functions"})
 _QUESTION_COLUMNS = frozenset({"input", "context", "history", *REASONING_KEYS})
+_PARTIAL_WEIGHT = "its weight counts as 1; use only 0 and 1"
 
 
 def conversation_columns(record: dict[str, Any]) -> tuple[str, ...]:
@@ -87,7 +88,7 @@ def to_conversation(
     """The conversation in the given columns, with the record's system prompt and tools.
 
     Args:
-        report: is told about answers that are not trained, or not completely.
+        report: is told about answers that are not trained as they are given, and about fields that are not read.
 
     Raises:
         UnusableRecordError: the record is marked as bad, or a part of it cannot be converted.
@@ -114,6 +115,10 @@ def to_conversation(
         for number, turn in enumerate(turns, len(messages) - len(turns))
         if messages[number]["role"] == "assistant" and _is_trained(turn, messages[number], place, labels, report)
     )
+    if has_partial_weight(record):
+        report.repair(_PARTIAL_WEIGHT, place)
+    for turn in context + turns:
+        _report_unread_fields(turn, place, report)
     if columns == preference_columns(record):
         report.omit_answer("rejected in favour of another; only chosen answers are trained", place)
     return Conversation(messages, tools, answers, place)
@@ -145,13 +150,20 @@ def _is_trained(
     if reason := labels.why_bad(turn) or ("it has no text; fill it in or remove it" if is_empty else ""):
         report.omit_answer(reason, place)
         return False
-    if unread := [key for key in unread_fields(turn) if key not in LABEL_KEYS]:
-        report.change_answer(
-            f"its field {quoted(unread[0])} is not read; move it to content or reasoning_content", place
-        )
     if has_partial_weight(turn):
-        report.change_answer("its weight counts as 1; use only 0 and 1", place)
+        report.change_answer(_PARTIAL_WEIGHT, place)
     return True
+
+
+def _report_unread_fields(turn: dict[str, Any], place: SourcePlace, report: ReadReport) -> None:
+    for key, value in unread_fields(turn).items():
+        if not is_label(key, value):
+            remedy = (
+                "move it to content or reasoning_content"
+                if may_be_text(value)
+                else 'to mask an answer, give it "weight": 0'
+            )
+            report.ignore_field(f"the field {quoted(key)} is not read; {remedy}", place)
 
 
 def _question(record: dict[str, Any], column: str) -> list[Any]:

@@ -14,11 +14,13 @@ from typing import Any
 from model.data.reading.preferences import preference_columns
 from model.data.reading.report import UnusableFileError, quoted
 
-_FLAGS = frozenset({
+_WEIGHTS = frozenset({"weight", "loss_weight", "loss_scale", "sample_weight", "train_weight"})
+_FLAGS = _WEIGHTS | frozenset({
     "label", "kto_tag", "desirable", "chosen", "is_chosen", "accepted", "is_accepted", "correct", "is_correct", "good",
-    "is_good", "liked", "thumbs_up", "feedback", "weight", "train", "training", "trainable", "loss", "loss_mask",
+    "is_good", "liked", "thumbs_up", "feedback", "train", "training", "trainable", "loss", "loss_mask",
+    "step_loss_mask", "compute_loss",
 })  # fmt: skip
-_INVERSE_FLAGS = frozenset({"rejected", "is_rejected", "bad", "is_bad", "thumbs_down"})
+_INVERSE_FLAGS = frozenset({"rejected", "is_rejected", "bad", "is_bad", "thumbs_down", "masked"})
 _RATINGS = frozenset({"rating", "score", "overall_score", "reward", "stars", "quality", "helpfulness", "correctness"})
 LABEL_KEYS = _FLAGS | _INVERSE_FLAGS | _RATINGS | {"rank"}
 _MAY_BE_CLASSES = "label", "correct"
@@ -115,8 +117,13 @@ def _word(value: Any) -> str:
 
 
 def has_partial_weight(fields: Mapping[str, Any]) -> bool:
-    """Whether a message has a weight that the loss mask cannot express."""
-    return _number(fields.get("weight")) not in (None, 0, 1)
+    """Whether a record or message has a weight that the loss mask cannot express."""
+    return any(_number(fields[key]) not in (None, 0, 1) for key in _WEIGHTS.intersection(fields))
+
+
+def is_label(key: str, value: Any) -> bool:
+    """Whether `Labels` reads a field. It does not read lists, such as a weight for each token."""
+    return key in LABEL_KEYS and not isinstance(value, list | dict)
 
 
 def _number(value: Any) -> float | None:

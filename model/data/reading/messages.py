@@ -20,6 +20,9 @@ _ROLES = {
 _KEPT_KEYS = ("name", "tool_call_id")
 _READ_KEYS = frozenset({*ROLE_KEYS, *_CONTENT_KEYS, *_KEPT_KEYS, "tool_calls", "function_call"})
 _TEXT_PARTS = ("text", "input_text", "output_text")
+_REASONING_PARTS = (*REASONING_KEYS, "reasoning_text", "think")
+_CALL_PARTS = ("tool_call", "tool_use", "function_call")
+_REASONING_TEXT_KEYS = (*_CONTENT_KEYS, *_REASONING_PARTS, "summary")
 
 
 def from_json(value: Any, what: str) -> Any:
@@ -61,10 +64,16 @@ def to_message(turn: Any) -> dict[str, Any]:
     calls = _as_list(from_json(calls, "a tool call")) if calls else []
     if content is None and not calls:
         raise UnusableRecordError("a message has no content")
+    reasonings = [reasoning_of(turn)]
+    if _ROLES[kind] == "assistant" and isinstance(content, list | dict):
+        parts = _as_list(content)
+        reasonings += [_reasoning_text(part) for part in parts if _type(part) in _REASONING_PARTS]
+        calls = calls or [_call_in(part) for part in parts if _type(part) in _CALL_PARTS]  # the field repeats them
+        content = [part for part in parts if _type(part) not in (*_REASONING_PARTS, *_CALL_PARTS)]
     message: dict[str, Any] = {"role": _ROLES[kind], "content": _text(content, is_result=_ROLES[kind] == "tool")}
     if calls:
         message["tool_calls"] = [_tool_call(call) for call in calls]
-    if reasoning := reasoning_of(turn):
+    if reasoning := "\n\n".join(dict.fromkeys(filter(str.strip, reasonings))):  # a field may repeat a part
         message["reasoning_content"] = reasoning
     return message | {key: turn[key] for key in _KEPT_KEYS if turn.get(key) and isinstance(turn[key], str)}
 
@@ -74,10 +83,30 @@ def reasoning_of(fields: dict[str, Any]) -> str:
     return next((value for key in REASONING_KEYS if isinstance(value := fields.get(key), str) and value.strip()), "")
 
 
-def unread_fields(turn: dict[str, Any]) -> list[str]:
-    """The fields of a message that may hold a part of it, and that `to_message` does not read."""
-    reasoning = reasoning_of(turn)
-    return [key for key, value in turn.items() if key not in _READ_KEYS and may_be_text(value) and value != reasoning]
+def _type(part: Any) -> Any:
+    return part.get("type") if isinstance(part, dict) else None
+
+
+def _call_in(part: dict[str, Any]) -> Any:
+    return from_json(_first(part, _CONTENT_KEYS) or part, "a tool call")
+
+
+def _reasoning_text(value: Any) -> str:
+    """The text of a reasoning part. Some formats nest a list of text parts in it."""
+    if isinstance(value, dict):
+        return _reasoning_text(next((value[key] for key in _REASONING_TEXT_KEYS if value.get(key)), ""))
+    return "\n\n".join(map(_reasoning_text, value)) if isinstance(value, list) else _part_text(value)
+
+
+def unread_fields(turn: dict[str, Any]) -> dict[str, Any]:
+    """The fields of a message that are not empty, and that `to_message` does not read. Those of its parts have names
+    like `content.weight`."""
+    fields = {key: value for key, value in turn.items() if key not in _READ_KEYS}
+    for part in _as_list(_first(turn, _CONTENT_KEYS)):
+        if _type(part) in (*_TEXT_PARTS, *_REASONING_PARTS):
+            read = _REASONING_TEXT_KEYS if _type(part) in _REASONING_PARTS else _CONTENT_KEYS
+            fields |= {f"content.{key}": value for key, value in part.items() if key not in ("type", *read)}
+    return {key: value for key, value in fields.items() if value not in (None, "", [], {}, reasoning_of(turn))}
 
 
 def may_be_text(value: Any) -> bool:
@@ -109,7 +138,7 @@ def _tool_call(call: Any) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise UnusableRecordError("a tool call has no name")
-    arguments = _first(function, ("arguments", "parameters")) or {}
+    arguments = _first(function, ("arguments", "parameters", "input", "args")) or {}
     for _ in range(2):  # some datasets have encoded them twice
         arguments = from_json(arguments, "the arguments of a tool call")
     if not isinstance(arguments, dict):
@@ -122,9 +151,7 @@ def _text(content: Any, *, is_result: bool) -> str:
     if content is None or isinstance(content, str):
         return content or ""
     parts = _as_list(content)
-    has_parts = any(
-        isinstance(part, dict) and part.get("type") in (*_TEXT_PARTS, "image", "image_url") for part in parts
-    )
+    has_parts = any(_type(part) in (*_TEXT_PARTS, "image", "image_url") for part in parts)
     if isinstance(content, int | float) or (is_result and not has_parts):
         return json.dumps(content, ensure_ascii=False, default=str)
     return "".join(map(_part_text, parts))

@@ -90,6 +90,7 @@ class ReadReport:
     _repaired: _Tally = field(default_factory=_Tally, repr=False)
     _omitted_answers: _Tally = field(default_factory=_Tally, repr=False)
     _changed_answers: _Tally = field(default_factory=_Tally, repr=False)
+    _ignored_fields: _Tally = field(default_factory=_Tally, repr=False)
     _notes: _Tally = field(default_factory=_Tally, repr=False)
 
     @property
@@ -117,6 +118,10 @@ class ReadReport:
         """Counts an answer that is trained, but not completely or not as it was given."""
         self._changed_answers.add(reason, place)
 
+    def ignore_field(self, reason: str, place: SourcePlace) -> None:
+        """Counts a field of a message that is not read."""
+        self._ignored_fields.add(reason, place)
+
     def note(self, choice: str, file: str) -> None:
         """Records a choice that the user should check, such as the text column."""
         self._notes.add(choice, SourcePlace(file))
@@ -134,4 +139,5 @@ class ReadReport:
         if self._omitted_answers.total or self._changed_answers.total:
             summary += f"; answers left out {self._omitted_answers.total:,}, changed {self._changed_answers.total:,}"
         changes = [*self._repaired.lines("repaired"), *self._changed_answers.lines("changed", "answer")]
-        return [summary, *self._notes.lines("in"), *changes, *self.skipped_lines()]
+        notes = [*self._notes.lines("in"), *self._ignored_fields.lines("in", "message")]
+        return [summary, *notes, *changes, *self.skipped_lines()]

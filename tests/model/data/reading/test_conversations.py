@@ -70,7 +70,10 @@ def read_one(folder: Path, record: dict[str, Any]) -> Any:
     return read(written(folder / "a.jsonl", jsonl(record)))[0][0]
 
 
-@pytest.mark.parametrize("flag", [{"weight": 0}, {"weight": 0.0}, {"train": False}, {"loss": False}])
+@pytest.mark.parametrize(
+    "flag",
+    [{"weight": 0}, {"loss_weight": 0.0}, {"loss_scale": "0"}, {"train": False}, {"loss": False}, {"masked": True}],
+)
 def test_an_excluded_answer_stays_but_is_not_trained_on(tmp_path: Path, flag: dict[str, Any]) -> None:
     conversation = read_one(tmp_path, {"messages": [USER, ANSWER | flag, USER, ANSWER | {"weight": 1}]})
     assert conversation.messages == [USER, ANSWER, USER, ANSWER]
@@ -138,9 +141,45 @@ def test_reasoning_is_read_from_messages_and_columns(tmp_path: Path, key: str) -
 
 
 @pytest.mark.parametrize(
+    "part",
+    [
+        {"type": "reasoning", "text": "Easy"},
+        {"type": "reasoning", "value": "Easy"},
+        {"type": "reasoning", "content": [], "summary": [{"type": "summary_text", "text": "Easy"}]},
+        {"type": "thinking", "thinking": "Easy"},
+        {"type": "thinking", "thinking": [{"type": "text", "text": "Easy"}]},
+    ],
+)
+def test_reasoning_is_read_from_the_parts_of_an_answer(tmp_path: Path, part: dict[str, Any]) -> None:
+    answer = ANSWER | {"content": [part, {"type": "text", "text": "Hello"}], "loss_weight": 1.0, "refusal": None}
+    [conversation], summary = read(written(tmp_path / "a.jsonl", jsonl({"messages": [USER, answer]})))
+    assert conversation.messages[1] == ANSWER | {"reasoning_content": "Easy"}
+    assert len(summary.splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"type": "tool_call", "value": json.dumps(CALL["function"])},
+        {"type": "tool_call", "name": "add", "arguments": {"a": 1}},
+        {"type": "tool_use", "name": "add", "input": {"a": 1}},
+    ],
+)
+def test_tool_calls_are_read_from_the_parts_of_an_answer(tmp_path: Path, part: dict[str, Any]) -> None:
+    conversation = read_one(tmp_path, {"messages": [USER, ANSWER | {"content": ["Hello", part]}]})
+    assert conversation.messages[1] == ANSWER | {"tool_calls": [CALL]}
+
+
+@pytest.mark.parametrize(
     ("record", "line"),
     [
-        ({"messages": [USER, ANSWER | {"plan": "I will greet"}]}, "changed 1 answer .*'plan' is not read; move"),
+        ({"messages": [USER, ANSWER | {"plan": "I will greet"}]}, "in 1 message .*'plan' is not read; move"),
+        ({"messages": [USER | {"skip": 0}, ANSWER | {"id": 7, "skip": True}]}, "in 2 messages .*'skip' is not read"),
+        ({"messages": [USER, ANSWER | {"loss_mask": [0, 1]}]}, "'loss_mask' is not read"),
+        ({"prompt": "Hi", "response": [{"type": "text", "text": "A", "weight": 0}]}, "'content.weight' is not read"),
+        ({"messages": [USER, ANSWER | {"loss_weight": 0.0}]}, "left out 1 answer .*'loss_weight'"),
+        ({"messages": [USER, ANSWER | {"loss_weight": 2}]}, "changed 1 answer .*weight counts as 1"),
+        ({"messages": [USER, ANSWER], "sample_weight": 0.5}, "repaired 1 record .*weight counts as 1"),
         ({"messages": [USER, ANSWER | {"weight": 0.5}]}, "changed 1 answer .*weight counts as 1"),
         ({"messages": [USER, ANSWER | {"content": " "}]}, "left out 1 answer .*no text"),
         ({"question": "Hi", "answer": "Hello", "steps": "I will greet"}, "columns are not read: 'steps'"),
