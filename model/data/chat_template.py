@@ -35,13 +35,13 @@ Message = Mapping[str, Any]
 
 def simple_template(*, begin_of_text: str, end_of_text: str) -> str:
     """A chat template for a model that has none. It needs no new tokens: roles are headings, and the end-of-text token
-    ends each answer."""
+    ends each answer. Tool calls have tags, without which Ollama finds only a call that begins an answer."""
     return (
         f"{{{{ {json.dumps(begin_of_text, ensure_ascii=False)} }}}}"
         r"{% if tools %}{{ '### Tools:\n' + tools | tojson + '\n\n' }}{% endif %}"
         "{% for message in messages %}"
         r"{{ '### ' + message.role | capitalize + ':\n' + (message.content or '') }}"
-        "{% for call in message.tool_calls or [] %}{{ call.function | tojson }}{% endfor %}"
+        "{% for call in message.tool_calls or [] %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}"
         f"{{% if message.role == 'assistant' %}}{{{{ {json.dumps(end_of_text, ensure_ascii=False)} }}}}{{% endif %}}"
         r"{{ '\n\n' }}"
         "{% endfor %}"

@@ -1,44 +1,60 @@
 """The Modelfile with which Ollama imports a GGUF file.
 
-Ollama does not run the Jinja template in a GGUF file. It uses a built-in template if one is similar, and otherwise sends
-the bare prompt. So the Modelfile has the template in Go's syntax. It is derived by rendering example conversations and
-taking the text between the messages. This covers system, user and assistant turns, but not tools.
+Ollama 0.24 does not run the Jinja template in a GGUF file. It uses a built-in template if one is similar, and otherwise
+sends the bare prompt. So the Modelfile has a translation (chat_layout.py, go_template.py). Each known difference from the
+prompts of training gives a warning.
 
 The template and the tokens come from the organiser. They are escaped, so that they cannot add commands to the file.
 """
 
-import json
 import math
 import re
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 from model.data.chat_template import ChatTemplate
+from model.formats.chat_layout import ChatLayout, chat_layout
+from model.formats.go_template import DATE_FIELDS, DATE_PREFIX, go_template, tool_call_tag
 
 _PARAMETERS = {"temperature": "temperature", "top_p": "top_p", "min_p": "min_p", "repetition_penalty": "repeat_penalty"}
 """Ollama's names for those of generation_config.json."""
-_TURNS = "user", "assistant", "user", "assistant", "user"
-_NO_TEMPLATE = (
-    "# The chat template could not be translated. Add a TEMPLATE here, or use llama.cpp, which runs the original."
-)
+_DEFAULT_CONTEXT_TOKENS = 4096
+"""Ollama's context on machines without a large GPU."""
+_SYMBOLIC_DATE = "{% macro strftime_now(form) %}{{ form.replace('%', '" + DATE_PREFIX + "') }}{% endmacro %}{{ '' }}"
+_THINKING_ON = "{% set enable_thinking = true %}{% set thinking = true %}{{ '' }}"
+_THINKING_OFF = _THINKING_ON.replace("true", "false")
+"""These three are put before a template. They end with an expression, because Jinja drops a line break after a block."""
+_REMEDY = "if you need this, use llama.cpp, which runs the original chat template"
 
 
 def modelfile(
-    gguf_name: str, *, chat_template: str, added_begin: str, stops: Sequence[str], generation: Mapping[str, object]
-) -> str:
-    """The text of the file.
+    gguf_name: str,
+    *,
+    chat_template: str,
+    added_begin: str,
+    stops: Sequence[str],
+    generation: Mapping[str, object],
+    sequence_tokens: int,
+) -> tuple[str, list[str]]:
+    """The text of the file, and warnings about what is lost in Ollama. The file has them as comments.
 
     Args:
         chat_template: in Jinja; empty for a model that only continues text.
         added_begin: the token that the tokenizer itself puts before each text, if any.
         stops: the tokens that end an answer.
         generation: the content of generation_config.json.
+        sequence_tokens: the length of the training sequences.
 
     Raises:
         DataError: the chat template exceeds the limits of time or memory.
     """
-    template = _go_template(chat_template, added_begin) if chat_template else "{{ .Prompt }}"
-    lines = [f"FROM ./{gguf_name}", f'TEMPLATE """{template}"""' if template else _NO_TEMPLATE]
+    template, warnings = _translate(chat_template, added_begin) if chat_template else ("{{ .Prompt }}", [])
+    lines = [f"FROM ./{gguf_name}", *(f"# {warning}" for warning in warnings)]
+    if template:
+        lines.append(f'TEMPLATE """{template}"""')
+    if sequence_tokens > _DEFAULT_CONTEXT_TOKENS:
+        lines.append(f"PARAMETER num_ctx {sequence_tokens}")
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if stop.isprintable() and '"' not in stop]
     generation = {"repetition_penalty": 1.0, **generation}  # Ollama's default is 1.1; transformers has no penalty
     for theirs, ours in _PARAMETERS.items():
@@ -47,44 +63,60 @@ def modelfile(
             lines.append(f"PARAMETER {ours} {value}")
     if type(top_k := generation.get("top_k")) is int:
         lines.append(f"PARAMETER top_k {top_k}")
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n", warnings
 
 
-def _go_template(source: str, added_begin: str) -> str:
-    """Empty if the template does not write the same text around each turn."""
-    with closing(ChatTemplate(source)) as template:
-        plain = _between_messages(template, _TURNS)
-        with_system = _between_messages(template, ("system", *_TURNS))
-    if not plain or plain[1:3] != plain[3:5]:
-        return ""
-    start = plain[0].removeprefix(added_begin)
-    before_system, after_system = start, "\n\n"  # for templates without a system turn of their own
-    if with_system and with_system[2:] == plain[1:]:
-        before_system, after_system = with_system[0].removeprefix(added_begin), with_system[1]
-    after_user = plain[1].rstrip(" ")  # a space belongs to the first token of the answer
-    before_answer = plain[1].removeprefix(after_user)
-    return "".join(
-        [
-            "{{ if .System }}" + _literal(before_system) + "{{ .System }}" + _literal(after_system),
-            "{{ else }}" + _literal(start) + "{{ end }}\n",
-            "{{- range $i, $message := .Messages }}\n",
-            '{{- if eq .Role "user" }}{{ .Content }}' + _literal(after_user) + "\n",
-            '{{- else if eq .Role "assistant" }}' + _literal(before_answer) + "{{ .Content }}\n",
-            "{{- if gt (len (slice $.Messages $i)) 1 }}" + _literal(plain[2]) + "{{ end }}\n",
-            "{{- end }}{{ end }}",
+def _translate(source: str, added_begin: str) -> tuple[str, list[str]]:
+    """The template for Ollama, or an empty text if there is none, and the warnings."""
+    layout = _layout(source)
+    if not {("start", "user"), ("user", "answer")} <= layout.gaps.keys():
+        return "", [
+            "the chat template cannot be translated for Ollama; add a TEMPLATE to the Modelfile, or use llama.cpp"
         ]
-    )
+    losses = []
+    if "strftime_now" in source:
+        symbolic = _layout(_SYMBOLIC_DATE + source)
+        if {kinds: _with_date(gap) for kinds, gap in symbolic.gaps.items()} == layout.gaps:
+            source = _SYMBOLIC_DATE + source
+            layout = symbolic
+        else:
+            losses.append("Ollama cannot write this template's date or time, so prompts keep that of the export")
+    if "thinking" in source and _layout(_THINKING_ON + source).gaps != layout.gaps:
+        losses.append("Ollama cannot turn on this template's thinking mode")
+    warnings = [f"{loss}; {_REMEDY}" for loss in [*losses, *_layout_losses(layout)]]
+    if not layout.gaps["start", "user"].startswith(added_begin):
+        warnings.append(
+            "Ollama adds a begin-of-text token that the trained conversations did not have; if its answers are worse, "
+            "export for transformers"
+        )
+    without_thinking = _layout(_THINKING_OFF + source) if "<think>" in source else None
+    for each in filter(None, (layout, without_thinking)):
+        each.gaps |= {kinds: gap.removeprefix(added_begin) for kinds, gap in each.gaps.items() if "start" in kinds[0]}
+    return go_template(layout, without_thinking=without_thinking), warnings
 
 
-def _between_messages(template: ChatTemplate, roles: Sequence[str]) -> list[str]:
-    """The text before, between and after messages of these roles; empty if some are missing or out of order."""
-    contents = [f"MESSAGE{number}X" for number in range(len(roles))]
-    messages = [{"role": role, "content": each} for role, each in zip(roles, contents, strict=True)]
-    parts = re.split(r"(MESSAGE\dX)", template.render(messages) or "")
-    return parts[::2] if parts[1::2] == contents else []
+def _layout(source: str) -> ChatLayout:
+    with closing(ChatTemplate(source)) as template:
+        return chat_layout(template)
 
 
-def _literal(text: str) -> str:
-    """A Go action that writes `text`. It has no line break, and no quotation mark besides the outer two."""
-    escaped = "".join(r"\u0022" if char == '"' else json.dumps(char, ensure_ascii=False)[1:-1] for char in text)
-    return '{{ "' + escaped + '" }}' if text else ""
+def _with_date(text: str) -> str:
+    """Fill in the fields of the date that Ollama can write."""
+    return re.sub(f"{DATE_PREFIX}({'|'.join(DATE_FIELDS)})", lambda found: time.strftime(f"%{found[1]}"), text)
+
+
+def _layout_losses(layout: ChatLayout) -> list[str]:
+    losses = []
+    inexact = layout.inexact
+    if tag := tool_call_tag(layout):
+        losses.append(
+            "Ollama can reorder the parameters of tools, and drops schema keywords such as default and minimum"
+        )
+        if tag in ("{", "[") and layout.gaps_before("call").keys() & {"arguments", "preamble"}:
+            losses.append("this template has no tag for tool calls, so Ollama misses those after text or another call")
+    elif "tools" in inexact or ("start+tools", "user") in layout.gaps:
+        losses.append("tools do not work in Ollama, because this template's format for them cannot be translated")
+        inexact = [subject for subject in inexact if subject != "tools"]
+    if inexact:
+        losses.append(f"Ollama's prompts differ from those of training for: {', '.join(inexact)}")
+    return losses

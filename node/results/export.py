@@ -8,7 +8,7 @@ import contextlib
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from model.formats.chat_files import check_template, with_chat_format
@@ -31,8 +31,13 @@ from protocol.errors import NoGgufError, UserError
 from protocol.manifest import HUB_NAME, Dtype
 
 
-def export_model(trained: TrainedModel, folder: Path, options: ExportOptions) -> list[str]:
+def export_model(
+    trained: TrainedModel, folder: Path, options: ExportOptions, *, warn: Callable[[str], None] = lambda _: None
+) -> list[str]:
     """Write an export, and return the names of its files. After an error, `folder` is as it was before.
+
+    Args:
+        warn: is called with a line for each thing that the model does differently in Ollama.
 
     Raises:
         UserError: the options do not fit the run, the folder holds another model, or it cannot be written.
@@ -48,7 +53,8 @@ def export_model(trained: TrainedModel, folder: Path, options: ExportOptions) ->
     def write(new: Path) -> None:
         if options.format == "gguf":
             with _naming_the_converter():
-                _write_for_llama_cpp(new, trained, options)
+                for warning in _write_for_llama_cpp(new, trained, options):
+                    warn(warning)
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
             export_adapters(new, _adapters(trained), base=base, files=files, dtype=dtype)
@@ -146,7 +152,8 @@ def _naming_the_converter() -> Iterator[None]:
         ) from None
 
 
-def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOptions) -> None:
+def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOptions) -> list[str]:
+    """Returns the warnings about Ollama."""
     from model.formats.gguf_architectures import gguf_architecture  # other formats do not need the package gguf
     from model.formats.gguf_export import write_gguf
     from model.formats.gguf_tokenizer import GgufTokenizer
@@ -168,12 +175,13 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
         end_ids=trained.end_ids,
         begin_id=begin_id if type(begin_id) is int and 0 <= begin_id < manifest.model.vocab_size else None,
     )
-    text = modelfile(
+    text, warnings = modelfile(
         GGUF_FILE,
         chat_template=template,
         added_begin=tokenizer.tokens[tokenizer.begin_id] if tokenizer.adds_begin else "",
         stops=[tokenizer.tokens[number] for number in tokenizer.end_ids],
         generation=source.settings("generation_config.json") if source else {},
+        sequence_tokens=manifest.inner.sequence_tokens,
     )
     (folder / OLLAMA_FILE).write_text(text, encoding="utf-8")
     for name, data in source.files.items() if source else ():
@@ -187,3 +195,4 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
         precision=options.quantize or _dtype(trained, options),
         texts={"general.name": manifest.name, "tokenizer.chat_template": template},
     )
+    return warnings

@@ -81,7 +81,7 @@ def export(
     trained = load_trained(place, run, round=round)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
         raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")
-    names = export_model(trained, folder, options)
+    names = export_model(trained, folder, options, warn=lambda line: say(f"warning: {line}"))
     advice = "AutoPeftModelForCausalLM" if adapter else "AutoModelForCausalLM"
     advice += ".from_pretrained can load this folder."
     if format == "gguf":

@@ -62,7 +62,7 @@ def test_an_answer_that_repeats_the_question_is_found_in_its_own_place() -> None
 
 def test_tool_calls_are_trained_but_not_their_results() -> None:
     call, answer = trained_parts(encoder_for(SIMPLE), TOOL_USE)
-    assert json.loads(call.removesuffix("<|endoftext|>")) == CALL["function"]
+    assert call == f"<tool_call>{json.dumps(CALL['function'], ensure_ascii=False)}</tool_call><|endoftext|>"
     assert answer == "It is 3.<|endoftext|>"
 
 

@@ -13,6 +13,7 @@ from node.training.device_learner import DeviceLearner
 from protocol.errors import UserError
 from tests.node.cli.runner import done, invoke, refused
 from tests.node.homes import left_home
+from tests.node.results.exports import with_template
 from tests.node.results.local_hub import TOKEN, LocalHub, local_hub
 from tests.node.runs import Run
 
@@ -55,6 +56,14 @@ def test_another_format_replaces_an_export_only_with_force(command: tuple[object
     assert "--force" in refused(*command, "--format=gguf")
     assert "ollama create" in done(*command, "--format=gguf", "--quantize=q4_0", "--force")
     assert files(tmp_path / "model").keys() == {"README.md", "Modelfile", "model.gguf"}
+
+
+def test_export_says_what_is_lost_in_ollama(
+    command: tuple[object, ...], home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trained = with_template(load_trained(Home.at(home), None), "{{ messages[-1].content }}")
+    monkeypatch.setattr("node.results.trained_model.load_trained", lambda *_, **__: trained)
+    assert "warning: the chat template cannot be translated for Ollama" in done(*command, "--format=gguf")
 
 
 @pytest.mark.parametrize(

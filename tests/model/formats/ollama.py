@@ -1,0 +1,65 @@
+"""Runs the real Ollama on loopback, with a home folder of its own."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+needs_ollama = pytest.mark.skipif(
+    shutil.which("ollama") is None, reason="ollama is not on PATH; .ci/run shows how to install it from conda-forge"
+)
+
+
+@dataclass
+class OllamaClient:
+    """Works with one model at a time."""
+
+    environment: dict[str, str]
+
+    def create(self, modelfile: Path) -> None:
+        command = "ollama", "create", "test", "-f", str(modelfile)
+        result = subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr[-500:]
+
+    def chat(self, messages: list[dict[str, Any]], **fields: object) -> Any:
+        options = {"num_thread": 1, "temperature": 0, "num_predict": 200}
+        request = {"model": "test", "messages": messages, "stream": False, "options": options, **fields}
+        with closing(HTTPConnection(self.environment["OLLAMA_HOST"])) as connection:
+            connection.request("POST", "/api/chat", json.dumps(request))
+            answer = json.loads(connection.getresponse().read())
+        assert "error" not in answer, answer
+        return answer
+
+    def prompt(self, messages: list[dict[str, Any]], **fields: object) -> str:
+        answer = self.chat(messages, _debug_render_only=True, truncate=False, **fields)
+        return str(answer["_debug_info"]["rendered_template"])
+
+
+@contextmanager
+def ollama_server(home: Path) -> Iterator[OllamaClient]:
+    environment = {name: os.environ[name] for name in ("PATH", "TZ") if name in os.environ}
+    environment |= {"HOME": str(home), "OLLAMA_HOST": "127.0.0.1:0", "OLLAMA_NO_CLOUD": "1"}
+    log = home / "log"
+    with (
+        log.open("w") as file,
+        subprocess.Popen(["ollama", "serve"], env=environment, stdout=file, stderr=file, process_group=0) as server,
+    ):
+        try:
+            while not (found := re.search(r"Listening on (\S+) ", log.read_text())):
+                assert server.poll() is None, log.read_text()[-2000:]
+                time.sleep(0.02)
+            yield OllamaClient(environment | {"OLLAMA_HOST": found[1]})
+        finally:
+            if server.poll() is None:
+                os.killpg(server.pid, signal.SIGKILL)  # each loaded model has a process too
