@@ -3,7 +3,7 @@
 All results are shares of the peak learning rate. node/rounds/schedule.py measures the progress of a run.
 """
 
-_MAX_RISE_SHARE = 0.1
+MAX_RISE_SHARE = 0.1
 _FALL_SHARE = 0.4
 _FINAL_SHARE = 0.1
 
@@ -16,7 +16,7 @@ def lr_share(done: float, *, num_steps: int, warmup_steps: int) -> float:
         num_steps: steps taken so far.
         warmup_steps: steps of the rise. It ends earlier if a tenth of the run is done.
     """
-    rise = max((num_steps + 1) / max(warmup_steps, 1), done / _MAX_RISE_SHARE)
+    rise = max((num_steps + 1) / max(warmup_steps, 1), done / MAX_RISE_SHARE)
     return min(rise, 1.0) * falling_share((1.0 - done) / _FALL_SHARE)
 
 

@@ -7,7 +7,7 @@ each other's record. Ledgers of public peers are never merged, because a false o
 """
 
 from protocol.lots import BLOCK_LOTS, Lots
-from protocol.records import MAX_BLOCK, LedgerState
+from protocol.records import MAX_BLOCK, MAX_ROUND, LedgerState
 
 
 def earliest_end(*rounds: int) -> int:
@@ -21,7 +21,8 @@ class Ledger:
     def __init__(self, lots: Lots) -> None:
         self.lots = lots
         self.block = 0
-        self.warmup_steps = 0
+        self.num_steps = 0
+        """Sent as `warmup_steps`."""
         self.last_round = 0
         self._marks = 0
 
@@ -31,7 +32,7 @@ class Ledger:
         return LedgerState(
             block=min(self.block, MAX_BLOCK),
             marks=self._marks.to_bytes(BLOCK_LOTS // 8, "little").rstrip(b"\0"),
-            warmup_steps=self.warmup_steps,
+            warmup_steps=min(self.num_steps, MAX_ROUND),
             last_round=self.last_round,
         )
 
@@ -80,7 +81,7 @@ class Ledger:
             self._marks = 0
         if state.block == self.block:
             self._add_marks(int.from_bytes(state.marks, "little"))
-        self.warmup_steps = max(self.warmup_steps, state.warmup_steps)
+        self.num_steps = max(self.num_steps, state.warmup_steps)
         self.end_after(state.last_round)
 
     def _add_marks(self, marks: int) -> None:

@@ -249,7 +249,8 @@ class InnerSpec(Section):
     """Sequences per training step on a slow peer. Not used in a pipeline, where `pipeline.microbatches` sets the size of a
     step."""
     steps_grow: bool = False
-    """Whether faster peers take larger steps. `init` turns this on, unless step_sequences is set."""
+    """Whether each peer fits the batch size to its speed and its share of the run. `init` turns this on, unless
+    step_sequences is set."""
 
 
 class SyncSpec(Section):

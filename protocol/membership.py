@@ -45,6 +45,12 @@ class Membership:
         return earliest_end(self.control.last_round, self.manifest.sync.total_rounds, self.ledger.last_round)
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the organiser's node has approved the weights of the last round."""
+        approved = self.control.approved
+        return approved is not None and 0 < self.total_rounds <= approved.round
+
+    @property
     def leader(self) -> PeerId:
         """The organiser, or the successor after it has taken over."""
         return PeerId(self.control.leader)

@@ -49,7 +49,7 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     marks: Annotated[bytes, Field(max_length=BLOCK_LOTS // 8)] = b""
     """A little-endian number, in which bit i says that a peer has started lot i of this block."""
     warmup_steps: Round = 0
-    """Steps of the learning rate's warm-up that are done."""
+    """The longest chain of steps that peers have taken one after another. Version 1.0 counts only those of the warm-up."""
     last_round: Round = 0
     """After all lots of the run were used, the number of rounds after which it ends; until then 0."""
 

@@ -22,6 +22,7 @@ from node.cli.commands.runs import runs
 from node.cli.commands.service import service_install, service_remove, service_status
 from node.cli.commands.simulate import simulate
 from node.cli.commands.status import status
+from node.cli.commands.train import train
 from node.cli.commands.trained_model import chat, generate
 from node.cli.commands.upgrade import upgrade
 from node.cli.output import say
@@ -38,6 +39,7 @@ app = typer.Typer(
     help="Train one language model together with other volunteers: peer to peer, no central trainer.",
 )
 # `--help` lists the commands in this order.
+app.command()(train)
 app.command(epilog=describe_fields())(init)
 app.command()(estimate)
 app.command()(bootstrap)

@@ -84,6 +84,8 @@ def summary_lines(summary: Summary) -> list[str]:
     if summary.divergence:
         ended = "The run has ended, but it diverged" if summary.finished else "Training has diverged"
         lines.append(f"{ended}, so the model is either useless or an earlier checkpoint. {summary.divergence}.")
+    elif summary.little_change:
+        lines.append(summary.little_change)
     elif summary.finished and summary.stage is not None:
         lines.append(f"The run is complete. This peer has stage {summary.stage}; the bootstrap node has all stages.")
     elif summary.finished:

@@ -9,8 +9,12 @@ import numpy as np
 from node.estimate.forecast import Budget, Outlook, PeerNeeds, outlook, peer_needs
 from node.estimate.length import MIN_PERIODS, is_too_short, repetition_warning, shortness_warning, whole_run
 from node.estimate.peer_kinds import PEER_KINDS
+from node.estimate.scaling import suitable_tokens
 from node.estimate.stage_time import StageTime
+from node.organiser.defaults import batch_sequences
 from node.organiser.run_length import DAY_S
+from node.training.step_size import AMPLE_STEPS
+from node.training.verdict import FEW_STEPS
 from node.units import count, duration, gibibytes, length_text, rate, size
 from protocol.manifest import Manifest
 
@@ -120,25 +124,63 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     return warnings
 
 
-def short_estimate_lines(manifest: Manifest, *, source_epochs: float = 1.0) -> list[str]:
-    """Two lines for the default peers, and warnings about the data and the length. See `repetition_warning` for the argument."""
-    budget = whole_run(manifest, Budget(num_peers=max(Budget().num_peers, manifest.pipeline.stages)))
+def steps_lines(manifest: Manifest) -> list[str]:
+    """The steps that a run is expected to have, and their settings."""
+    inner = manifest.inner
+    batch = batch_sequences(manifest)
+    cpu = Budget(num_peers=manifest.pipeline.stages)
+    tokens_per_s = outlook(manifest, replace(cpu, days=1.0)).tokens / DAY_S
+    tokens = manifest.sync.total_tokens or tokens_per_s * (manifest.sync.total_rounds * manifest.sync.round_s or DAY_S)
+    num_steps = math.ceil(tokens / (batch * inner.sequence_tokens))
+    where = (
+        "on one peer"
+        if manifest.sync.total_tokens
+        else "on a small CPU"
+        if manifest.has_end
+        else "a day on a small CPU"
+    )
+    may_grow = inner.steps_grow and manifest.pipeline.stages == 1 and num_steps > AMPLE_STEPS
+    lines = [
+        f"Steps: about {num_steps:,} {where}, with batches of {batch} × {inner.sequence_tokens:,} tokens"
+        + "; a fast peer takes larger batches" * may_grow,
+        f"Optimizer {inner.optimizer}, learning rate {inner.lr:g}, warm-up steps: {inner.warmup_steps}",
+    ]
+    if manifest.sync.total_tokens and num_steps < FEW_STEPS:
+        lines.append("Too few steps: the model will hardly change; raise --epochs or --tokens, or add more --data")
+    return lines
+
+
+def _default_budget(manifest: Manifest) -> Budget:
+    return whole_run(manifest, Budget(num_peers=max(Budget().num_peers, manifest.pipeline.stages)))
+
+
+def short_estimate_lines(manifest: Manifest) -> list[str]:
+    """Two lines for the default peers, and a warning if the run is too short for them."""
+    budget = _default_budget(manifest)
     needs = peer_needs(manifest, budget)
     result = outlook(manifest, budget)
     memory = f"{gibibytes(needs.memory_bytes)} of memory for the model"
     trained = "these " if manifest.sync.total_tokens else "up to "
     trained += f"{count(result.tokens)} tokens in {_days(budget)}"
-    lines = [
+    return [
         f"A peer needs about {memory} and an uplink of {rate(needs.least_uplink_bytes_per_s)}",
         f"{budget.num_peers} small CPUs may train {trained}; see `llm-node estimate --help`",
         *_stage_lines(manifest, budget),
+        *filter(None, [shortness_warning(manifest, budget)]),
     ]
+
+
+def data_warnings(manifest: Manifest, *, source_epochs: float = 1.0) -> list[str]:
+    """Warnings if there is too little data for the model or the length. See `repetition_warning` for the argument."""
+    lines = []
     tokens = manifest.data.train_tokens
-    if not manifest.is_fine_tuning and 0 < tokens < FAR_TOO_LITTLE * result.suitable_tokens:
-        suitable = count(result.suitable_tokens)
-        lines.append(f"Far too little data: {count(tokens)} tokens, but {suitable} suit this model; add more --data")
-    warnings = repetition_warning(manifest, budget, source_epochs=source_epochs), shortness_warning(manifest, budget)
-    return [*lines, *filter(None, warnings)]
+    suitable = suitable_tokens(manifest.num_parameters)
+    if not manifest.is_fine_tuning and 0 < tokens < FAR_TOO_LITTLE * suitable:
+        remedy = "train on more tokens" if 0 < manifest.sync.total_tokens < tokens else "add more --data"
+        lines.append(f"Far too little data: {count(tokens)} tokens, but {count(suitable)} suit this model; {remedy}")
+    if repetition := repetition_warning(manifest, _default_budget(manifest), source_epochs=source_epochs):
+        lines.append(repetition)
+    return lines
 
 
 def _days(budget: Budget) -> str:

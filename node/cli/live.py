@@ -97,7 +97,7 @@ class LiveView:
         others = sum(record.role == "trainer" and record.state != "paused" for record in records)
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"
         held_out = loss_text(progress.val_loss)
-        if progress.first_val_loss is not None and progress.rounds_done:
+        if progress.first_val_loss is not None and progress.val_loss != progress.first_val_loss:
             held_out += f" (first {loss_text(progress.first_val_loss)})"
         unit = peer.manifest.unit
         speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"

@@ -6,7 +6,7 @@ import json
 import os
 import re
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -81,8 +81,8 @@ EpochsOption = Annotated[
     float | None,
     typer.Option(
         "--epochs",
-        help="End the run when the swarm has used the data this many times. Fine-tuning takes 3 epochs by default; other "
-        "runs have no end. Only the work of trusted peers counts.",
+        help="End the run when the swarm has used the data this many times. Fine-tuning takes 3 epochs by default, more for "
+        "tiny data and fewer for large data. Only the work of trusted peers counts.",
     ),
 ]
 TokensOption = Annotated[
@@ -102,6 +102,85 @@ TextFieldOption = Annotated[
     str,
     typer.Option(
         "--text-field", metavar="NAME", show_default=False, help="Column of --data with the text [default: detected]"
+    ),
+]
+ModelOption = Annotated[
+    str,
+    typer.Option(
+        "--model",
+        help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published causal "
+        "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub.",
+    ),
+]
+FromScratchOption = Annotated[
+    bool,
+    typer.Option(
+        "--from-scratch",
+        help="Take only the shape and tokenizer of a published model, and start from random weights.",
+    ),
+]
+LoraOption = Annotated[
+    int,
+    typer.Option(
+        "--lora",
+        metavar="RANK",
+        min=0,
+        help="Train only small adapters of this rank on top of a published model, such as 16. This needs much less "
+        "memory and traffic.",
+    ),
+]
+TrainOnOption = Annotated[
+    Literal["answers", "all"],
+    typer.Option("--train-on", help="Which tokens of a conversation count in the loss: the assistant's, or all."),
+]
+HeldoutOption = Annotated[
+    str,
+    typer.Option(
+        "--heldout",
+        metavar="SOURCE",
+        show_default=False,
+        help="Data for testing the model, which is never trained: a source as for --data, or a split of --data such as "
+        "`validation`. It is sent to all volunteers. --data local needs it, with conversations if volunteers have some "
+        "[default: a folder's validation split, or else a part of --data]",
+    ),
+]
+SettingsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="SECTION.FIELD=VALUE",
+        help="Set a field of model, inner, sync or pipeline, which `llm-node init --help` lists; may be repeated.",
+    ),
+]
+HeldoutTokensOption = Annotated[
+    int,
+    typer.Option(
+        "--heldout-tokens",
+        min=0,
+        show_default=False,
+        help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
+    ),
+]
+ThreadsOption = Annotated[int, typer.Option("--threads", min=0, help="CPU threads for training; 0 for one per core.")]
+MemoryOption = Annotated[
+    float,
+    typer.Option(
+        "--memory", min=0.0, max=1e6, help="GiB of main memory that training may use; 0 means all free memory."
+    ),
+]
+TrainingDeviceOption = Annotated[
+    str,
+    typer.Option(
+        "--device",
+        help="PyTorch device, such as cpu or cuda:1; auto takes the GPUs if there are any and the model fits. "
+        "Only cpu has been tested so far.",
+    ),
+]
+CompileOption = Annotated[
+    bool,
+    typer.Option(
+        "--compile/--no-compile",
+        help="Compile the layers for a GPU. A CPU compiles small parts in the background, with g++.",
     ),
 ]
 RunOption = Annotated[

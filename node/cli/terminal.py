@@ -70,21 +70,36 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Li
     console = Console(file=safe_stream(sys.stdout))
     if options.script is not None:
         options.script.leave_with_script()
+    summary = run_peer(home, config, options, link=link, console=console, as_json=as_json)
+    if not as_json and options.script is None:
+        _print_lines(console, summary_lines(summary))
+    if summary.is_replaced:
+        os.environ[IS_RESTART] = "1"
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # the same command joins the new run
+
+
+def run_peer(
+    home: Home,
+    config: DaemonConfig,
+    options: PeerOptions,
+    *,
+    link: Link | None,
+    console: Console,
+    as_json: bool = False,
+) -> Summary:
+    """Take part in a run until it ends or a signal arrives, and show the progress."""
     has_lines = not as_json and options.script is None
     live = LiveView(console) if console.is_terminal and not as_json else None
 
     async def main(log: EventLog) -> Summary:
-        monitor = LimitsMonitor(home, log)
+        monitor = LimitsMonitor(options.limits_home or home, log)
         async with monitor.running():
             while (summary := await take_part(log, monitor)).is_out_of_quota:
-                report(log, summary)
+                if as_json:
+                    log.emit(summary)
+                elif has_lines:
+                    _print_lines(console, summary_lines(summary))
         return summary
-
-    def report(log: EventLog, summary: Summary) -> None:
-        if as_json:
-            log.emit(summary)
-        elif has_lines:
-            _print_lines(console, summary_lines(summary))
 
     async def take_part(log: EventLog, monitor: LimitsMonitor) -> Summary:
         this = asyncio.current_task()
@@ -106,10 +121,9 @@ def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Li
         printer = print_json if as_json else print_event if has_lines else print_for_script
         log.listen(live or partial(printer, console))
         summary = _run(main(log))
-        report(log, summary)
-    if summary.is_replaced:
-        os.environ[IS_RESTART] = "1"
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # the same command joins the new run
+        if as_json:
+            log.emit(summary)
+    return summary
 
 
 def _print_lines(console: Console, lines: list[str]) -> None:

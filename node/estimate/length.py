@@ -6,7 +6,7 @@ from dataclasses import replace
 from model.data.mixing import MAX_EPOCHS
 from node.estimate.forecast import Budget, outlook
 from node.estimate.peer_kinds import PEER_KINDS
-from node.organiser.run_length import DAY_S
+from node.organiser.run_length import DAY_S, default_epochs
 from node.units import count, duration, epochs_text, length_text
 from protocol.manifest import Manifest
 
@@ -57,6 +57,8 @@ def repetition_warning(manifest: Manifest, budget: Budget, *, source_epochs: flo
     budget = whole_run(manifest, budget)
     tokens = manifest.sync.total_tokens or outlook(manifest, budget).tokens
     if not train_tokens or (epochs := source_epochs * tokens / train_tokens) <= MAX_EPOCHS + 0.01:
+        return ""
+    if epochs <= default_epochs(manifest) + 0.01:  # tiny data needs them for enough steps
         return ""
     reader = "the run reads"
     if not manifest.sync.total_tokens:

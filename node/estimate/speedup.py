@@ -8,7 +8,7 @@ import bisect
 import math
 from dataclasses import dataclass
 
-from node.training.step_size import MIN_STEPS, STEPS_PER_PERIOD, choose_step_size
+from node.training.step_size import AMPLE_STEPS, STEPS_PER_PERIOD, choose_step_size
 from protocol.manifest import Manifest
 
 _MAX_STEPS_PER_PERIOD = 4 * STEPS_PER_PERIOD
@@ -49,7 +49,7 @@ def measured_speedup(
         return Speedup(1.0, "each peer trains alone")
     from_scratch = MUON if manifest.inner.optimizer == "muon" else ADAMW
     measured = FINE_TUNING if manifest.is_fine_tuning else from_scratch
-    step = choose_step_size(manifest, tokens_per_s=tokens_per_s, num_rounds=duration_s / manifest.sync.round_s)
+    step = choose_step_size(manifest, tokens_per_s=tokens_per_s, run_tokens=tokens_per_s * duration_s)
     step_s = step.sequences * manifest.inner.sequence_tokens / tokens_per_s
     num_periods = duration_s / manifest.period_s
     differences = {
@@ -59,7 +59,7 @@ def measured_speedup(
         "a chosen number of partners": manifest.sync.partners != "auto",
         "uplinks below sync.uplink_mbit": uplink_bytes_per_s < 0.99 * manifest.sync.uplink_bytes_per_s,
         f"fewer than {measured.num_periods} averages of each weight": num_periods < measured.num_periods,
-        f"fewer than {MIN_STEPS // 2} steps": duration_s / step_s < MIN_STEPS // 2,
+        f"fewer than {AMPLE_STEPS // 2} steps": duration_s / step_s < AMPLE_STEPS // 2,
         f"{manifest.period_s / step_s:,.0f} steps between two averages": manifest.period_s / step_s
         > _MAX_STEPS_PER_PERIOD,
     }

@@ -3,6 +3,7 @@
     <home>/identity.key            the peer's Ed25519 key, 0600 (see `llm-node identity`)
     <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
     <home>/prepared/               the blobs that `llm-node init` has made; never served from here
+    <home>/train/                  the manifests that `llm-node train` has made (node/organiser/saved_run.py)
     <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, compiled/, peers.json, events.jsonl, status.db
 
 Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).

@@ -153,6 +153,8 @@ class Approval:
         trainers = {peer: record for peer, record in directory.trainers.items() if (record.stage or 0) == stage}
         elapsed_s = self._service.resources.unix_time() - (control.started_at_s or 0.0)
         last_round = min(elapsed_s / self._manifest.sync.round_s + 1, self._membership.total_rounds or math.inf)
+        if self._membership.ledger.last_round:  # the data is used up, so the last rounds may end early
+            last_round = self._membership.total_rounds
 
         def is_wanted(ref: SnapshotRef) -> bool:
             return after_round < ref.round <= last_round and ref not in self._refused

@@ -1,9 +1,13 @@
-"""The default settings of a new run, which depend on the size of its model."""
+"""The default settings of a new run, which depend on the size of its model and on its length."""
 
 import math
+from collections.abc import Collection, Mapping
 from typing import Any
 
+from model.data.mixing import MAX_EPOCHS
+from model.lr_schedule import MAX_RISE_SHARE
 from model.presets import PRESETS
+from node.training.step_size import batch_for_enough_steps
 from protocol.manifest import InnerSpec, Manifest, ModelSpec, TransformersSpec
 
 LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
@@ -18,11 +22,15 @@ ADAPTER_FACTORS = {"adamw": 10.0, "muon": 30.0}
 WARMUP_STEPS = {"muon": 16, "adamw": 100}
 """With a short warm-up, a swarm with AdamW learns hardly more than one peer. With Muon, a long one only costs time."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
-"""Tokens of the smallest training step. With fewer, Muon would take much of the time: it costs as much as training on
-3 · width tokens."""
+"""The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
+as much as training on 3 · width tokens."""
 MOST_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
 """For runs that continue from published weights. On slow CPUs, larger steps would take ten minutes and more."""
+BATCH_PER_ROOT = 2.0
+"""A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
+RATE_EXPONENT = 1 / 3
+"""If a short run has a smaller batch, its learning rate falls with this power of the size."""
 
 
 def snapshot_rounds(draft: Manifest) -> int:
@@ -60,6 +68,50 @@ def inner_spec(
         step_tokens = FINE_TUNING_STEP_TOKENS if is_fine_tuning else STEP_TOKENS.get(preset, MOST_STEP_TOKENS)
         settings.setdefault("step_sequences", max(1, step_tokens // max(settings["sequence_tokens"], 1)))
     return InnerSpec(**settings)
+
+
+def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
+    """Lower batch size, learning rate and warm-up for a short run, so that one peer gets enough steps.
+
+    Args:
+        manifest: with its data, its length and the settings of `inner_spec`.
+        fixed: the settings that the organiser has chosen, such as "inner.lr". They stay.
+    """
+    if manifest.data.kind == "local":  # peers with --noise need large batches, and the others adapt theirs
+        return manifest
+    run_tokens = manifest.sync.total_tokens or MAX_EPOCHS * manifest.train_tokens
+    inner = manifest.inner
+    run_sequences = run_tokens / inner.sequence_tokens
+    wanted = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
+    wanted = batch_for_enough_steps(wanted, run_sequences=run_sequences)
+    usual = batch_sequences(manifest)
+    sizes = {"inner.step_sequences": min(wanted, inner.step_sequences)}
+    if (pipeline := manifest.pipeline).stages > 1 and wanted < usual:
+        sizes["pipeline.microbatches"] = min(wanted, pipeline.microbatches)
+        sizes["pipeline.microbatch_sequences"] = max(wanted // pipeline.microbatches, 1)
+    manifest = _with_settings(manifest, sizes, fixed=fixed)
+    batch = batch_sequences(manifest)
+    schedule = {"inner.lr": float(f"{inner.lr * (batch / usual) ** RATE_EXPONENT:.2g}")}
+    if manifest.sync.total_tokens:
+        schedule["inner.warmup_steps"] = min(inner.warmup_steps, int(MAX_RISE_SHARE * run_sequences / batch))
+    return _with_settings(manifest, schedule, fixed=fixed)
+
+
+def batch_sequences(manifest: Manifest) -> int:
+    """The batch size of a slow peer that trains alone, or of a pipeline with one peer in each stage."""
+    pipeline = manifest.pipeline
+    return (
+        pipeline.microbatches * pipeline.microbatch_sequences if pipeline.stages > 1 else manifest.inner.step_sequences
+    )
+
+
+def _with_settings(manifest: Manifest, settings: Mapping[str, float], *, fixed: Collection[str]) -> Manifest:
+    fields = manifest.model_dump()
+    for name, value in settings.items():
+        if name not in fixed:
+            section, field = name.split(".")
+            fields[section][field] = value
+    return Manifest.model_validate(fields)
 
 
 def with_chosen_context(model: ModelSpec, overrides: dict[str, Any]) -> tuple[ModelSpec, dict[str, Any]]:

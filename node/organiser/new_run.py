@@ -36,10 +36,10 @@ from model.presets import PRESETS
 from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.wrapped.importing import published_files, random_files, read_spec
 from node.organiser.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
-from node.organiser.defaults import inner_spec, snapshot_rounds, with_chosen_context
+from node.organiser.defaults import fitted_to_length, inner_spec, snapshot_rounds, with_chosen_context
 from node.organiser.published_model import with_description
 from node.organiser.run_data import RunData
-from node.organiser.run_length import FINE_TUNING_EPOCHS, RunLength
+from node.organiser.run_length import RunLength, default_epochs
 from node.organiser.run_sources import run_sources
 from node.organiser.source_reader import Progress
 from protocol.blobs import BlobStore
@@ -75,7 +75,8 @@ class RunRequest:
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
         max_chars: use at most this many characters of each source; 0 means all.
         is_open: whether a bare address is enough to join.
-        length: without one, fine-tuning takes FINE_TUNING_EPOCHS, and other runs have no end.
+        length: without one, fine-tuning takes `default_epochs`, and other runs have no end.
+        must_end: whether other runs take `default_epochs` too.
     """
 
     name: str
@@ -91,6 +92,7 @@ class RunRequest:
     max_chars: int = 0
     is_open: bool = False
     length: RunLength = field(default_factory=RunLength)
+    must_end: bool = False
     overrides: dict[str, Any] | None = None
 
 
@@ -143,7 +145,7 @@ def make_run(
         draft = Manifest.model_validate(
             draft.model_copy(update={"optional_tokenizer": spec, "optional_data": stored}).model_dump()
         )
-        draft = _length(request, draft).applied_to(draft)
+        draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
         return draft if draft.initial_state.files else with_initial_state(draft)
     except DataError as error:
         raise _with_model_name(error, request.model, folder) from None
@@ -178,9 +180,9 @@ def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:
 
 def _length(request: RunRequest, draft: Manifest) -> RunLength:
     is_set = request.length or {"sync.total_rounds", "sync.total_tokens"} & set(request.overrides or {})
-    if is_set or not draft.is_fine_tuning or draft.data.kind == "local":
+    if is_set or not (draft.is_fine_tuning or request.must_end) or draft.data.kind == "local":
         return request.length
-    return RunLength(epochs=FINE_TUNING_EPOCHS)
+    return RunLength(epochs=default_epochs(draft))
 
 
 def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:

@@ -4,12 +4,20 @@ import math
 import re
 from dataclasses import dataclass
 
+from model.data.mixing import MAX_EPOCHS
+from node.training.step_size import ENOUGH_STEPS
 from protocol.errors import UserError
 from protocol.manifest import MAX_TOTAL_TOKENS, Manifest
 from protocol.records import MAX_ROUND
 
 FINE_TUNING_EPOCHS = 3
 """The usual length of supervised fine-tuning, as in Alpaca and in the defaults of Hugging Face's Trainer."""
+LARGE_DATA_TOKENS = 100_000_000
+"""Fine-tuning begins no further epoch after this many tokens. This is a rule of thumb."""
+TINY_DATA_EPOCHS = 10
+"""Tiny data is repeated up to this often, so that the run has enough steps."""
+TOKENS_PER_PARAMETER = 20
+"""For a new model (Hoffmann et al., arXiv 2203.15556)."""
 DAY_S = 86_400.0
 _FACTORS = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9, "t": 1e12}
 _TOKENS = re.compile(r"(\d+\.?\d*(?:e\+?\d+)?) ?([kmbgt]?)")
@@ -26,6 +34,16 @@ def parse_tokens(text: str) -> int:
     if not 1 <= tokens <= MAX_TOTAL_TOKENS:
         raise UserError(f"--tokens {text[:40]!a} is not a usable number of tokens; write it like 2B, 500M, 300k or 2e9")
     return round(tokens)
+
+
+def default_epochs(manifest: Manifest) -> float:
+    """The length that suits the model and the data, whose size must be known."""
+    tokens = manifest.train_tokens
+    if not manifest.is_fine_tuning:
+        return min(TOKENS_PER_PARAMETER * manifest.num_parameters / tokens, MAX_EPOCHS)
+    usual = min(math.ceil(LARGE_DATA_TOKENS / tokens), FINE_TUNING_EPOCHS)
+    needed = math.ceil(ENOUGH_STEPS * manifest.inner.sequence_tokens / tokens)
+    return max(usual, min(needed, TINY_DATA_EPOCHS))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

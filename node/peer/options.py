@@ -8,6 +8,7 @@ from pathlib import Path
 from node.cluster.commands import Cluster
 from node.cluster.memory import ClusterEstimate
 from node.machine.devices import all_devices, has_fused_attention, num_cores
+from node.machine.home import Home
 from node.machine.memory import memory_for_training
 from node.script.channel import ScriptChannel
 from node.training.choose_precision import likely_precision
@@ -36,6 +37,7 @@ class PeerOptions:
         noise: strength of the noise that protects `local_data`; 0 for none.
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
         script: the connection to the user's script that trains a custom model; None if this process trains our decoder.
+        limits_home: the home with the owner's limits, if it is not this peer's own.
         age_s: seconds since the command was started; they are part of the time to the first step.
     """
 
@@ -55,6 +57,7 @@ class PeerOptions:
     noise: float = 0.0
     follows: bool = False
     script: ScriptChannel | None = None
+    limits_home: Home | None = None
     age_s: float = 0.0
 
     def may_follow(self, manifest: Manifest) -> bool:

@@ -37,6 +37,7 @@ from node.swarm.service import Resources
 from node.swarm.session import Session
 from node.swarm.status_service import StatusService
 from node.training.disk_estimate import check_free_disk
+from node.training.verdict import little_change_warning
 from protocol.errors import LlmNodeError, TransportError, UserError, is_out_of_memory
 from protocol.identity import PeerId
 from protocol.manifest import Manifest
@@ -98,6 +99,7 @@ class Peer:
         self._offered_run = ""
         """The last rounds and the new run of which the owner has been told."""
         self._is_excluded = False
+        self._is_stopped = False
         self.service.on_heartbeat(self._poll_for_new_run)
         self.service.on_heartbeat(self._obey_control)
 
@@ -108,6 +110,7 @@ class Peer:
 
     def stop(self) -> None:
         """Save a checkpoint and leave. The step in progress is dropped. While the peer is JOINING, cancel `run` instead."""
+        self._is_stopped = True
         self.lifecycle.advance(Trigger.OWNER_STOPPED)
 
     async def run(self) -> Summary:
@@ -198,6 +201,13 @@ class Peer:
     def summary(self) -> Summary:
         """What this peer has contributed so far."""
         progress, total = self.progress, self.session.total_rounds
+        is_finished = bool(total and progress.round >= total)
+        little_change = little_change_warning(
+            self.manifest,
+            before=progress.initial_loss,
+            after=progress.val_loss,
+            num_steps=self.session.ledger.num_steps,
+        )
         return Summary(
             rounds=progress.rounds_done,
             tokens=progress.session_tokens,
@@ -208,12 +218,14 @@ class Peer:
             val_loss_start=progress.first_val_loss,
             val_loss_end=progress.val_loss,
             time_to_first_step_s=progress.time_to_first_step_s,
-            finished=bool(total and progress.round >= total),
+            finished=is_finished,
             stage=self._assignment.stage,
             agreed=None if self._stint is None else self._stint.agreed,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
             divergence=divergence_remedy(is_custom=bool(self.manifest.custom)) if progress.has_diverged else "",
+            little_change=little_change if is_finished else "",
+            is_stopped=self._is_stopped,
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,
             has_missed_end=self._pausing.has_missed_end,

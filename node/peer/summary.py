@@ -33,6 +33,10 @@ class Summary(NodeEvent):
     """A sentence about the protection of the local data; empty without `noise`."""
     divergence: str = ""
     """What to do, if training has diverged; otherwise empty."""
+    little_change: str = ""
+    """What to do, if the finished run has hardly improved the model; otherwise empty."""
+    is_stopped: bool = False
+    """Whether the owner has stopped this peer."""
     is_replaced: bool = False
     """Whether this peer left because the organiser has started a new run."""
     is_out_of_quota: bool = False

@@ -82,7 +82,6 @@ class StageLearner(DecoderLearner):
                 heldout=self._heldout,
                 codec=self._codec(),
             )
-            self.heldout_tokens = self.steps.heldout_tokens
             self.steps.enter()
             try:
                 with self.session.service.watching(self.steps.watchers):

@@ -102,7 +102,6 @@ class PipelineSteps:
         self._reads_data = worker.stage.number == 0
         self._plans = LivePlanner(session, payload_bytes=self._codec.mean_bytes, judges=self._reads_data)
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
-        self.heldout_tokens = sum(batch.numel() for batch in self._heldout)
         self._iterating = asyncio.Lock()
         self._is_measured = True
         self._seen_at_s: dict[tuple[PeerId, int], float] = {}

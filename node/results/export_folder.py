@@ -37,6 +37,35 @@ def is_model_file(name: str) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in (*_WEIGHTS, *_DESCRIPTIONS, *FILE_NAMES))
 
 
+def folder_for_run(wanted: Path, run: str, *, may_rename: bool) -> Path:
+    """Check a folder before training begins. It must be new or empty, or hold an export of this run.
+
+    Args:
+        may_rename: if it is taken, append -2, -3 and so on to its name.
+
+    Raises:
+        UserError: it is taken, or cannot be written.
+    """
+    folder = wanted
+    number = 1
+    while _is_taken(folder, run):
+        if not may_rename:
+            raise UserError(f"{folder} exists and is not an empty folder; name another with --output")
+        number += 1
+        folder = wanted.with_name(f"{wanted.name}-{number}")
+    nearest = next(path for path in (folder, *folder.absolute().parents) if os.path.exists(path))
+    if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
+        raise UserError(f"cannot write in {nearest}; name another folder for the model with --output")
+    return folder
+
+
+def _is_taken(folder: Path, run: str) -> bool:
+    try:
+        return bool(os.listdir(folder)) and not _read_record(folder)[0].startswith(run)
+    except OSError:
+        return os.path.lexists(folder)
+
+
 def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, force: bool) -> list[str]:
     """Write an export, and return the names of its files.
 

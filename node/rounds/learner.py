@@ -62,8 +62,6 @@ class Learner(ABC):
     """Set by `connect`. The plain methods work without it."""
     serves_others = False
     """Whether other peers wait for this learner's steps. Then it goes on until `finish_step`, even if a pause is due."""
-    heldout_tokens = 0
-    """The size of the held-out set, from which the time of the first measurement is estimated; 0 if it is unknown."""
 
     def __init__(self, manifest: Manifest, flat: FlatWeights, *, keeps_ema: bool = False) -> None:
         self.manifest = manifest

@@ -5,7 +5,8 @@
 
 The exchanges run in the background while training continues, and each update is averaged when it arrives. One that is not
 finished after a few rounds, or when its slice has its next turn, is given up. A step that is in progress at the end of a round
-continues in the next one. So peers whose steps take longer than a round also exchange on time.
+continues in the next one. So peers whose steps take longer than a round also exchange on time. When the data is used up,
+the last round ends early.
 """
 
 import asyncio
@@ -29,8 +30,8 @@ from protocol.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
 EVALUATION_SHARE = 0.02
 """Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
 or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
-FIRST_EVALUATION_SHARE = 0.5
-"""The first measurement may take this share of a period, because all later ones are compared with it."""
+END_POLL_S = 0.25
+"""How often a peer checks `Session.is_end_agreed` once the data is used up."""
 
 
 class RoundLoop:
@@ -88,6 +89,8 @@ class RoundLoop:
         self._update_progress()
         async with asyncio.TaskGroup() as tasks:
             await session.service.beat()  # from now on, other peers can choose this one as a partner
+            if session.progress.first_val_loss is None:
+                await self._measure_first_loss()
             while not self._is_over(max_rounds):
                 await self._train_until_round_ends(tasks)
                 await self._wait_for_old_exchanges()
@@ -140,14 +143,14 @@ class RoundLoop:
             clock.follow(self._view.trainers | self._session.leader_record)
             self._session.announcement.run_started_at_s = clock.started_at_s
             state.round = min(state.round, int(clock.position) + 1)
-            if (left_s := clock.left_s(state.round)) <= 0.0:
+            if (left_s := clock.left_s(state.round)) <= 0.0 or self._session.is_end_agreed:
                 return
             if not self._takes_steps:
                 await asyncio.sleep(left_s)
                 continue
             if self._step is None:
                 self._step = tasks.create_task(self._learner.step(self._schedule.begin_step()))
-            await asyncio.wait((self._step,), timeout=left_s)
+            await asyncio.wait((self._step,), timeout=min(left_s, self._end_poll_s()))
             if not self._step.done() or self._step.cancelled():
                 continue
             stats, seconds = self._step.result()
@@ -158,12 +161,20 @@ class RoundLoop:
             progress.count_step(loss=stats.loss, tokens=stats.tokens, seconds=seconds, now_s=now_s)
             loss = round(stats.loss, 4) if math.isfinite(stats.loss) else None
             self._session.events.emit(StepDone(round=state.round, step=progress.step, loss=loss))
-            if progress.first_val_loss is None and state.steps_in_round == 1:
-                await self._evaluate(state.round)
+            if progress.first_val_loss is None and state.steps_in_round == 1:  # a pipeline may have lacked a stage
+                await self._measure_loss(state.round)
+
+    def _end_poll_s(self) -> float:
+        """How long to wait for a step before checking whether the run has ended early."""
+        if self._session.ledger.is_used_up:
+            return END_POLL_S
+        return self._session.service.heartbeat_s if self._session.manifest.sync.total_tokens else math.inf
 
     def _next_round(self) -> int:
         """The round that begins now. A slow peer skips rounds that the others have finished meanwhile."""
         session = self._session
+        if session.is_end_agreed:
+            return session.total_rounds
         return min(max(int(session.clock.position), self._state.round + 1), session.total_rounds or sys.maxsize)
 
     async def _close_round(self) -> Update:
@@ -234,19 +245,24 @@ class RoundLoop:
     async def _evaluate(self, round: int) -> None:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
         after the last round, and if training may have diverged."""
+        manifest = self._session.manifest
+        is_last = 0 < self._session.total_rounds <= round
+        num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
+        is_affordable = self._evaluation_s <= EVALUATION_SHARE * num_rounds * manifest.sync.round_s
+        if is_last or is_affordable or self._state.losses.is_suspect(self._session.progress.train_loss, manifest):
+            await self._measure_loss(round)
+
+    async def _measure_first_loss(self) -> None:
+        """Measure the loss before this peer's first step. All later ones are compared with it."""
+        is_untrained = not (self._state.round or self._state.tokens or self._session.control.approved)
+        await self._measure_loss(self._state.round)
+        if is_untrained:
+            self._session.progress.initial_loss = self._session.progress.first_val_loss
+
+    async def _measure_loss(self, round: int) -> None:
         loop = asyncio.get_running_loop()
         manifest = self._session.manifest
         progress = self._session.progress
-        is_last = 0 < self._session.total_rounds <= round
-        # A forward pass takes about a third of a training step.
-        expected_s = self._evaluation_s or self._learner.heldout_tokens / max(3 * progress.tokens_per_s, 1e-9)
-        num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
-        share = (
-            EVALUATION_SHARE if progress.first_val_loss is not None else FIRST_EVALUATION_SHARE * manifest.num_slices
-        )
-        is_due = is_last or self._state.losses.is_suspect(progress.train_loss, manifest)
-        if expected_s > share * num_rounds * manifest.sync.round_s and not is_due:
-            return
         started_s = loop.time()
         loss = await self._learner.heldout_loss()
         self._evaluation_s = loop.time() - started_s

@@ -31,7 +31,7 @@ class Schedule:
         control = session.control
         position = session.clock.position
         ledger = self._ledger = session.ledger
-        self._num_steps = ledger.warmup_steps
+        self._num_steps = ledger.num_steps
         share = lr_share(planned_share_done(session), num_steps=self._num_steps, warmup_steps=self._warmup_steps)
         if not control.last_round:
             return share
@@ -40,4 +40,4 @@ class Schedule:
 
     def count_step(self) -> None:
         """Note that the step has changed the weights."""
-        self._ledger.warmup_steps = max(self._ledger.warmup_steps, min(self._num_steps + 1, self._warmup_steps))
+        self._ledger.num_steps = max(self._ledger.num_steps, self._num_steps + 1)

@@ -35,6 +35,8 @@ class Progress:
     val_loss: float | None = None
     val_round: int | None = None
     first_val_loss: float | None = None
+    initial_loss: float | None = None
+    """`first_val_loss`, if that was measured on the weights that the run began with."""
     has_diverged: bool = False
     partners: PartnerCounts = field(default_factory=PartnerCounts)
     exchanges_ok: int = 0

@@ -111,6 +111,28 @@ class Session:
         position = self.progress.round if self.clock.started_at_s is None else self.clock.position
         return min(known, position + self.ledger.tokens_left / round_tokens)
 
+    @property
+    def expected_tokens(self) -> float:
+        """The tokens that this peer would train in the whole run; infinite if that has no end, or no speed is known."""
+        sync = self.manifest.sync
+        if not (tokens_per_s := self.progress.tokens_per_s):
+            return math.inf
+        share = tokens_per_s / (self._trusted_tokens_per_s() or tokens_per_s)
+        run_s = (self.total_rounds or math.inf) * sync.round_s
+        return min(share * (sync.total_tokens or math.inf), tokens_per_s * run_s)
+
+    @property
+    def is_end_agreed(self) -> bool:
+        """Whether the data is used up, and all trusted trainers list the same last round, so that it cannot change any more.
+
+        The remaining rounds then end at once. A peer of a large swarm sees only some trainers, so it follows the clock.
+        """
+        directory = self.service.directory
+        if not self.ledger.last_round or directory.level:
+            return False
+        ledgers = [record.ledger for record in directory.trusted_trainers.values()]
+        return all(each is not None and each.last_round == self.ledger.last_round for each in ledgers)
+
     def _trusted_tokens_per_s(self) -> float:
         directory = self.service.directory
         trainers = directory.trusted_trainers
@@ -124,8 +146,7 @@ class Session:
     @property
     def has_ended(self) -> bool:
         """Whether the organiser's node has approved the weights of the last round."""
-        approved = self.control.approved
-        return approved is not None and 0 < self.total_rounds <= approved.round
+        return self.service.membership.has_ended
 
     @property
     def member(self) -> Member:

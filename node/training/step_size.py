@@ -1,9 +1,10 @@
 """The size of a peer's inner steps, with the learning rate and the β's that match it.
 
 A swarm gains little if its peers take hundreds of small steps between two averages: their weights drift apart in the
-noise. So a peer takes about STEPS_PER_PERIOD steps in a period, and a faster peer takes larger ones. They are at least
-`inner.step_sequences`, because the optimizer's own time would dominate otherwise. They are at most what suits the model,
-and so small that the run has MIN_STEPS of them.
+noise. So a peer takes about STEPS_PER_PERIOD steps in a period, and a faster peer takes larger batches. They grow from
+`inner.step_sequences` up to what suits the model, but only as far as the peer keeps AMPLE_STEPS steps in the run.
+Smaller batches spend much of their time in the optimizer. So a peer takes them only if it would otherwise have fewer
+than ENOUGH_STEPS steps, for example because many peers share a small dataset.
 
 The learning rate grows with the square root of the size (arXiv 2205.10287). If the organiser has fixed a smaller size
 than this peer would choose, the β's rise, so that the moment estimates still cover as many tokens.
@@ -15,8 +16,10 @@ from dataclasses import dataclass
 from protocol.manifest import Manifest
 
 STEPS_PER_PERIOD = 8
-MIN_STEPS = 500
-"""A model learns little in fewer steps, however large they are."""
+AMPLE_STEPS = 500
+"""Up to this number, more steps teach a model more than larger batches do."""
+ENOUGH_STEPS = 40
+"""With fewer steps, even fine-tuning learns less from the same tokens (docs/decisions.md)."""
 MAX_LEARNING_RATE_FACTOR = 4.0
 """The square root holds only while noise dominates the gradient."""
 MAX_SMOOTHING = 5.0
@@ -39,22 +42,30 @@ class StepSize:
     smoothing: float = 1.0
 
 
-def choose_step_size(manifest: Manifest, *, tokens_per_s: float, num_rounds: float) -> StepSize:
+def choose_step_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: float) -> StepSize:
     """The step for a peer of this speed.
 
     Args:
         tokens_per_s: 0 if it is not measured yet.
-        num_rounds: the expected length of the whole run; infinite if it has no end.
+        run_tokens: the tokens that this peer trains in the whole run; infinite if that has no end.
     """
     inner = manifest.inner
-    step_s = min(manifest.period_s / STEPS_PER_PERIOD, num_rounds * manifest.sync.round_s / MIN_STEPS)
-    wanted = min(
-        max(round(tokens_per_s * step_s / inner.sequence_tokens), inner.step_sequences), _suitable_sequences(manifest)
-    )
+    wanted_tokens = min(tokens_per_s * manifest.period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
+    least = batch_for_enough_steps(inner.step_sequences, run_sequences=run_tokens / inner.sequence_tokens)
+    wanted = min(max(round(wanted_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
     ratio = wanted / inner.step_sequences
     if inner.steps_grow:
         return StepSize(sequences=wanted, lr_factor=min(ratio**0.5, MAX_LEARNING_RATE_FACTOR))
-    return StepSize(sequences=inner.step_sequences, smoothing=min(ratio, MAX_SMOOTHING))
+    return StepSize(sequences=inner.step_sequences, smoothing=min(max(ratio, 1.0), MAX_SMOOTHING))
+
+
+def batch_for_enough_steps(usual: int, *, run_sequences: float) -> int:
+    """The `usual` batch size in sequences, or a smaller one with which `run_sequences` give ENOUGH_STEPS steps.
+
+    That is a power of two, which the threads of a CPU can share evenly, and at least 1.
+    """
+    fitting = run_sequences / ENOUGH_STEPS
+    return usual if fitting >= usual else 1 << int(math.log2(max(fitting, 1.0)))
 
 
 def largest_step_sequences(manifest: Manifest) -> int:

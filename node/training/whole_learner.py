@@ -43,7 +43,6 @@ class WholeLearner(DecoderLearner):
         self, manifest: Manifest, model: LanguageModel, *, heldout: Tokens, recipe: Recipe, source: BatchSource | None
     ) -> None:
         super().__init__(manifest, model, recipe=recipe, source=source)
-        self.heldout_tokens = manifest.data.heldout_tokens
         self.sample_tokens = MIN_SAMPLE_TOKENS
         """The tokens of a loss check, but it has at least one sequence."""
         self._heldout = heldout_by_source(heldout, manifest.data)
@@ -53,7 +52,7 @@ class WholeLearner(DecoderLearner):
     async def step(self, lr_share: float) -> tuple[StepStats, float]:
         session = self.session
         self.lr_share = lr_share
-        self.fit_step_size(tokens_per_s=session.progress.tokens_per_s, num_rounds=session.expected_rounds)
+        self.fit_step_size(tokens_per_s=session.progress.tokens_per_s, run_tokens=session.expected_tokens)
         sequences = await self._next_sequences()
         return await session.compute.timed_in_parts(functools.partial(self.train, sequences))
 
@@ -88,11 +87,11 @@ class WholeLearner(DecoderLearner):
         assert text is not None
         return await asyncio.to_thread(text.draw_secretly, num_sequences) if self.recipe.noise else sequences
 
-    def fit_step_size(self, *, tokens_per_s: float, num_rounds: float) -> None:
+    def fit_step_size(self, *, tokens_per_s: float, run_tokens: float) -> None:
         """Set `step_size` for the next step. See `choose_step_size` for the arguments."""
         if self.recipe.noise:  # ε is computed for steps of a fixed size
             return
-        self.step_size = choose_step_size(self.manifest, tokens_per_s=tokens_per_s, num_rounds=num_rounds)
+        self.step_size = choose_step_size(self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens)
         affordable = int(SAMPLE_SHARE * tokens_per_s * self.manifest.sync.round_s)
         self.sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
 

@@ -1,4 +1,4 @@
-"""Starts p2pd so that it ends with its parent: `python launch.py <parent pid> <p2pd> <arguments…>`.
+"""Starts p2pd or a node so that it ends with its parent: `python launch.py <parent pid> <program> <arguments…>`.
 
 On Linux a process can ask to be killed when its parent dies (PR_SET_PDEATHSIG), and the request stays valid after exec.
 It is made in this small program because Python code between fork and exec can deadlock in a process with threads. On

@@ -9,8 +9,8 @@ import json
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -106,6 +106,17 @@ class RealSwarm:
         with process.stdout:
             output = process.stdout.read()
         return subprocess.CompletedProcess(arguments, process.wait(), output, errors.read_text())
+
+    @contextmanager
+    def running(self, *arguments: str, program: Callable[[], None] = main_with_pauses) -> Iterator[Fork]:
+        """Start a command, and kill it at the end of the block."""
+        errors = self.folder / f"command-{next(self._numbers)}.err"
+        process = Fork(arguments, temporary=self.temporary, errors=errors, program=program)
+        with process.stdout:
+            try:
+                yield process
+            finally:
+                process.kill()
 
     def start(self, name: str, *arguments: str, **options: Any) -> NodeProcess:
         """Start a node, which is killed at the end of the swarm. `options` are those of `NodeProcess`."""

@@ -1,19 +1,20 @@
 """Processes end in an orderly way when they get a signal, or when their terminal is closed."""
 
+import contextlib
 import functools
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from unittest.mock import patch
 
 import psutil
 import pytest
-import typer
 
-from node.cli.app import app
+from node.cli.child_nodes import ChildNode, ending_all_children
+from node.events.network import Connecting, RunPublished
+from protocol.errors import UserError
 from tests.net.process import Fork, main_with_pauses
 from tests.net.swarm import LISTEN, RealSwarm, peer_in, status_until
 
@@ -98,57 +99,47 @@ def test_a_node_started_with_nohup_keeps_running_when_the_terminal_is_closed(swa
     node.kill()
 
 
-STUB = """
-[ "$1" = init ] && exit
-[ "$1" = bootstrap ] && echo '{"event": "serving", "link": "llmnode1"}'
-exec sleep 1000
-"""
+def with_sleeping_child() -> None:
+    """Start a child as `train` and `demo` do, and wait for it. A real node would start slowly."""
+    stub = ["/bin/sh", "-c", """echo '{"event": "connecting"}'; exec sleep 1000"""]
+    with patch("node.cli.child_nodes.command_line", return_value=stub), ending_all_children():
+        child = ChildNode(["join"], kinds=[Connecting])
+        child.wait_for(Connecting)
+        os.write(1, b"started\n")
+        child.wait_for(RunPublished)
 
 
-def demo_with_stubs() -> None:
-    """`llm-node demo`, whose commands only check their options and then sleep. Real ones would start slowly."""
-
-    def start(*arguments: str) -> list[str]:
-        name, *options = arguments
-        typer.main.get_command(app).commands[name].make_context(name, options)  # type: ignore[attr-defined]
-        return ["sh", "-c", STUB, "stub", name]
-
-    with patch("node.cli.demo.command_line", start):
-        main_with_pauses()
-
-
-@pytest.mark.slow
-def test_all_processes_of_a_demo_end_with_it(swarm: RealSwarm) -> None:
-    arguments = ["demo", f"--dir={swarm.folder / 'demo'}", "--peers=3"]
-    demo = Fork(arguments, temporary=swarm.temporary, errors=swarm.folder / "demo.err", program=demo_with_stubs)
-    demo.stdout.close()
-    while len(started := psutil.Process(demo.pid).children()) < 4:
-        time.sleep(0.05)
-    demo.send_signal(signal.SIGTERM)
-    assert demo.wait() == 130
-    assert not any(process.is_running() for process in started)
+@pytest.mark.parametrize("number", [signal.SIGTERM, *[signal.SIGKILL] * (sys.platform == "linux")])
+def test_child_nodes_end_with_their_command(swarm: RealSwarm, number: int) -> None:
+    with swarm.running(program=with_sleeping_child) as command:
+        command.stdout.readline()
+        (child,) = psutil.Process(command.pid).children()
+        command.send_signal(number)
+        assert command.wait() != 0
+    with contextlib.suppress(psutil.NoSuchProcess):
+        while child.status() != psutil.STATUS_ZOMBIE:
+            assert number == signal.SIGKILL, "after other signals, the command waits for its children"
+            time.sleep(0.05)
 
 
-def demo_interrupted_at_a_start() -> None:
-    """Ctrl-C arrives when the first process has started, but the demo has not noted it yet."""
+def interrupted_at_a_start() -> None:
+    """Ctrl-C arrives when the child has started, but the command has not noted it yet."""
 
-    def interrupt(_name: str, process: subprocess.Popen[str]) -> None:
-        sys.stdout.write(f"{process.pid}\n")
-        sys.stdout.flush()
+    def interrupt(**_: object) -> None:
+        os.write(1, b"%d\n" % psutil.Process().children()[0].pid)
         raise KeyboardInterrupt
 
-    with patch("node.cli.demo.Child", interrupt):
-        demo_with_stubs()
+    with patch("threading.Thread", interrupt):
+        with_sleeping_child()
 
 
-def test_a_process_that_is_just_starting_ends_with_its_demo(swarm: RealSwarm) -> None:
-    arguments = ["demo", f"--dir={swarm.folder / 'demo'}", "--peers=1"]
-    errors = swarm.folder / "demo.err"
-    demo = Fork(arguments, temporary=swarm.temporary, errors=errors, program=demo_interrupted_at_a_start)
-    with demo.stdout:
-        number = int(demo.stdout.readline())
-    assert demo.wait() == 130
-    assert not psutil.pid_exists(number)
+def test_a_child_that_is_just_starting_ends_with_its_command(swarm: RealSwarm) -> None:
+    assert not psutil.pid_exists(int(swarm.command("demo", program=interrupted_at_a_start).stdout))
+
+
+def test_the_error_of_a_child_is_passed_on() -> None:
+    with pytest.raises(UserError, match="llm-node bootstrap failed: name either the manifest"):
+        ChildNode(["bootstrap"], kinds=[RunPublished]).wait_for(RunPublished)
 
 
 def test_a_bootstrap_node_stopped_with_ctrl_c_ends_without_errors_or_child_processes(swarm: RealSwarm) -> None:

@@ -310,9 +310,12 @@ def test_a_missing_package_is_reported_with_a_remedy(package: str, arguments: li
 @pytest.mark.slow
 def test_the_demo_works_in_a_folder_that_has_its_own_module_named_model(tmp_path: Path) -> None:
     (tmp_path / "model.py").write_text("raise SystemExit('not ours')")
-    ends_soon = "import node.cli.demo; node.cli.demo.SETTINGS['sync.round_s'] = -1"
-    done = separately("demo", code=f"import os; os.chdir({str(tmp_path)!r}); del sys.path[0]; {ends_soon}")
-    assert "llm-node init failed: setting sync.round_s" in done.stderr
+    ends_soon = "import node.cli.demo; node.cli.demo.MAX_CHARS = 100_000"
+    done = separately(
+        "demo", "--peers=1", "--rounds=1", code=f"import os; os.chdir({str(tmp_path)!r}); del sys.path[0]; {ends_soon}"
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert (tmp_path / "demo-run" / "exported" / "model.safetensors").exists()
 
 
 def test_a_package_built_for_another_machine_is_reported(tmp_path: Path) -> None:

@@ -11,13 +11,17 @@ from typer.core import TyperCommand
 from node.cli.commands import limits
 from node.cli.options import (
     AnnounceOption,
+    CompileOption,
     EventsOption,
     HomeOption,
     HttpOption,
     ListenOption,
+    MemoryOption,
     NameOption,
     PortMappingOption,
     TextFieldOption,
+    ThreadsOption,
+    TrainingDeviceOption,
     folder_option,
     host_port,
     link_and_addresses,
@@ -88,22 +92,10 @@ def join(
     listen: ListenOption = None,
     announce: AnnounceOption = None,
     port_mapping: PortMappingOption = True,
-    threads: Annotated[int, typer.Option("--threads", min=0, help="CPU threads for training; 0 for one per core.")] = 0,
-    memory: Annotated[
-        float,
-        typer.Option(
-            "--memory", min=0.0, max=1e6, help="GiB of main memory that training may use; 0 means all free memory."
-        ),
-    ] = 0.0,
+    threads: ThreadsOption = 0,
+    memory: MemoryOption = 0.0,
     rounds: Annotated[int, typer.Option("--rounds", min=0, help="Leave after this many rounds; 0 means no limit.")] = 0,
-    device: Annotated[
-        str,
-        typer.Option(
-            "--device",
-            help="PyTorch device, such as cpu or cuda:1; auto takes the GPUs if there are any and the model fits. "
-            "Only cpu has been tested so far.",
-        ),
-    ] = "auto",
+    device: TrainingDeviceOption = "auto",
     precision: Annotated[
         Literal["auto", "fp32", "bf16", "fp16", "int8"],
         typer.Option(
@@ -128,13 +120,7 @@ def join(
             "checkpointing, 16-bit weights on a GPU or 4-bit frozen weights, and sharding in a cluster.",
         ),
     ] = False,
-    compile: Annotated[
-        bool,
-        typer.Option(
-            "--compile/--no-compile",
-            help="Compile the layers for a GPU. A CPU compiles small parts in the background, with g++.",
-        ),
-    ] = True,
+    compile: CompileOption = True,
     hours: limits.HoursOption = None,
     days: limits.DaysOption = None,
     duty: limits.DutyOption = None,

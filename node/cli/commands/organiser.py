@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 
@@ -14,13 +14,20 @@ from node.cli.options import (
     DaysOption,
     EpochsOption,
     EventsOption,
+    FromScratchOption,
+    HeldoutOption,
+    HeldoutTokensOption,
     HomeOption,
     HttpOption,
     ListenOption,
+    LoraOption,
+    ModelOption,
     NameOption,
     PortMappingOption,
+    SettingsOption,
     TextFieldOption,
     TokensOption,
+    TrainOnOption,
     host_port,
     network_options,
     setting,
@@ -50,14 +57,7 @@ def init(
     context: typer.Context,
     manifest: Annotated[Path, typer.Argument(help="Manifest file to write.")] = Path("run.toml"),
     name: Annotated[str, typer.Option("--name", help="Name of the run.")] = "my-run",
-    model: Annotated[
-        str,
-        typer.Option(
-            "--model",
-            help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published causal "
-            "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub.",
-        ),
-    ] = "10m",
+    model: ModelOption = "10m",
     weights: Annotated[
         Path | None,
         typer.Option(
@@ -77,23 +77,8 @@ def init(
             help="With --weights: whether every script measures a held-out loss. Without it, only trusted links are possible.",
         ),
     ] = True,
-    from_scratch: Annotated[
-        bool,
-        typer.Option(
-            "--from-scratch",
-            help="Take only the shape and tokenizer of a published model, and start from random weights.",
-        ),
-    ] = False,
-    lora: Annotated[
-        int,
-        typer.Option(
-            "--lora",
-            metavar="RANK",
-            min=0,
-            help="Train only small adapters of this rank on top of a published model, such as 16. This needs much less "
-            "memory and traffic.",
-        ),
-    ] = 0,
+    from_scratch: FromScratchOption = False,
+    lora: LoraOption = 0,
     data: Annotated[
         list[str] | None,
         typer.Option(
@@ -109,21 +94,8 @@ def init(
     tokens: TokensOption = None,
     days: DaysOption = None,
     text_field: TextFieldOption = "",
-    train_on: Annotated[
-        Literal["answers", "all"],
-        typer.Option("--train-on", help="Which tokens of a conversation count in the loss: the assistant's, or all."),
-    ] = "answers",
-    heldout: Annotated[
-        str,
-        typer.Option(
-            "--heldout",
-            metavar="SOURCE",
-            show_default=False,
-            help="Data for testing the model, which is never trained: a source as for --data, or a split of --data such as "
-            "`validation`. It is sent to all volunteers. --data local needs it, with conversations if volunteers have some "
-            "[default: a folder's validation split, or else a part of --data]",
-        ),
-    ] = "",
+    train_on: TrainOnOption = "answers",
+    heldout: HeldoutOption = "",
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
     stages: Annotated[
         int,
@@ -133,26 +105,11 @@ def init(
             help="Split the model into this many stages, so that each peer trains only one. For large models.",
         ),
     ] = 1,
-    settings: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--set",
-            metavar="SECTION.FIELD=VALUE",
-            help="Set a field listed below, in section model, inner, sync or pipeline; may be repeated.",
-        ),
-    ] = None,
+    settings: SettingsOption = None,
     max_chars: Annotated[
         int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
     ] = 0,
-    heldout_tokens: Annotated[
-        int,
-        typer.Option(
-            "--heldout-tokens",
-            min=0,
-            show_default=False,
-            help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
-        ),
-    ] = 0,
+    heldout_tokens: HeldoutTokensOption = 0,
     is_open: Annotated[
         bool,
         typer.Option("--open", help="Let anyone who knows an address join, with the rights of a public invitation."),
@@ -160,13 +117,16 @@ def init(
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
     home: HomeOption = None,
 ) -> None:
-    """Prepare a new run: train a tokenizer, split up the text, and write the manifest that describes the run."""
-    from node.cli.data_report import data_lines, progress_bar
+    """Prepare a new run: train a tokenizer, split up the text, and write the manifest that describes the run.
+
+    Without a length, a run from scratch has no end.
+    """
     from node.cli.descriptions import run_lines
     from node.cli.estimate_report import short_estimate_lines
+    from node.cli.preparing import prepare_run
     from node.machine.home import Home
     from node.organiser.custom_run import make_custom_run
-    from node.organiser.new_run import RunRequest, make_run, run_data
+    from node.organiser.new_run import RunRequest
     from node.organiser.run_length import RunLength, parse_tokens
     from protocol.blobs import BlobStore
     from protocol.identity import Identity
@@ -193,24 +153,13 @@ def init(
         overrides=({} if weights else {"pipeline.stages": stages, "inner.lora_rank": lora})
         | dict(map(setting, settings or [])),
     )
-    store = BlobStore(place.prepared)
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:
-        made = make_custom_run(request, weights, store, unit=unit, has_loss=loss)
+        made = make_custom_run(request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
         _write_manifest(manifest, made, run_lines(made))
         return
-    with progress_bar() as progress:
-        sources = run_data(request, progress)
-        made = make_run(request, store, data=sources, private=place.organiser_folder())
-    lines = [
-        *run_lines(made),
-        f"Optimizer {made.inner.optimizer}, learning rate {made.inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
-        "",
-        *sources.notes,
-        *data_lines(made, sources.results, store),
-        *short_estimate_lines(made, source_epochs=max(1.0, *(result.epochs for result in sources.results))),
-    ]
-    _write_manifest(manifest, made, lines)
+    made, report = prepare_run(request, place)
+    _write_manifest(manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made)])
 
 
 def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -> None:

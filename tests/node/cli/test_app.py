@@ -12,6 +12,7 @@ from tests.node.cli.runner import done, invoke
 COMMANDS = [
     ["init"],
     ["bootstrap"],
+    ["train"],
     ["join"],
     ["doctor"],
     ["estimate"],

@@ -25,7 +25,8 @@ LIMIT_S = 600.0
 
 def swarm_of(run: Run, folder: Path, *, total_rounds: int = 0, **settings: Any) -> VirtualSwarm:
     """A swarm whose rounds last two heartbeats. By default its run has no end."""
-    return VirtualSwarm(changed(run, sync__round_s=ROUND_S, sync__total_rounds=total_rounds, **settings), folder)
+    settings.setdefault("sync__round_s", ROUND_S)
+    return VirtualSwarm(changed(run, sync__total_rounds=total_rounds, **settings), folder)
 
 
 @contextlib.asynccontextmanager

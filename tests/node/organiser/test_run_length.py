@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.descriptions import run_lines
-from node.cli.estimate_report import short_estimate_lines
+from node.cli.estimate_report import data_warnings, short_estimate_lines
 from node.organiser.new_run import planned_run
 from node.organiser.run_length import RunLength, parse_tokens
 from protocol.manifest import Manifest
@@ -78,7 +78,7 @@ def test_days_become_rounds() -> None:
     ],
 )
 def test_init_warns_of_too_much_repetition(length: RunLength, source_epochs: float, warning: str) -> None:
-    lines = short_estimate_lines(run_of(length), source_epochs=source_epochs)
+    lines = data_warnings(run_of(length), source_epochs=source_epochs)
     assert [warning in line for line in lines if line.startswith("Too much")] == [True] * bool(warning)
 
 

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
+from node.cli.descriptions import summary_lines
 from node.rounds.schedule import Schedule
 from node.training.decoder_learner import DecoderLearner
 from protocol.ledger import Ledger
 from protocol.records import MAX_BLOCK, LedgerState
 from tests.node.organiser.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
 from tests.node.runs import Run, tiny_run
+from tests.node.training.learners import learner_of
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
 
@@ -56,10 +58,11 @@ async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_rou
     assert expected_rounds == pytest.approx(last_round, abs=3)
     assert approved_round(swarm) == swarm.controls().file.read().data_end_round == last_round
     assert swarm.events("a", "length_reached")[-1] == {"total_rounds": last_round}
+    learner = swarm.peers["a"].learner  # the run may end during a long step of the others
+    assert isinstance(learner, DecoderLearner)
+    assert learner.lr_share == pytest.approx(0.1)
     for name in "abc":
-        learner = swarm.peers[name].learner
-        assert isinstance(learner, DecoderLearner)
-        assert learner.lr_share == pytest.approx(0.1)
+        assert Schedule(swarm.peers[name].session).begin_step() == pytest.approx(0.1)
         assert swarm.summaries[name].agreed
 
 
@@ -172,3 +175,30 @@ def test_all_stages_follow_the_ledger_and_end_in_the_same_round(tmp_path: Path) 
     assert all(
         isinstance(peer.learner, DecoderLearner) and peer.learner.lr_share < 0.3 for peer in swarm.peers.values()
     )
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+@virtual
+async def test_peers_that_use_up_the_data_do_not_wait_for_the_end_of_the_round(
+    run: Run, tmp_path: Path, names: str
+) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=30, sync__round_s=600.0)
+    async with swarm.organiser(), asyncio.timeout(60.0), story() as tasks:
+        swarm.start(tasks, *names)
+    assert common_end(swarm, *names) == approved_round(swarm)
+    assert all(swarm.summaries[name].agreed for name in names)
+
+
+def test_a_peer_that_finishes_within_a_round_still_takes_enough_steps(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=12, inner__steps_grow=True, sync__round_s=60.0)
+    swarm.train("a", step_s=0.001)
+    assert steps_of(swarm, "a") >= 40
+    assert not swarm.summaries["a"].little_change
+
+
+def test_the_first_loss_is_that_of_the_initial_weights_and_three_steps_are_no_success(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=3)
+    swarm.train("a")
+    summary = swarm.summaries["a"]
+    assert summary.val_loss_start == pytest.approx(learner_of(run[0].manifest, run[1]).evaluate())
+    assert "only 3 steps, so it has hardly changed the model" in summary_lines(summary)[-1]

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from node.organiser.new_run import planned_run
-from node.training.step_size import MAX_LEARNING_RATE_FACTOR, MIN_STEPS, STEPS_PER_PERIOD, StepSize, choose_step_size
+from node.training.step_size import AMPLE_STEPS, MAX_LEARNING_RATE_FACTOR, STEPS_PER_PERIOD, StepSize, choose_step_size
 from tests.node.runs import Run, changed
 from tests.node.training.learners import batches_of, learner_of, step
 from tests.node.virtual_swarm import VirtualSwarm
@@ -17,7 +17,7 @@ RTX_4090_TOKENS_PER_S = 7500.0
 
 def test_a_gpu_takes_a_few_large_steps_in_a_period_with_a_higher_learning_rate() -> None:
     run = planned_run("1b")
-    size = choose_step_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 2, num_rounds=7 * 1440)
+    size = choose_step_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 2, run_tokens=2e9)
     step_s = size.sequences * run.inner.sequence_tokens / (RTX_4090_TOKENS_PER_S / 2)
     assert run.period_s / step_s == pytest.approx(STEPS_PER_PERIOD, rel=0.01)
     assert size.lr_factor == pytest.approx(math.sqrt(size.sequences / run.inner.step_sequences))
@@ -27,22 +27,24 @@ def test_a_gpu_takes_a_few_large_steps_in_a_period_with_a_higher_learning_rate()
 @pytest.mark.parametrize("tokens_per_s", [0.0, RTX_4090_TOKENS_PER_S / 100])
 def test_a_slow_or_new_peer_takes_the_smallest_step(tokens_per_s: float) -> None:
     run = planned_run("1b")
-    assert choose_step_size(run, tokens_per_s=tokens_per_s, num_rounds=math.inf) == StepSize(sequences=32)
+    assert choose_step_size(run, tokens_per_s=tokens_per_s, run_tokens=math.inf) == StepSize(sequences=32)
 
 
 def test_a_short_run_still_has_many_steps() -> None:
-    size = choose_step_size(planned_run("1b"), tokens_per_s=RTX_4090_TOKENS_PER_S, num_rounds=120)
-    assert 120 * 60 * RTX_4090_TOKENS_PER_S / (1024 * size.sequences) == pytest.approx(MIN_STEPS, rel=0.01)
+    size = choose_step_size(
+        planned_run("1b"), tokens_per_s=RTX_4090_TOKENS_PER_S, run_tokens=120 * 60 * RTX_4090_TOKENS_PER_S
+    )
+    assert 120 * 60 * RTX_4090_TOKENS_PER_S / (1024 * size.sequences) == pytest.approx(AMPLE_STEPS, rel=0.01)
 
 
 def test_steps_are_never_larger_than_suits_the_model() -> None:
-    size = choose_step_size(planned_run("50m"), tokens_per_s=1e9, num_rounds=math.inf)
+    size = choose_step_size(planned_run("50m"), tokens_per_s=1e9, run_tokens=math.inf)
     assert 1024 * size.sequences == pytest.approx(262_144, rel=0.1)
 
 
 def test_a_fixed_size_stays_and_the_means_of_the_optimizer_cover_more_steps() -> None:
     run = planned_run("1b", overrides={"inner.step_sequences": 32})
-    size = choose_step_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 8, num_rounds=math.inf)
+    size = choose_step_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 8, run_tokens=math.inf)
     assert (size.sequences, size.lr_factor) == (32, 1.0)
     assert size.smoothing == pytest.approx(
         run.period_s * RTX_4090_TOKENS_PER_S / 8 / STEPS_PER_PERIOD / 32_768, rel=0.02
@@ -76,7 +78,7 @@ def test_a_peer_with_noise_keeps_the_size_for_which_its_privacy_is_computed(run:
     signed, store = changed(run, inner__steps_grow=True)
     plain, noisy = (learner_of(signed.manifest, store, noise=noise) for noise in (0.0, 1.0))
     for learner in (plain, noisy):
-        learner.fit_step_size(tokens_per_s=1e6, num_rounds=math.inf)
+        learner.fit_step_size(tokens_per_s=1e6, run_tokens=math.inf)
     assert plain.step_size.sequences > 4
     assert noisy.step_size == StepSize(sequences=4)
 

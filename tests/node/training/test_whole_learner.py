@@ -24,7 +24,7 @@ async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_ch
     learner, batches, free_at_s = learner_of(signed.manifest, store), batches_of(signed.manifest, store), float("inf")
     source = Mock(next=AsyncMock(side_effect=batches.next), windows=batches)
     learner._source = source
-    await learner.connect(Mock(compute=StepCompute(0.0, 0.0), progress=Mock(tokens_per_s=0.0), expected_rounds=10))
+    await learner.connect(Mock(compute=StepCompute(0.0, 0.0), progress=Mock(tokens_per_s=0.0), expected_tokens=1e6))
     compute = learner.model.loss
     clock = asyncio.get_running_loop().time
 

@@ -1,0 +1,1 @@
+"""The tasks and the rival of the benchmark `outcomes`."""

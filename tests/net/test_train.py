@@ -1,0 +1,68 @@
+"""`llm-node train` with real processes."""
+
+import json
+import re
+import signal
+from pathlib import Path
+from urllib.request import urlopen
+
+import psutil
+import pytest
+
+from tests.net.process import Fork
+from tests.net.swarm import LISTEN, RealSwarm
+from tests.node.organiser.prepared import pairs, write_records
+from tests.node.runs import FOR_CHATS, TINY
+
+pytestmark = [pytest.mark.net, pytest.mark.slow]
+
+
+def read_until(process: Fork, pattern: str) -> str:
+    """The first match in the further output."""
+    for line in process.stdout:
+        if found := re.findall(pattern, line):
+            return str(found[0])
+    raise AssertionError(f"the command has ended without printing {pattern!r}")
+
+
+def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSwarm, tmp_path: Path) -> None:
+    data = write_records(tmp_path / "chats.jsonl", pairs(60))
+    home = f"--home={tmp_path / 'home'}"
+    settings = [
+        f"--set={name}={value}"
+        for name, value in (TINY | FOR_CHATS | {"sync.total_rounds": 10_000, "model.vocab_size": 280}).items()
+    ]
+    arguments = ["train", "--model=1m", f"--data={data}", f"--output={tmp_path / 'model'}", home, *settings]
+    arguments += [LISTEN, "--http=127.0.0.1:0", "--threads=1", "--no-compile"]
+    with swarm.running(*arguments) as first:
+        assert int(read_until(first, r"Examples: (\d+) trained")) >= 54
+        page = read_until(first, r"Status page: (\S+)")
+        first_loss = float(read_until(first, r"Round 0: held-out loss (\S+)"))
+        with urlopen(f"{page}api/v1/status") as answer:
+            assert json.load(answer)["run"]["name"] == "chats"
+        read_until(first, "no partner was free")
+        children = psutil.Process(first.pid).children()
+        first.send_signal(signal.SIGINT)
+        read_until(first, "The same command continues")
+        assert first.wait() == 130
+        assert not any(child.is_running() for child in children)
+
+    with swarm.running(*arguments) as second:
+        read_until(second, "Continuing the run chats")
+        link = read_until(second, r"join --peer (\S+)")
+        assert int(read_until(second, r"Training from round (\d+)")) > 0
+        friend = swarm.join("friend", f"--peer={link}")
+        friend.wait_for_averaging()
+        assert swarm.command("finish", "--in=3s", home).returncode == 0
+        shown = second.stdout.read()
+        assert second.wait() == 0
+    assert friend.wait_for("summary")["agreed"]
+    before, after = map(float, re.findall(r"Held-out loss: (\S+) before, (\S+) after", shown)[0])
+    assert after < before == pytest.approx(first_loss, abs=0.02)
+    assert len(re.findall(r"prompt  What is answer \d+\?\n  after", shown)) == 3
+    assert (tmp_path / "model" / "model.safetensors").exists()
+
+    third = swarm.command(*arguments)
+    assert (third.returncode, third.stderr) == (0, "")
+    assert "Training from" not in third.stdout
+    assert f"{after:.3f} after" in third.stdout

@@ -1,0 +1,36 @@
+"""Which run `llm-node train` continues."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from node.machine.home import Home
+from node.organiser.new_run import planned_run
+from node.organiser.run_length import RunLength
+from node.organiser.saved_run import SavedRun, peer_home
+from protocol.errors import UserError
+from tests.node.organiser.requests import request
+
+
+@pytest.mark.parametrize("change", ["file", "option"])
+def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_path: Path, change: str) -> None:
+    home = Home.at(tmp_path / "home")
+    (data := tmp_path / "books").mkdir()
+    (data / "a.txt").write_text("first")
+    asked = request(data, data=[f"{data}:0.5"])
+    manifest = planned_run("1m")
+    assert SavedRun(home, asked).find("stop") is None
+    SavedRun(home, asked).save(manifest)
+    assert SavedRun(home, replace(asked, data=[f"{data}/.:0.5"])).find("new") == manifest
+    if change == "file":
+        (data / "a.txt").write_text("second")
+    else:
+        asked = replace(asked, length=RunLength(epochs=9))
+    changed = SavedRun(home, asked)
+    assert changed.find("stop") is None, "no training would be lost"
+    (Home.at(peer_home(home, manifest).root).run(manifest.run_id) / "1.checkpoint").touch()
+    with pytest.raises(UserError, match=r"--if-changed resume .* --if-changed new"):
+        changed.find("stop")
+    assert changed.find("resume") == manifest
+    assert changed.find("new") is None
