@@ -12,7 +12,6 @@ text become these tokens, as in `transformers`, because conversations contain ma
 """
 
 import copy
-import math
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Any, Self
@@ -47,13 +46,13 @@ def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
 
     Args:
         texts: a few megabytes of the training text.
-        vocab_size: exact number of tokens: the end-of-text token, 256 bytes and the merges.
+        vocab_size: number of tokens: the end-of-text token, 256 bytes and the merges. Short texts give fewer.
 
     Returns:
         The bytes of `tokenizer.json`.
 
     Raises:
-        DataError: `vocab_size` is below 258, or the texts are too short for so many tokens.
+        DataError: `vocab_size` is below 258, or the texts are too short for a single merge.
     """
     if vocab_size < _MIN_VOCAB:
         raise DataError(f"vocab_size {vocab_size} is too small; a byte-level tokenizer needs at least {_MIN_VOCAB}")
@@ -73,14 +72,8 @@ def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
     )
     tokenizer.train_from_iterator(texts, trainer)
     tokenizer.pre_tokenizer = pre_tokenizers.Sequence(words)
-    found = tokenizer.get_vocab_size()
-    if found != vocab_size:
-        factor = math.ceil((vocab_size - _NUM_BASE_TOKENS) / max(found - _NUM_BASE_TOKENS, 1))
-        smaller = f", or use --set model.vocab_size={found}" if found >= _MIN_VOCAB else ""
-        raise DataError(
-            f"the text is too short for a vocabulary of {vocab_size} tokens (it gives {found}); add text with about "
-            f"{factor} times as many different words{smaller}"
-        )
+    if tokenizer.get_vocab_size() < _MIN_VOCAB:
+        raise DataError("the text is too short for training a tokenizer; add more text")
     data: str = tokenizer.to_str()
     return data.encode()
 

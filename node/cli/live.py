@@ -130,6 +130,8 @@ def _rows(rows: list[tuple[str, RenderableType]]) -> Table:
 def _round(peer: Peer, width: int) -> RenderableType:
     sync, progress, clock = peer.manifest.sync, peer.progress, peer.session.clock
     total = peer.session.total_rounds
+    if 0 < total <= progress.round:
+        return f"{total} of {total}"
     number = f"{progress.round} of {total}" if total else str(progress.round)
     left_s = sync.round_s if clock.started_at_s is None else max(0.0, clock.left_s(progress.round))
     bar = ProgressBar(total=sync.round_s, completed=sync.round_s - left_s, width=max(8, min(40, width - 52)))
@@ -142,7 +144,9 @@ def _run(peer: Peer) -> str:
     """The epochs that the swarm has done, and the time left."""
     manifest, session = peer.manifest, peer.session
     left = "time left not known yet" if manifest.has_end else "no fixed end"
-    if (rounds := session.expected_rounds) < math.inf:
+    if 0 < session.total_rounds <= peer.progress.round:
+        left = "training is done"
+    elif (rounds := session.expected_rounds) < math.inf:
         position = peer.progress.round if session.clock.started_at_s is None else session.clock.position
         left = (
             f"{'about ' * (rounds != session.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"

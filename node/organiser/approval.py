@@ -38,6 +38,9 @@ from protocol.records import LedgerState, PeerRecord, SnapshotRef
 
 MAX_RISE = 0.02
 """A share of the best loss. The loss of good weights varies a little from round to round."""
+FEW_TOKENS = 1000
+"""A loss on fewer tokens is too noisy to rank similar checkpoints. On n tokens, a trusted peer's loss may then be 1 / √n nats
+higher. Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
 DEFAULT_BUDGET_BYTES = 20 * 10**9
 PUBLIC_BYTES_PER_S = 100_000.0
 """A slower download from public peers is given up, because it keeps this node from trying other snapshots."""
@@ -83,6 +86,8 @@ class Approval:
         self._folder = folder
         self._compute = compute
         self._tokens = tokens
+        num_targets = int((tokens >= 0).sum())
+        self._noise_nats = 1 / math.sqrt(num_targets) if 0 < num_targets < FEW_TOKENS else 0.0
         self._budget_bytes = budget_bytes
         self._allows_public_start = allows_public_start
         self._has_asked_for_trusted = False
@@ -282,7 +287,7 @@ class Approval:
         lowest = best(read_approved(self._folder))
         if lowest is None or not is_usable:
             return lowest is not None
-        return lowest.is_from_trusted and loss is not None and (lowest.approved.loss or 0.0) < loss
+        return lowest.is_from_trusted and loss is not None and (lowest.approved.loss or 0.0) + self._noise_nats < loss
 
     async def _end_with_best(self, *, last_loss: float | None = None) -> None:
         """Approve the best checkpoint again, as the final model."""
@@ -322,7 +327,7 @@ class Approval:
             return "" if is_trusted else "it is from a public peer, and this node cannot measure its loss"
         lowest = best(read_approved(self._folder))
         reference = self._manifest.guessing_loss if lowest is None else lowest.approved.loss or 0.0
-        if loss <= (1.0 + MAX_RISE) * reference:  # false for NaN
+        if loss <= (1.0 + MAX_RISE) * reference + self._noise_nats * is_trusted:  # false for NaN
             return ""
         return f"its loss is {loss:.3f}, but {'random guessing' if lowest is None else 'an earlier one'} has {reference:.3f}"
 

@@ -119,7 +119,11 @@ def make_run(
         draft = _draft(request, config, weights=weights)
         request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
-        encoder = _encoder(draft, Tokenizer(tokenizer_json, end_of_text=end_of_text), chat_template)
+        tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
+        if folder is None:  # little text gives a smaller vocabulary
+            request = _with_override(request, "model.vocab_size", tokenizer.vocab_size)
+            draft = _draft(request, config, weights=None)
+        encoder = _encoder(draft, tokenizer, chat_template)
         if longest := _longest_sequence_to_choose(request, config, weights):
             encoder = replace(encoder, sequence_tokens=longest)
         data.check(encoder)
@@ -135,16 +139,9 @@ def make_run(
             draft = _with_sequence_tokens(draft, length, request=request, config=config, weights=weights)
             encoder = replace(encoder, sequence_tokens=length)
         stored = data.store(draft, encoder, store, private=private)
-        has_chat = chat_template or any(result.counts.num_conversations for result in data.results)
-        spec = TokenizerSpec(
-            blob=store.put(tokenizer_json),
-            end_of_text=encoder.tokenizer.end_of_text,
-            end_of_turn=encoder.tokenizer.end_of_turn if has_chat else "",
-            chat_template=encoder.chat_template if has_chat else "",
-        )
-        draft = Manifest.model_validate(
-            draft.model_copy(update={"optional_tokenizer": spec, "optional_data": stored}).model_dump()
-        )
+        has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
+        spec = _tokenizer_spec(encoder, blob=store.put(tokenizer_json), has_chat=has_chat)
+        draft = Manifest.model_validate(draft.model_dump() | {"tokenizer": spec, "data": stored})
         draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
         return draft if draft.initial_state.files else with_initial_state(draft)
     except DataError as error:
@@ -190,6 +187,15 @@ def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[byt
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
     return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
+
+
+def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> TokenizerSpec:
+    return TokenizerSpec(
+        blob=blob,
+        end_of_text=encoder.tokenizer.end_of_text,
+        end_of_turn=encoder.tokenizer.end_of_turn if has_chat else "",
+        chat_template=encoder.chat_template if has_chat else "",
+    )
 
 
 def _with_published_weights(draft: Manifest, model: str, store: BlobStore, private: Path | None) -> Manifest:
@@ -295,9 +301,12 @@ def _with_sequence_tokens(
     draft: Manifest, length: int, *, request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None
 ) -> Manifest:
     """The draft as if the organiser had set this sequence length."""
-    overrides = (request.overrides or {}) | {"inner.sequence_tokens": length}
-    changed = _draft(replace(request, overrides=overrides), config, weights=weights)
+    changed = _draft(_with_override(request, "inner.sequence_tokens", length), config, weights=weights)
     return changed.model_copy(update={"initial_state": draft.initial_state, "transformers": draft.transformers})
+
+
+def _with_override(request: RunRequest, name: str, value: int) -> RunRequest:
+    return replace(request, overrides=(request.overrides or {}) | {name: value})
 
 
 def _planned_state(model: ModelSpec | TransformersSpec, *, seed: int, is_pretrained: bool) -> InitialStateSpec:

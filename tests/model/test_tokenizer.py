@@ -70,10 +70,10 @@ def test_training_is_deterministic_across_processes_and_thread_counts() -> None:
     assert run.stdout.strip() == hashlib.sha256(train_tokenizer(sample, 1024)).hexdigest()
 
 
-@pytest.mark.parametrize("vocab_size", [257, 60_000])
-def test_a_vocabulary_too_small_or_too_large_for_the_text_is_refused(vocab_size: int) -> None:
+@pytest.mark.parametrize(("texts", "vocab_size"), [(TEXTS[:3], 257), (["a"], 60_000)])
+def test_a_vocabulary_without_a_merge_is_refused(texts: list[str], vocab_size: int) -> None:
     with pytest.raises(DataError, match="token"):
-        train_tokenizer(TEXTS[:3], vocab_size)
+        train_tokenizer(texts, vocab_size)
 
 
 def _without_end_of_text() -> bytes:

@@ -6,6 +6,7 @@ import pytest
 
 from kernels.lattice import payload_bytes
 from model.presets import PRESETS
+from model.tokenizer import Tokenizer
 from node.organiser.defaults import inner_spec
 from node.organiser.new_run import make_run, planned_run
 from node.training.initial_model import model_shapes
@@ -62,3 +63,9 @@ def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
 ) -> None:
     inner = inner_spec(PRESETS[preset], changes, is_pretrained=True)
     assert (inner.optimizer, inner.lr, inner.warmup_steps) == expected
+
+
+def test_a_new_model_on_little_text_gets_a_smaller_vocabulary_and_an_end(corpus: Path, store: BlobStore) -> None:
+    made = make_run(request(corpus, model="3m", overrides={}, max_chars=20_000, must_end=True), store)
+    assert Tokenizer(store.read(made.tokenizer_blob)).vocab_size == made.model.vocab_size < PRESETS["3m"].vocab_size
+    assert (made.num_epochs, made.inner.step_sequences) == (4, 1)
