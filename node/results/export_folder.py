@@ -18,13 +18,13 @@ from pathlib import Path
 
 import psutil
 
+from model.data.reading.folders import EXPORT_RECORD
 from model.formats.published_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
 
 GGUF_FILE = "model.gguf"
 OLLAMA_FILE = "Modelfile"
-_RECORD = ".llm-node-export.json"
 _TEMPORARY = ".llm-node-partial-"
 _WEIGHTS = "model.safetensors*", "model-*-of-*.safetensors", "pytorch_model*.bin*", "adapter_model.*", GGUF_FILE
 _DESCRIPTIONS = "adapter_config.json", "additional_chat_templates", OLLAMA_FILE, CARD_FILE
@@ -101,7 +101,7 @@ def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, 
 def _finish(new: Path, identity: str) -> list[str]:
     """Flush the files to the disk, and add the record."""
     names = sorted(os.listdir(new))
-    (new / _RECORD).write_text(json.dumps({"identity": identity, "files": _versions(new, names)}))
+    (new / EXPORT_RECORD).write_text(json.dumps({"identity": identity, "files": _versions(new, names)}))
     for path in new.iterdir():
         with path.open("rb") as file:
             os.fsync(file.fileno())
@@ -124,12 +124,12 @@ def _replaceable(folder: Path, *, identity: str, force: bool) -> set[str]:
         raise UserError(
             f"{folder} holds another model or a changed export ({min(found)}); name another folder, or add --force"
         )
-    return names | (present & {_RECORD})
+    return names | (present & {EXPORT_RECORD})
 
 
 def _read_record(folder: Path) -> tuple[str, dict[str, int]]:
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        record = json.loads((folder / _RECORD).read_bytes())
+        record = json.loads((folder / EXPORT_RECORD).read_bytes())
         return record["identity"], dict(record["files"])
     return "", {}
 

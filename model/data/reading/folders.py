@@ -13,6 +13,9 @@ from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport
 from model.symbolic_links import is_home, leads_outside
 
+EXPORT_RECORD = ".llm-node-export.json"
+"""Each exported model has this file (node/results/export_folder.py)."""
+
 
 def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = frozenset()) -> Iterator[Path]:
     """Regular files below a folder in the order of their paths, each once, without folders named in `excluded`."""
@@ -49,6 +52,8 @@ def _reason_to_skip(path: Path, folder: Path, seen: set[tuple[int, int]]) -> str
         return "link to a file that is hidden or outside the folder; to use that file, name it with --data"
     if stat.S_ISDIR(status.st_mode) and is_home(path):
         return "the home of a node, which has secrets"
+    if stat.S_ISDIR(status.st_mode) and os.path.exists(path / EXPORT_RECORD):  # `train --data .` exports there
+        return "an exported model"
     if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)):
         return "not a regular file"
     if _file_id(status) in seen:

@@ -63,7 +63,13 @@ def folder_splits(folder: Path) -> set[str]:
 def _paths(folder: Path, report: ReadReport, split: str) -> Iterator[Path]:
     for path in iter_paths(folder, report):
         name = path.relative_to(folder)
-        if not split or (found := split_of(name)) == split:
+        found = split_of(name)
+        if not split and found in ("validation", "test") and format_suffix(path.name) in RECORD_SUFFIXES:
+            report.note(
+                f"named like a {found} split, but read because there is no train split; to leave it out, move it",
+                str(name),
+            )
+        if not split or found == split:
             yield path
         elif split == "train" and found:
             report.note(f"the {found} split, which is never trained", str(name))

@@ -9,6 +9,7 @@ from node.machine.home import Home
 from node.organiser.new_run import planned_run
 from node.organiser.run_length import RunLength
 from node.organiser.saved_run import SavedRun, peer_home
+from node.results.export_folder import write_folder
 from protocol.errors import UserError
 from tests.node.organiser.requests import request
 
@@ -34,3 +35,13 @@ def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_p
         changed.find("stop")
     assert changed.find("resume") == manifest
     assert changed.find("new") is None
+
+
+def test_an_export_into_the_data_folder_does_not_change_the_data(tmp_path: Path) -> None:
+    home = Home.at(tmp_path / "home")
+    (tmp_path / "a.txt").write_text("first")
+    asked = request(tmp_path, data=[str(tmp_path)])
+    home.identity.touch()
+    SavedRun(home, asked).save(manifest := planned_run("1m"))
+    write_folder(tmp_path / "model", lambda new: (new / "README.md").touch(), identity="run", force=False)
+    assert SavedRun(home, asked).find("stop") == manifest

@@ -56,3 +56,8 @@ def test_a_missing_split_is_refused_with_the_choices(tmp_path: Path) -> None:
     fill(tmp_path, ["train.txt", "test.txt"])
     with pytest.raises(DataError, match="no split dev; choose one of: test, train"):
         read(f"{tmp_path},split=dev")
+
+
+def test_a_test_file_without_a_train_split_is_reported(tmp_path: Path) -> None:
+    fill(tmp_path, ["data.jsonl", "test.jsonl"])
+    assert "(test.jsonl): named like a test split, but read" in read(tmp_path)[1]
