@@ -73,6 +73,17 @@ class ChildNode:
                 raise UserError(f"llm-node {self._command} failed: {self._error}")
             return cast(E, self._latest[kind])
 
+    def on_failure(self, report: Callable[[str], None]) -> None:
+        """If the child fails or is killed, call `report` with its error message, on another thread."""
+
+        def watch() -> None:
+            with self._changed:
+                self._changed.wait_for(lambda: self._has_ended)
+            if self._process.returncode:
+                report(self._error)
+
+        threading.Thread(target=watch, daemon=True).start()
+
     def _read(self) -> None:
         try:
             with self._process:

@@ -8,6 +8,7 @@ status page do not hold up training.
 
 import contextlib
 import shlex
+import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -70,7 +71,7 @@ class Hosting:
 class LocalRun:
     """A run whose bootstrap node and first peer are on this machine. The constructor prepares it, or finds it in the home.
 
-    All methods may raise the UserErrors of the commands that they stand for.
+    The methods raise the same UserErrors as `init`, `bootstrap`, `join` and `export`.
     """
 
     def __init__(self, home: Home, request: RunRequest, *, hosting: Hosting, if_changed: IfChanged = "stop") -> None:
@@ -111,7 +112,15 @@ class LocalRun:
         ]
         self.say("Starting the bootstrap node")
         node = ChildNode(arguments, kinds=_BOOTSTRAP_EVENTS, listener=lambda event: print_event(self._console, event))
-        return node.wait_for(RunPublished)
+        published = node.wait_for(RunPublished)
+        node.on_failure(self._warn_of_failed_node)
+        return published
+
+    def _warn_of_failed_node(self, error: str) -> None:
+        self.say(
+            f"warning: The bootstrap node has failed ({error}), so no peer can download more data from it. "
+            "Press Ctrl-C, and run the same command again."
+        )
 
     def train(self, published: RunPublished, options: PeerOptions) -> Summary:
         """Train until the run ends.
@@ -131,10 +140,13 @@ class LocalRun:
             port_mapping=self._hosting.port_mapping,
         )
         link = Link.decode(published.link)
+        handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
         summary = run_peer(home, config, replace(options, limits_home=self._home), link=link, console=self._console)
         if summary.is_stopped:
             self.say(summary_lines(summary)[0], "Stopped. The same command continues the run.")
             raise KeyboardInterrupt
+        for number, handler in handlers.items():  # a closed uvloop leaves its handlers, which ignore the signals
+            signal.signal(number, handler)
         release_freed_memory()
         return summary
 
@@ -173,6 +185,12 @@ def run_training(
             )
             run.train(published, peer)
         run.export(folder, device=peer.device)  # meanwhile, friends can still download the final model
+    if not has_ended(home, run.manifest):
+        run.say(
+            "warning: The bootstrap node has not approved this model, so chat, generate and export cannot load it. "
+            "Unless training has diverged, run the same command again."
+        )
+        return
     run.say(
         f"Try it: `llm-node {'chat' if run.manifest.may_have_conversations else 'generate'}`",
         f"For Ollama: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`",

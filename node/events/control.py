@@ -127,7 +127,8 @@ class LengthReached(NodeEvent):
     total_rounds: int
 
     def sentence(self) -> str:
-        return f"The swarm has reached the length of this run; it ends after {self.total_rounds} rounds"
+        rounds = f"{self.total_rounds} round{'s' * (self.total_rounds > 1)}"
+        return f"The swarm has reached the length of this run; it ends after {rounds}"
 
 
 @dataclass(frozen=True, kw_only=True)

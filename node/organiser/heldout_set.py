@@ -108,7 +108,7 @@ class HeldoutChooser:
         return self._divided(pieces, public)
 
     def _smallest_part(self, source: HeldoutSource) -> HeldoutPart:
-        """One conversation or one sequence, for data of which that is more than a tenth."""
+        """Hold out one conversation or one sequence, even if that is more than a tenth of the source."""
         wanted = 1 if source.counts.is_chat else self._window_tokens
         return self._divided(hold_out(self.file, source.number, wanted, max_tokens=_most_tokens(source)), wanted)
 

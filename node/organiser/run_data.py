@@ -65,7 +65,7 @@ class RunData:
             for result in self.results
         ]
         self._trained = [reader for reader in self._readers if reader.result.use.is_trained]
-        """They come first, so their indexes are their numbers."""
+        """Trained sources come first, so an index in this list is also the source's number in the `TokenFile`."""
         self._weights = [reader.source.weight for reader in self._trained if reader.source.weight is not None]
         self.notes: list[str] = []
         """Lines for the report that concern all sources."""

@@ -63,7 +63,7 @@ class SavedRun:
         """Remember a newly prepared run. Raises UserError if the home cannot be written."""
         try:
             self.manifest_file.parent.mkdir(exist_ok=True)
-            self._hash_file.unlink(missing_ok=True)  # after a crash, it must not vouch for another manifest
+            self._hash_file.unlink(missing_ok=True)  # a crash must not leave the old hash with the new manifest
             write_atomically(self.manifest_file, [manifest.to_toml().encode()])
             write_atomically(self._hash_file, [self._hash])
         except OSError as error:

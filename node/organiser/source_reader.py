@@ -18,7 +18,7 @@ from node.organiser.run_sources import RunSource
 from protocol.errors import UserError
 
 REMOTE_SURVEY_CHARS = 4 << 20
-"""This much of a download shows that it is large enough for the usual sequence length."""
+"""Only this much of a download is measured. More data would not change the sequence length."""
 _MAX_SHARE = 0.9
 _PIECE_CHARS_PER_TOKEN = 8
 _LEAST_PIECE_CHARS = 8192

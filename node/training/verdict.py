@@ -5,7 +5,7 @@ from protocol.manifest import Manifest
 FEW_STEPS = 20
 """A few steps can lower the loss a lot without changing the model's answers."""
 LEAST_FALL = 0.02
-"""A share of the initial held-out loss."""
+"""The held-out loss must fall by this share of its initial value, or the user gets a warning."""
 
 
 def little_change_warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int = 0) -> str:

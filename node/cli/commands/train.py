@@ -56,7 +56,9 @@ def train(
     lora: LoraOption = 0,
     output: Annotated[
         Path | None,
-        typer.Option("--output", parser=folder_option, metavar="FOLDER", help="For the model [default: NAME-model]"),
+        typer.Option(
+            "--output", parser=folder_option, metavar="FOLDER", help="Where to export the model [default: NAME-model]"
+        ),
     ] = None,
     name: Annotated[
         str, typer.Option("--name", show_default=False, help="Name of the run [default: that of the data]")
