@@ -29,7 +29,7 @@ LEAST_PIECE_TOKENS = 2048
 sequence in eight contains a cut."""
 TOKENIZER_SAMPLE_CHARS = 4 << 20
 _EXAMPLE_CHARS = 60
-_TOO_LITTLE = "there is too little text for training besides the held-out set; add text, or lower --heldout-tokens"
+_TOO_LITTLE = "there is too little text for training besides the held-out set; add text, or hold out less"
 
 
 class RunData:

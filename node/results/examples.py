@@ -6,7 +6,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from model.data.chat_template import ChatTemplate
-from model.data.shards import Tokens, boundary
+from model.data.packing import has_conversations
+from model.data.shards import Tokens, between_boundaries
+from model.tokenizer import Tokenizer
 from node.results.trained_model import Sampling, TrainedModel
 
 NUM_EXAMPLES = 3
@@ -30,14 +32,15 @@ class Example:
 
 def write_examples(start: TrainedModel, trained: TrainedModel, heldout: Tokens) -> list[Example]:
     """Let both models answer the first held-out questions. If there are none, they continue pieces of the text."""
-    questions = _questions(heldout)
+    header, ending = _around_question(trained)
+    questions = _questions(heldout, trained.tokenizer, ending=ending) if has_conversations(heldout) else []
     sampling = _ANSWERING if questions else _CONTINUING
     pieces = np.array_split(heldout[heldout >= 0], NUM_EXAMPLES)
     prompts = questions or [piece[:_TEXT_PROMPT_TOKENS].tolist() for piece in pieces if len(piece)]
     short = replace(sampling, max_tokens=_BEFORE_TOKENS)
     return [
         Example(
-            prompt=_last_message(trained, tokens) if questions else trained.tokenizer.decode(tokens),
+            prompt=_last_message(trained.tokenizer.decode(tokens, with_special=bool(questions)), header, ending),
             before=_written(start, tokens, short) if trained.manifest.is_fine_tuning else None,
             after=_written(trained, tokens, sampling),
         )
@@ -50,16 +53,25 @@ def _written(model: TrainedModel, prompt: list[int], sampling: Sampling) -> str:
     return "".join(pieces) + " …" * (len(pieces) == sampling.max_tokens)
 
 
-def _questions(heldout: Tokens) -> list[list[int]]:
-    """The tokens before the first trained token of each conversation."""
-    samples = (part[1:] for part in np.split(heldout, np.flatnonzero(heldout == boundary(heldout.dtype))))
-    prompts = (~sample[: np.argmax(sample >= 0)] for sample in samples if len(sample))
-    return [prompt.tolist() for prompt in prompts if len(prompt)]
-
-
-def _last_message(model: TrainedModel, prompt: list[int]) -> str:
-    """The text of a prompt without what the chat template has put before and after the user's last message."""
+def _around_question(model: TrainedModel) -> tuple[str, str]:
+    """What the chat template writes before a user's message, and between that and the answer."""
     with closing(ChatTemplate(model.manifest.tokenizer.chat_template)) as template:
         header, _, ending = (template.prompt([{"role": "user", "content": "\0"}]) or "").partition("\0")
-    text = model.tokenizer.decode(prompt, with_special=True).removesuffix(ending)
-    return text.rpartition(header[-_HEADER_CHARS:])[2] if header else text
+    return header[-_HEADER_CHARS:], ending
+
+
+def _questions(heldout: Tokens, tokenizer: Tokenizer, *, ending: str) -> list[list[int]]:
+    """The tokens before the first trained answer of each conversation."""
+    prompts = []
+    for sample in filter(len, between_boundaries(heldout)):
+        text = tokenizer.decode(np.maximum(sample, ~sample).tolist(), with_special=True)
+        if num_masked := np.argmax(sample >= 0):
+            prompts.append((~sample[:num_masked]).tolist())
+        elif ending and ending in text:  # with `--train-on all`, no token is masked
+            prompts.append(tokenizer.encode_conversations([text.partition(ending)[0] + ending])[0][0])
+    return prompts
+
+
+def _last_message(prompt: str, header: str, ending: str) -> str:
+    text = prompt.removesuffix(ending)
+    return text.rpartition(header)[2] if header else text

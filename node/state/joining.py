@@ -29,6 +29,8 @@ from protocol.errors import LlmNodeError, TransportError, UserError
 
 WAIT_FOR_STATE_S = 1200.0
 """A new peer tries for at least this long to get the current weights."""
+EARLY_SHARE = 0.2
+"""Once this share of a run's tokens is used, no peer starts from the initial weights. A short run reaches it in its first round."""
 POLL_INTERVAL_S = 0.5
 NUM_POLLS = 3
 """A new peer reads the directory this many times before it concludes that no other peer trains."""
@@ -189,7 +191,13 @@ class Joining:
                 has_just_begun = swarm_round < 2 * self._session.manifest.num_slices
                 is_first_trusted &= not offers.view.trusted_trainers
                 if (has_just_begun or is_first_trusted) and not is_approved and num_polls >= NUM_POLLS:
-                    return False
+                    if self._session.ledger.used_share < EARLY_SHARE or self._session.announcement.stage is not None:
+                        return False
+                    if is_first_trusted:
+                        raise UserError(
+                            "the peers that have trained this run left before they shared their weights; start one of them "
+                            "again, or ask the organiser for a new run"
+                        )
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError(self._why_no_snapshot())
                 if num_polls == NUM_POLLS:

@@ -19,7 +19,7 @@ from protocol.directory import validate_entry
 from protocol.records import ExchangeNote, PeerRecord
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.node.cli.consoles import terminal, written
-from tests.node.runs import Run
+from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualCompute
 from tests.protocol.samples import identity, record
 
@@ -36,7 +36,12 @@ def peer(run: Run, tmp_path: Path) -> Iterator[Peer]:
         store=BlobStore(tmp_path / "blobs"),
         events=EventLog(),
     )
-    made = Peer(run[0], resources, compute=VirtualCompute(seconds_per_call=0.0), options=PeerOptions())
+    made = Peer(
+        changed(run, sync__total_rounds=20_000)[0],
+        resources,
+        compute=VirtualCompute(seconds_per_call=0.0),
+        options=PeerOptions(),
+    )
     yield made
     assert isinstance(made.service, StatusService)
     made.service._history.close()
@@ -89,6 +94,14 @@ def test_the_panel_shows_the_progress_of_the_peer_and_its_exchanges(peer: Peer) 
         "Ctrl-C leaves",
     ):
         assert expected in drawn
+
+
+def test_after_the_last_round_the_panel_announces_no_further_time(peer: Peer) -> None:
+    train(peer)
+    peer.progress.round = peer.session.total_rounds
+    drawn = "\n".join(text(LiveView(terminal()), peer, 80))
+    assert "training is done" in drawn
+    assert "exchange in" not in drawn
 
 
 def test_the_panel_shows_the_stage_that_the_peer_trains(peer: Peer) -> None:

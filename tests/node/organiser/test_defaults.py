@@ -66,6 +66,6 @@ def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
 
 
 def test_a_new_model_on_little_text_gets_a_smaller_vocabulary_and_an_end(corpus: Path, store: BlobStore) -> None:
-    made = make_run(request(corpus, model="3m", overrides={}, max_chars=20_000, must_end=True), store)
+    made = make_run(request(corpus, model="3m", overrides={}, max_chars=5000, must_end=True), store)
     assert Tokenizer(store.read(made.tokenizer_blob)).vocab_size == made.model.vocab_size < PRESETS["3m"].vocab_size
     assert (made.num_epochs, made.inner.step_sequences) == (4, 1)

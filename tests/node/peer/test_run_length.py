@@ -10,6 +10,7 @@ import pytest
 from node.cli.descriptions import summary_lines
 from node.rounds.schedule import Schedule
 from node.training.decoder_learner import DecoderLearner
+from protocol.errors import UserError
 from protocol.ledger import Ledger
 from protocol.records import MAX_BLOCK, LedgerState
 from tests.node.organiser.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
@@ -202,3 +203,40 @@ def test_the_first_loss_is_that_of_the_initial_weights_and_three_steps_are_no_su
     summary = swarm.summaries["a"]
     assert summary.val_loss_start == pytest.approx(learner_of(run[0].manifest, run[1]).evaluate())
     assert "only 3 steps, so it has hardly changed the model" in summary_lines(summary)[-1]
+
+
+@virtual
+async def test_a_friend_who_joins_late_in_a_short_run_gets_the_trained_weights(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=30, sync__round_s=60.0)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a")
+        await until_used(swarm, "a", 0.7)
+        swarm.start(tasks, "b")
+    assert swarm.summaries["b"].val_loss_start == pytest.approx(swarm.summaries["a"].val_loss_end)
+
+
+@virtual
+async def test_a_friend_does_not_finish_a_run_from_the_initial_weights(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=30, sync__round_s=60.0)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a")
+        await until_used(swarm, "a", 0.7)
+        swarm.stop()
+        await asyncio.sleep(10.0)
+        with pytest.RaisesGroup(pytest.RaisesExc(UserError, match="start one of them again"), allow_unwrapped=True):
+            await swarm.live("b")
+        assert (await swarm.live("a")).finished
+
+
+@pytest.mark.parametrize(("last_loss", "num_replaced"), [(0.53, 0), (0.7, 1)])
+@virtual
+async def test_on_a_tiny_held_out_set_only_a_clearly_better_checkpoint_replaces_the_last_weights(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_loss: float, num_replaced: int
+) -> None:
+    losses = iter([0.5])
+    monkeypatch.setattr("node.organiser.approval.whole_model_loss", lambda *_: next(losses, last_loss))
+    swarm = swarm_for(run, tmp_path, num_steps=24)
+    async with swarm.organiser():
+        await swarm.live("a")
+    assert len(kept(swarm)) > 1
+    assert len(swarm.events("organiser", "earlier_model")) == num_replaced

@@ -8,7 +8,7 @@ from tests.node.runs import tiny_run, write_conversations
 from tests.node.training.learners import batches_of, learner_of, step
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # tests/gpu uses it too, where runs have other ids (tests/node/conftest.py)
 def chat_home(tmp_path_factory: pytest.TempPathFactory) -> Home:
     folder = tmp_path_factory.mktemp("chat")
     data = write_conversations(folder / "chats.jsonl")

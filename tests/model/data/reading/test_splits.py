@@ -45,6 +45,7 @@ def test_only_one_split_is_read(tmp_path: Path, names: str) -> None:
         "train.txt test.txt src/a_long_module.py src/another_long_module.py",
         "the-great-train-robbery.txt the-acid-test.txt",
         "train.jsonl more.jsonl",
+        "dog_training_faq.jsonl blood_test_faq.jsonl diet.jsonl",
     ],
 )
 def test_other_folders_are_read_whole(tmp_path: Path, names: str) -> None:
