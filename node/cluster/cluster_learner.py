@@ -9,6 +9,7 @@ Each micro-batch is one command. So a step can pause between two of them, and th
 
 import contextlib
 import logging
+import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -97,8 +98,8 @@ class ClusterLearner(WholeLearner):
             if self._cluster.run(RankModel.end_gradient, num_tokens):
                 return summed_loss / num_tokens
 
-    def step_optimizer(self, tokens: int) -> None:
-        super().step_optimizer(tokens)
+    def step_optimizer(self, tokens: int, *, loss: float = math.nan) -> None:
+        super().step_optimizer(tokens, loss=loss)
         self._stale = set(self.flat.shapes)
 
     def restart(self) -> None:

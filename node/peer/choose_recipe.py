@@ -17,10 +17,14 @@ from node.training.choose_precision import choose_precision
 from node.training.memory_estimate import MemoryEstimate
 from node.training.recipe import Recipe
 from node.training.savings import NO_SAVINGS, Savings
+from node.training.speed_trial import FLOPS_PER_WEIGHT
 from node.training.step_size import largest_step_sequences
 from protocol.errors import UserError
 
 logger = logging.getLogger(__name__)
+
+SHORT_RUN_FLOPS = 5e14
+"""About an hour of a small CPU. Compiling for a CPU takes minutes and saves 6 %, so it would only delay a shorter run."""
 
 
 def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int | None, folder: Path | None) -> Recipe:
@@ -53,8 +57,9 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
     if savings.small_weights and manifest.inner.lora_rank:  # frozen weights of 4 bits
         precision = replace(precision, int8=False)
     compiler = None
+    is_short = 0 < FLOPS_PER_WEIGHT * manifest.num_parameters * manifest.sync.total_tokens < SHORT_RUN_FLOPS
     # The ranks of a cluster wait for each other, and only rank 0 has a folder for compiled code.
-    if options.compiles and is_cpu(device) and folder and not options.cluster:
+    if options.compiles and is_cpu(device) and folder and not options.cluster and not is_short:
         has_memory = functools.partial(has_memory_to_compile, limit_bytes=options.memory_bytes)
         compiler = Compiler(folder / "compiled", has_memory)
     return Recipe(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -12,6 +13,7 @@ from torch import Tensor
 
 from averaging.flat_parameters import FlatParameters
 from model.language_model import ModelPart
+from model.lr_schedule import loss_factor
 from model.optim import CLIP_NORM, InnerOptimizer, build_optimizer, set_learning_rate, set_weight_decay
 from node.events.rounds import CompilingDone, TrainingStarted
 from node.rounds.learner import Learner
@@ -78,8 +80,8 @@ class DecoderLearner(Learner):
             compiles=recipe.compiles_layers or recipe.compiler is not None,
         )
 
-    def step_optimizer(self, tokens: int) -> None:
-        """Take a step of the inner optimizer with the current gradients, which were computed from `tokens` tokens."""
+    def step_optimizer(self, tokens: int, *, loss: float = math.nan) -> None:
+        """Take a step of the inner optimizer with the current gradients, which are those of `loss` on `tokens` tokens."""
         inner = self.manifest.inner
         swarm_size = self.state.replica.swarm_size
         gains = swarm_size.gains
@@ -88,7 +90,7 @@ class DecoderLearner(Learner):
             factor = min(factor * swarm_size.slow_peer_factor, MAX_LEARNING_RATE_FACTOR)
         else:  # AdamW learns much less if its learning rate is too high, so it gets only the outer momentum
             gains = replace(gains, learning_rate=1.0)
-        rate = inner.lr * self.lr_share * factor * gains.learning_rate
+        rate = inner.lr * self.lr_share * factor * gains.learning_rate * loss_factor(loss)
         set_learning_rate(self.optimizer, rate, smoothing=self.step_size.smoothing)
         set_weight_decay(self.optimizer, inner.weight_decay * gains.weight_decay)
         torch.nn.utils.clip_grad_norm_(self._module.parameters(), CLIP_NORM)

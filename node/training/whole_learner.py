@@ -71,7 +71,7 @@ class WholeLearner(DecoderLearner):
             return
         # With noise, the number of sequences stays secret.
         tokens = (inner.step_sequences if self.recipe.noise else len(sequences)) * inner.sequence_tokens
-        self.step_optimizer(tokens)
+        self.step_optimizer(tokens, loss=loss)
         yield StepStats(loss=loss, tokens=tokens)
 
     @abstractmethod

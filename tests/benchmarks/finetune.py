@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.finetune [--json] [--steps 8] [--threads N] [--variant NAME]
 
-Both train one epoch on the conversations of docs/examples/python_chats.py, with the same tokens, loss mask, number of
+Both train one epoch on the conversations of python_chats.py, with the same tokens, loss mask, number of
 steps, AdamW and constant learning rate. Each forms its own batches and initial adapters, and measures its own held-out
 loss. Ours is the learner of `join` with the settings that it chooses, without a network. The rival first tries several
 ways of batching, and uses the fastest. It has no activation checkpointing, and uses bf16 if that is faster on this CPU.
@@ -93,7 +93,7 @@ class Task:
 def prepare(folder: Path, num_steps: int) -> Task:
     """Make a run as `init` does, and take the first conversations of its shuffled data."""
     chats = folder / "chats.jsonl"
-    chats.write_bytes(subprocess.check_output([sys.executable, ROOT / "docs" / "examples" / "python_chats.py"]))
+    chats.write_bytes(subprocess.check_output([sys.executable, ROOT / "tests" / "benchmarks" / "python_chats.py"]))
     store = BlobStore(folder / "blobs")
     organiser = Identity.generate(bytes(32)).peer_id
     request = RunRequest(

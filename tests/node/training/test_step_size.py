@@ -87,3 +87,14 @@ def test_a_real_peer_enlarges_its_steps_once_it_has_measured_its_speed(run: Run,
     swarm = VirtualSwarm(changed(run, inner__steps_grow=True, sync__total_rounds=0), tmp_path)
     swarm.train("a", step_s=0.1, max_rounds=1)
     assert swarm.summaries["a"].tokens > 2 * 4 * 16 * len(swarm.events("a", "step"))
+
+
+def test_muon_takes_small_steps_on_a_batch_that_the_model_has_learnt(run: Run) -> None:
+    signed, store = changed(run, inner__optimizer="muon", inner__lr=0.03)
+    learner = learner_of(signed.manifest, store)
+    moved = []
+    for _ in range(60):
+        start = learner.flat.theta.clone()
+        [*learner.train(torch.arange(17)[None])]
+        moved.append(float((learner.flat.theta - start).norm()))
+    assert moved[-1] < 0.03 * moved[0]

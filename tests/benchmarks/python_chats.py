@@ -1,4 +1,4 @@
-"""Prints conversations about Python's standard library, as example data for docs/fine-tuning.md."""
+"""Prints conversations about Python's standard library, for the benchmark `finetune`."""
 
 import ast
 import json
