@@ -192,6 +192,6 @@ def run_training(
         )
         return
     run.say(
-        f"Try it: `llm-node {'chat' if run.manifest.may_have_conversations else 'generate'}`",
+        "Try it: " + ("`llm-node chat`" if run.manifest.may_have_conversations else "`llm-node generate`"),
         f"For Ollama: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`",
     )

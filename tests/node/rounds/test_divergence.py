@@ -104,7 +104,7 @@ def trained(run: Run, folder: Path, *, has_organiser: bool) -> VirtualSwarm:
 
     async def train() -> None:
         async with story() as tasks:
-            swarm.start(tasks, "a", "b", step_s=STEP_S)
+            swarm.start(tasks, "a", "b", step_s=STEP_S / 2)  # a run of few steps gets another warning
 
     async def with_organiser() -> None:
         async with swarm.organiser():
@@ -128,8 +128,11 @@ def export_of_peer(swarm: VirtualSwarm, folder: Path) -> str:
 def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, diverges: bool, has_organiser: bool
 ) -> None:
+    begin_step = Schedule.begin_step
+
     def share_of_rate(self: Schedule) -> float:
         """The organiser first gets a good checkpoint, with which the run then ends."""
+        begin_step(self)  # for the count of steps
         return 400.0 if diverges and self._session.progress.round >= 2 else 1.0
 
     monkeypatch.setattr(Schedule, "begin_step", share_of_rate)
