@@ -127,7 +127,7 @@ class LengthReached(NodeEvent):
     total_rounds: int
 
     def sentence(self) -> str:
-        rounds = f"{self.total_rounds} round{'s' * (self.total_rounds > 1)}"
+        rounds = f"{self.total_rounds} round{'s' * (self.total_rounds != 1)}"
         return f"The swarm has reached the length of this run; it ends after {rounds}"
 
 
