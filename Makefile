@@ -19,7 +19,7 @@ INSTALL = install_quietly() { \
 	    Collecting*) printf .;; "Installing collected"*) printf '\n  unpacking';; esac; done; \
 	  echo; test -f $(LOG).ok; }; install_quietly
 SHOW_LOG = { cat $(LOG); echo "The installation failed. pip's output is above, and in $(LOG)"; exit 1; }
-.venv/running: pyproject.toml constraints.txt kernels/outer_step.c kernels/int8.c node/pipeline/planning/simulate.c
+.venv/running: pyproject.toml constraints.txt kernels/outer_step.c kernels/int8.c node/learners/pipeline/planning/simulate.c
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "llm-node needs Python 3.11 or newer, but $(PYTHON) is `$(PYTHON) --version`; name another: make PYTHON=python3.11"; exit 1; }
 	@echo "Installing into .venv: a minute if pip has the packages in its cache, a few minutes if it must download them"

@@ -1,6 +1,5 @@
 """Averaging weights with other peers at the end of each round.
 
-Start with replica.py, which cuts the weights into slices, and slice.py, which has the averaging rule. Then read
-averager.py, which finds partners and gets their weights.
-exchange.py and pairing.py are its state machines, without input or output.
+rule/ says how the weights change, matchmaking/ finds partners, and defence/ limits bad updates. Start with rule/slice.py.
+averager.py runs the exchanges of a round, and exchange.py has their messages.
 """

@@ -1,7 +1,7 @@
 """The exchanges of one round: takes our update, and returns those of the partners.
 
 Trusted peers must average with each other as if the run had no public link. So each peer has two *lanes*
-(averaging/lane.py), each with its own protocol, search, places and measurement of the link:
+(averaging/partner_pool.py), each with its own protocol, search, places and measurement of the link:
 
     main lane    partners of our own kind: trusted with trusted, public with public
     mixed lane   a trusted peer with a public one
@@ -21,14 +21,14 @@ from dataclasses import replace
 from typing import Self
 
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL, Terms
-from averaging.lane import ExchangeLimits, Lane, LaneRound
-from averaging.link_capacity import LinkCapacity
-from averaging.pairing import speed_gap
-from averaging.slice import RemoteUpdate, Update
+from averaging.matchmaking.pairing import speed_gap
+from averaging.matchmaking.uplink_capacity import LinkCapacity
+from averaging.partner_pool import ExchangeLimits, Lane, LaneRound
+from averaging.rule.slice import RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
 from protocol.identity import Identity, PeerId, RunId
-from protocol.slots import Member
-from protocol.transport import Transport
+from protocol.wire.slots import Member
+from protocol.wire.transport import Transport
 
 CANDIDATES_PER_PUBLIC_INVITATION = 4
 HEAD_START_SHARE = 0.6
@@ -45,7 +45,7 @@ class Averager:
         partners: number of partners per round, at least 1; the same for all peers of the run. A peer takes fewer if its
             link is too slow.
         num_optional: see `LinkCapacity`.
-        num_slices: the number of slices that take turns (averaging/replica.py).
+        num_slices: the number of slices that take turns (averaging/rule/replica.py).
     """
 
     def __init__(

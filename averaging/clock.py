@@ -18,10 +18,10 @@ import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 
-from protocol.control import Control
 from protocol.identity import PeerId
-from protocol.records import PeerRecord
-from protocol.slots import Member
+from protocol.run.control import Control
+from protocol.run.records import PeerRecord
+from protocol.wire.slots import Member
 
 USUAL_DELAY_S = 12.0
 """A record may be this old when it is read. A larger difference means that a clock is wrong."""

@@ -12,7 +12,7 @@ mean of all peers. So each side confirms the partner's payload in an Ack, and co
 partner's Ack arrives. After an earlier failure, it discards the payload. No protocol can guarantee that the last Ack
 arrives. If it is lost, one side averages and the other does not, but no side uses a part of a payload.
 
-averaging/search.py and averaging/transfer.py send and receive the bytes. Each message is one method call here and one
+averaging/matchmaking/search.py and averaging/transfer.py send and receive the bytes. Each message is one method call here and one
 row of TRANSITIONS. A received message without a row raises ProtocolError and ends the exchange. A local call without a
 row is a bug and raises AssertionError.
 """
@@ -28,7 +28,7 @@ from pydantic import Field
 
 from protocol.errors import ProtocolError
 from protocol.identity import Identity, PeerId, RunId, verify
-from protocol.wire import Count, Hash, Message, PeerIdText, pack
+from protocol.wire.messages import Count, Hash, Message, PeerIdText, pack
 
 PROTOCOL = "/llm-node/exchange/4"
 MIXED_PROTOCOL = "/llm-node/mixed-exchange/1"
@@ -71,7 +71,7 @@ class Propose(Message):
     turn: Count
     """The proposer's turn."""
     expected_turn: Count
-    """The turn in which the proposer expects the other peer to be (see averaging/pairing.py)."""
+    """The turn in which the proposer expects the other peer to be (see averaging/matchmaking/pairing.py)."""
     speed_gap: Count
     """How much the speeds of the two peers differ, as far as the proposer knows (see `pairing.speed_gap`)."""
     distance: Distance = 0.0

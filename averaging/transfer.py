@@ -12,12 +12,12 @@ from averaging.exchange import (
     Ack,
     payload_hash,
 )
-from averaging.search import Pairing
-from averaging.slice import RemoteUpdate
+from averaging.matchmaking.search import Pairing
+from averaging.rule.slice import RemoteUpdate
 from protocol.errors import DeadlineError, LlmNodeError
 from protocol.identity import PeerId
-from protocol.transport import log_violation
-from protocol.wire import CHUNK_BYTES, chunk_time_s, read_bulk_into, read_message, write_bulk, write_message
+from protocol.wire.messages import CHUNK_BYTES, chunk_time_s, read_bulk_into, read_message, write_bulk, write_message
+from protocol.wire.transport import log_violation
 
 Ending = Literal["averaged", "alone", "timeout", "lost"]
 """How an exchange ended.

@@ -1,5 +1,5 @@
-"""The status page, which a bootstrap node or any peer can serve. This package does not import torch.
+"""The bootstrap node, with which an organiser creates, publishes and controls a run.
 
-Start with document.py, the schema of everything that is shown. store.py keeps the records of the peers, summary.py builds
-the document from them, timeline.py remembers the curve, and web.py serves it all. The page begins in static/app.js.
+Start with serve.py (`llm-node bootstrap`). creation/ prepares a run, checkpoints/ approves the peers' weights, and
+controls.py has invitations, rollback and the end of a run.
 """

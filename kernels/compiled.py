@@ -6,7 +6,7 @@ Between its matrix products, a layer runs many short operations, each of which r
 So a function marked `compilable` counts its calls. `Compiler` passes the frequent calls to another process, which compiles
 the function for exactly these shapes and types. The compiled version is used only if it gives the same results as the plain
 one and is faster on this machine. Calls with other shapes stay plain, so training never waits for the compiler.
-GPUs compile whole layers instead (model/compiling.py).
+GPUs compile whole layers instead (model/architectures/compiling.py).
 """
 
 import contextlib

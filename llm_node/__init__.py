@@ -5,19 +5,19 @@
             ...  # your training step
             swarm.step(samples=len(batch))
 
-The network code runs in a process of its own. This package imports none of it, so it lives beside any other module.
-Start reading at swarm.py.
+The network code runs in a process of its own. `import llm_node` loads none of it, so it works beside any other module.
+Start reading at api/swarm.py. cli/ has the command line, and the other folders have its tools.
 """
 
 import importlib
 from typing import TYPE_CHECKING
 
-from llm_node.errors import RunEnded, SwarmError
+from llm_node.api.errors import RunEnded, SwarmError
 
 if TYPE_CHECKING:
-    from llm_node.callback import SwarmCallback
-    from llm_node.runs import create_run
-    from llm_node.swarm import Swarm
+    from llm_node.api.callback import SwarmCallback
+    from llm_node.api.runs import create_run
+    from llm_node.api.swarm import Swarm
 
 __all__ = ["RunEnded", "Swarm", "SwarmCallback", "SwarmError", "create_run"]
 _MODULES = {"Swarm": "swarm", "SwarmCallback": "callback", "create_run": "runs"}
@@ -28,4 +28,4 @@ if not TYPE_CHECKING:
         """The command `llm-node` imports this package too, and must start without torch and transformers."""
         if name not in _MODULES:
             raise AttributeError(f"module 'llm_node' has no attribute {name!r}")
-        return getattr(importlib.import_module(f"llm_node.{_MODULES[name]}"), name)
+        return getattr(importlib.import_module(f"llm_node.api.{_MODULES[name]}"), name)

@@ -5,7 +5,6 @@ The program's packages have general names such as `model` and `kernels`. A wheel
 this package.
 """
 
-import importlib
 import sys
 from pathlib import Path
 
@@ -17,7 +16,9 @@ def main() -> None:
     sys.path.insert(0, str(installed if (installed / "node").is_dir() else package.parent))
     if str(package.parent) not in sys.path:  # this file was started by its path
         sys.path.append(str(package.parent))
-    importlib.import_module("node.__main__").main()
+    from llm_node.cli.main import main as run
+
+    run()
 
 
 if __name__ == "__main__":

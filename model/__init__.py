@@ -1,4 +1,5 @@
-"""The language model and what is needed to train it on one machine. Nothing here talks to other peers.
+"""A language model on one machine. Nothing here talks to other peers.
 
-Start with transformer.py. data/ turns text into batches, and formats/ reads and writes weights.
+architectures/ has the neural networks, and training/ the training step. data/ turns text into batches, formats/ reads and
+writes weights, and hardware/ finds devices and free memory.
 """

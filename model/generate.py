@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from model.language_model import LanguageModel
+from model.architectures.language_model import LanguageModel
 from protocol.errors import DataError
 
 

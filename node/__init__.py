@@ -1,1 +1,1 @@
-"""The program `llm-node`. docs/architecture.md has the map; start at __main__.py, then peer/peer.py."""
+"""A peer, and what all nodes share. Start with peer/peer.py; docs/architecture.md has the map."""

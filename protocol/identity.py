@@ -34,7 +34,7 @@ PeerId = NewType("PeerId", str)
 RunId = NewType("RunId", str)
 """SHA-256 of a run's canonical manifest: 64 lower-case hexadecimal digits."""
 BlobId = NewType("BlobId", str)
-"""Merkle root of a file (protocol/blobs.py): 64 lower-case hexadecimal digits."""
+"""Merkle root of a file (protocol/blobs/store.py): 64 lower-case hexadecimal digits."""
 
 SIGNATURE_BYTES = 64
 

@@ -20,7 +20,7 @@ from tests.net.swarm import LISTEN, RUN_SETTINGS, init_arguments
 PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
 EXTENSIONS = {
     name + sysconfig.get_config_var("EXT_SUFFIX")
-    for name in ("kernels/_outer_step", "kernels/_int8", "node/pipeline/planning/_simulate")
+    for name in ("kernels/_outer_step", "kernels/_int8", "node/learners/pipeline/planning/_simulate")
 }
 VARIABLES = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
@@ -174,7 +174,7 @@ import logging, pathlib, sys
 import llm_node
 sys.path.insert(0, str(pathlib.Path(llm_node.__file__).with_name("_program")))
 logging.basicConfig(stream=sys.stdout)
-import node.results.tasks
+import llm_node.results.tasks
 import bitsandbytes, transformers.integrations.hub_kernels  # bitsandbytes looks only on CPUs with AVX512-BF16
 """
 

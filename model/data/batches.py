@@ -17,10 +17,10 @@ from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
 from model.data.packing import has_conversations, pack
+from model.data.secret_random import draw_each
 from model.data.shards import Tokens, decode_tokens
-from model.secret_random import draw_each
 from protocol.errors import DataError
-from protocol.manifest import DataSpec, Manifest
+from protocol.run.manifest import DataSpec, Manifest
 
 
 def num_targets(batch: Tensor) -> int:
@@ -72,7 +72,7 @@ class Windows:
     def draw_secretly(self, expected: int) -> Tensor:
         """Draw each of the `num_separate` sequences with the same probability, and `expected` of them on average.
 
-        The protection by noise (node/training/privacy.py) needs pieces that do not overlap, and a choice that others cannot
+        The protection by noise (model/training/privacy.py) needs pieces that do not overlap, and a choice that others cannot
         predict. `next` is not affected.
 
         Returns:

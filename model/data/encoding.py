@@ -23,7 +23,7 @@ from model.data.documents import Conversation, Document, SourcePlace
 from model.data.reading.report import ReadReport, UnusableRecordError
 from model.data.samples import Rendered, SampleWriter, TrainingSample
 from model.data.shards import Tokens, boundary, token_dtype
-from model.tokenizer import Tokenizer
+from model.data.tokenizer import Tokenizer
 from protocol.errors import DataError
 
 T = TypeVar("T")

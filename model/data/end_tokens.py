@@ -16,7 +16,7 @@ from torch import Tensor
 
 from model.data.chat_template import ChatTemplate, simple_template
 from model.data.encoding import Encoder
-from model.tokenizer import Tokenizer
+from model.data.tokenizer import Tokenizer
 from protocol.errors import DataError
 
 _NEAR = 0.1

@@ -13,8 +13,8 @@ from contextlib import closing
 from typing import Any
 
 from model.data.chat_template import ChatTemplate
+from model.data.tokenizer import Tokenizer
 from model.formats.published_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, PublishedFiles, json_file
-from model.tokenizer import Tokenizer
 
 _TOKEN_DEFINITIONS = re.compile(r"""(\{% set [be]os_token = "([^"\\]|\\.)*" %\})*""")
 """`read_chat_template` puts these before a published template."""

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from model.architectures.layers.rotary import stretched
 from model.formats.huggingface import LLAMA3_ROPE
-from model.layers.rotary import stretched
 from protocol.errors import NoGgufError
 
 Settings = Mapping[str, Any]

@@ -19,7 +19,7 @@ from model.formats.gguf_architectures import Settings, gguf_architecture, head_d
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.weights import in_dtype
 from protocol.errors import NoGgufError
-from protocol.manifest import Dtype
+from protocol.run.manifest import Dtype
 
 TensorType = Dtype | Literal["q8_0", "q4_0"]
 

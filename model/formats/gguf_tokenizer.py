@@ -14,7 +14,7 @@ from typing import Any
 
 from gguf import GGUFWriter, TokenType
 
-from model.tokenizer import END_TOKENS, QWEN_WORDS, Tokenizer
+from model.data.tokenizer import END_TOKENS, QWEN_WORDS, Tokenizer
 from protocol.errors import NoGgufError
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"

@@ -16,7 +16,7 @@ from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, weight_files
 from model.formats.model_folder import ADAPTER_SETTINGS, check_file_names
 from model.formats.published_files import CARD_FILE, CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
 from protocol.errors import DataError, one_line
-from protocol.manifest import HUB_NAME
+from protocol.run.manifest import HUB_NAME
 
 WAIT_WITH_CACHE_S = 3.0
 """How long the Hub may take to answer if the cache has the model. Otherwise HF_HUB_ETAG_TIMEOUT applies."""

@@ -17,6 +17,9 @@ import torch
 from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
 
+from model.architectures.transformer import Transformer
+from model.architectures.wrapped.safe_settings import without_code
+from model.data.tokenizer_limits import load_within_limits
 from model.formats.published_files import (
     CARD_FILE,
     CHAT_TEMPLATE_FILE,
@@ -25,21 +28,18 @@ from model.formats.published_files import (
     VOCABULARY_FILES,
     json_file,
     token_ids,
-    without_code,
 )
 from model.formats.weights import encode_weights, file_number
-from model.tokenizer_limits import load_within_limits
-from model.transformer import Transformer
 from protocol.errors import DataError, first_problem
 from protocol.helpers.install_hints import require_package
-from protocol.manifest import MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
+from protocol.run.manifest import MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
 
 WEIGHT_FILES = "model*.safetensors"
 WEIGHT_INDEX = "model.safetensors.index.json"
 _WEIGHT_TYPES = torch.float32, torch.float16, torch.bfloat16
 _DTYPE_NAMES: dict[str, Dtype] = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
-"""The only stretched rotary embedding that model/layers/rotary.py computes."""
+"""The only stretched rotary embedding that model/architectures/layers/rotary.py computes."""
 OWN_MODEL_KEY = "pretrained_with_llm_node"
 """Marks the config.json of a model that began with random weights in one of our runs."""
 
@@ -79,7 +79,7 @@ def read_config(folder: Path) -> ModelSpec:
 
 
 def is_our_decoder(folder: Path) -> bool:
-    """Whether model/transformer.py computes this published model. Others are left to model/wrapped/.
+    """Whether model/architectures/transformer.py computes this published model. Others are left to model/architectures/wrapped/.
 
     Raises:
         DataError: config.json is missing or damaged, or the weights are quantized.

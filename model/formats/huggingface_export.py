@@ -12,14 +12,15 @@ from typing import Any
 
 from torch import Tensor
 
+from model.architectures.lora import SCALE, AdaptedLinear
+from model.architectures.wrapped.safe_settings import without_code
+from model.data.tokenizer import END_TOKENS, PADDING, Tokenizer
+from model.data.tokenizer_limits import checked_document
 from model.formats.huggingface import LLAMA3_ROPE, OWN_MODEL_KEY
-from model.formats.published_files import PublishedFiles, json_file, without_code
+from model.formats.published_files import PublishedFiles, json_file
 from model.formats.weights import encode_chunks, in_dtype
-from model.lora import SCALE, AdaptedLinear
-from model.tokenizer import END_TOKENS, PADDING, Tokenizer
-from model.tokenizer_limits import checked_document
 from protocol.errors import DataError
-from protocol.manifest import Dtype, ModelSpec, TransformersSpec
+from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
 _BYTE_FF = "ÿ"
 """How byte-level tokenizers write byte 0xFF, which never occurs in UTF-8."""

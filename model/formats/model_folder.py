@@ -8,9 +8,9 @@ from collections.abc import Collection
 from fnmatch import filter as matching
 from pathlib import Path
 
+from model.data.symbolic_links import leads_outside
 from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
 from model.formats.published_files import CARD_FILE, FILE_NAMES
-from model.symbolic_links import leads_outside
 from protocol.errors import DataError
 from protocol.helpers.safe_text import printable
 

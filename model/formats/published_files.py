@@ -7,7 +7,6 @@ keeps its bytes.
 """
 
 import json
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Any, Self
 
 import msgpack
 
+from model.architectures.wrapped.safe_settings import without_code
 from protocol.errors import DataError
 
 CARD_FILE = "README.md"
@@ -29,18 +29,6 @@ VOCABULARY_FILES = "tokenizer.json", "tokenizer.model", "spiece.model", "sentenc
 LICENCE_FILES = "LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md"
 FILE_NAMES = *SETTINGS_FILES, *VOCABULARY_FILES, "added_tokens.json", "merges.txt", CHAT_TEMPLATE_FILE, *LICENCE_FILES
 _MAX_SETTINGS_BYTES = 4 << 20
-_MAX_DEPTH = 32
-_CODE_KEYS = (
-    "auto_map", "custom_pipelines", "custom_generate", "trust_remote_code", "use_kernels", "kernel_config",
-    "transformers_weights", "quantization_config", "attribute_map",
-)  # fmt: skip
-"""With these, `transformers` loads code, or weights from another file. The last one can give any setting another name."""
-_TORCH_IMPLEMENTATIONS = None, "eager", "sdpa", "grouped_mm", "batched_mm"
-"""Other ways to compute attention or experts may be fetched from the Hub, even `flash_attention_2`."""
-_PATH_KEY = re.compile(r"(^|_)(files?|path|dir|url|repo|repo_id|model_id)$|^(vocab|merges|architecture|backbone)$")
-"""If the value of such a key has a slash, it names a file outside the folder or a repository on the Hub."""
-_ORIGIN_KEYS = "_name_or_path", "name_or_path"
-"""Where the model was loaded from before it was saved. Nothing is loaded from there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,28 +111,6 @@ def token_ids(key: str, *documents: Mapping[str, Any]) -> list[int]:
     return []
 
 
-def without_code(document: dict[str, Any], *, is_private: bool = False) -> dict[str, Any]:
-    """A copy of JSON settings without those that name code, kernels on the Hub or outside files, at every depth.
-
-    What is nested more than 32 levels deep becomes None.
-
-    Args:
-        is_private: also remove the paths that `transformers` has noted when it saved the model.
-    """
-
-    def cleaned(value: Any, depth: int) -> Any:
-        if depth > _MAX_DEPTH:
-            return None
-        if isinstance(value, list | tuple):
-            return type(value)(cleaned(each, depth + 1) for each in value)
-        if not isinstance(value, dict):
-            return value
-        items = ((key, cleaned(each, depth + 1)) for key, each in value.items())
-        return {key: each for key, each in items if not _is_unwanted(str(key), each, is_private=is_private)}
-
-    return dict(cleaned(document, 0))
-
-
 def _checked(files: object, *, is_private: bool) -> dict[str, bytes]:
     if not isinstance(files, dict) or not all(name in FILE_NAMES and type(files[name]) is bytes for name in files):
         raise ValueError("there is a file that does not belong to a model")
@@ -157,13 +123,6 @@ def _checked(files: object, *, is_private: bool) -> dict[str, bytes]:
         if (kept := without_code(document, is_private=is_private)) != document:
             files[name] = json_file(kept)
     return files
-
-
-def _is_unwanted(key: str, value: object, *, is_private: bool) -> bool:
-    if "implementation" in key:
-        return value not in _TORCH_IMPLEMENTATIONS
-    may_be_path = is_private if key in _ORIGIN_KEYS else bool(_PATH_KEY.search(key))
-    return key in _CODE_KEYS or (may_be_path and any(slash in str(value) for slash in "/\\"))
 
 
 def _parsed(name: str, data: bytes) -> dict[str, Any]:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from protocol.errors import CheckpointError, DataError
-from protocol.manifest import Dtype
+from protocol.run.manifest import Dtype
 
 warnings.filterwarnings("ignore", message="The given buffer is not writable")  # the tensors are not changed
 

@@ -12,7 +12,7 @@ from typing import ClassVar, Literal
 from node.units import loss_text
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
-from protocol.records import PeerRecord
+from protocol.run.records import PeerRecord
 
 Level = Literal["detail", "info", "warning"]
 """`warning` is for problems. The live view leaves out `detail`."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from node.events.event import NodeEvent
 from node.events.log import EventLog
 
-_SHOWN_LOGGERS = ("node.", "kernels.")
+_SHOWN_LOGGERS = ("llm_node.", "bootstrap.", "node.", "model.", "kernels.")
 """Warnings of other loggers are mostly about other peers, and the owner can do nothing about them."""
 _RECORD_FIELDS = vars(logging.makeLogRecord({})).keys() | {"message", "asctime", "taskName"}
 

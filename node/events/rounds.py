@@ -4,12 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self
 
-from bootstrap.notices import divergence_remedy
 from node.events.data import WaitingForData
 from node.events.event import NodeEvent, loss_clause, peer_name, peers_in_words
 from node.units import loss_text
 from protocol.identity import PeerId
-from protocol.records import ExchangeNote, ExchangeOutcome, PeerRecord
+from protocol.run.records import ExchangeNote, ExchangeOutcome, PeerRecord
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -250,3 +249,9 @@ class StopRequested(NodeEvent):
 
     def sentence(self) -> str:
         return "Saving and leaving; Ctrl-C again quits at once"
+
+
+def divergence_remedy(*, is_custom: bool) -> str:
+    """What to do about a run that has diverged. Volunteers read it too, so its command is not completed for their home."""
+    setting = "in the script" if is_custom else "(init --set inner.lr=…)"
+    return f"The organiser should start a new run with a lower learning rate {setting}"

@@ -15,11 +15,11 @@ from node.limits.quota import MonthlyTraffic, until_next_month_s
 from node.limits.schedule import is_scheduled
 from node.limits.sensors import Sensors
 from node.limits.settings import BYTES_PER_MBIT, read_limits, repair_limits
-from node.machine.home import Home
+from node.runtime.home import Home
 from node.units import size
 from protocol.errors import UserError
-from protocol.records import PauseReason
-from protocol.transport import Traffic
+from protocol.run.records import PauseReason
+from protocol.wire.transport import Traffic
 
 POLL_S = 1.0
 SLOW_POLLS = 15

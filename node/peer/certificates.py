@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from protocol.errors import UserError
 from protocol.identity import PeerId
-from protocol.invitations import Certificate
-from protocol.membership import Membership
+from protocol.run.invitations import Certificate
+from protocol.run.membership import Membership
 
 
 def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certificate | None]) -> Certificate | None:

@@ -5,15 +5,15 @@ import logging
 from collections.abc import Iterator
 from dataclasses import replace
 
-from node.cluster.commands import Cluster
-from node.cluster.local import LocalCluster
-from node.cluster.torchrun import torchrun_place
-from node.machine.device_choice import usable_device
-from node.machine.devices import all_devices, all_gpus, best_device, can_form_cluster, gpu_model, is_cpu
+from model.hardware.devices import all_devices, all_gpus, best_device, can_form_cluster, gpu_model, is_cpu
+from node.learners.cluster.commands import Cluster
+from node.learners.cluster.local import LocalCluster
+from node.learners.cluster.torchrun import torchrun_place
 from node.peer.memory_budget import fits_when_idle
 from node.peer.options import PeerOptions
+from node.runtime.device_choice import usable_device
 from protocol.errors import UserError
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 
 logger = logging.getLogger(__name__)
 

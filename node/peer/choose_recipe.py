@@ -8,17 +8,17 @@ from pathlib import Path
 import torch
 
 from kernels.compiled import Compiler
-from model.moments import has_bitsandbytes
-from node.cluster.memory import ClusterEstimate
-from node.machine.devices import empty_cache, has_fused_attention, is_cpu, select_device
-from node.machine.memory import has_memory_to_compile
+from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, select_device
+from model.hardware.memory import has_memory_to_compile
+from model.training.batch_size import largest_step_sequences
+from model.training.choose_precision import choose_precision
+from model.training.memory_estimate import MemoryEstimate
+from model.training.moments import has_bitsandbytes
+from model.training.recipe import Recipe
+from model.training.savings import NO_SAVINGS, Savings
+from model.training.speed_trial import FLOPS_PER_WEIGHT
+from node.learners.cluster.memory import ClusterEstimate
 from node.peer.options import PeerOptions
-from node.training.choose_precision import choose_precision
-from node.training.memory_estimate import MemoryEstimate
-from node.training.recipe import Recipe
-from node.training.savings import NO_SAVINGS, Savings
-from node.training.speed_trial import FLOPS_PER_WEIGHT
-from node.training.step_size import largest_step_sequences
 from protocol.errors import UserError
 
 logger = logging.getLogger(__name__)

@@ -4,29 +4,29 @@ import asyncio
 import math
 
 from model.data.shards import Tokens
-from node.cluster.cluster_learner import ClusterLearner
+from model.hardware.devices import is_cpu
+from model.training.privacy import epsilon
+from model.training.recipe import Recipe
+from model.training.savings import NO_SAVINGS
+from node.data.batches import BatchSource, open_source
+from node.data.initial_files import fetch_initial_files
 from node.events.data import WaitingForData
 from node.events.rounds import CheckingGpu
+from node.learners.cluster.cluster_learner import ClusterLearner
+from node.learners.decoder_learner import DecoderLearner
+from node.learners.device_learner import DeviceLearner
+from node.learners.pipeline.assignment import Assignment
+from node.learners.pipeline.stage_learner import StageLearner
 from node.limits.monitor import Pause
-from node.machine.devices import is_cpu
 from node.peer.choose_recipe import choose_recipe
 from node.peer.lifecycle import Lifecycle, Trigger
 from node.peer.memory_budget import FORGET_FAILURE_S, MemoryBudget
 from node.peer.options import PeerOptions
 from node.peer.stage_duties import stage_watchers
 from node.peer.workload import Workload
-from node.pipeline.assignment import Assignment
-from node.pipeline.stage_learner import StageLearner
 from node.rounds.learner import Learner
 from node.swarm.service import Watcher
 from node.swarm.session import Session
-from node.training.batches import BatchSource, open_source
-from node.training.decoder_learner import DecoderLearner
-from node.training.device_learner import DeviceLearner
-from node.training.initial_model import fetch_initial_files
-from node.training.privacy import epsilon
-from node.training.recipe import Recipe
-from node.training.savings import NO_SAVINGS
 from protocol.errors import TransportError
 
 DATA_TIMEOUT_S = 120.0

@@ -6,7 +6,7 @@
 3. All others check and adopt these weights. If there are several, the approved ones win, then those that most trusted
    invitations list.
 4. The peers stay until the organiser's node has approved a final model. That is an earlier checkpoint if it is better,
-   for example after overfitting (node/organiser/approval.py). The peers then adopt that one.
+   for example after overfitting (bootstrap/checkpoints/approval.py). The peers then adopt that one.
 
 If no trusted peer trains, a public one publishes. The others adopt its weights when the organiser's node has approved them.
 If that node is offline, they adopt only weights that are as near to their own as those of a usual partner.
@@ -19,16 +19,16 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 
-from averaging.lane import ExchangeLimits
+from averaging.partner_pool import ExchangeLimits
+from node.checkpoints.offers import MIN_FINAL_S, final_patience_s
+from node.checkpoints.sharing import drawn_order
+from node.checkpoints.snapshots import Snapshots
 from node.events.rounds import ExchangeEnded, FinalAveragingStarted, HandingOver
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.partners import Partners
-from node.state.offers import MIN_FINAL_S, final_patience_s
-from node.state.sharing import drawn_order
-from node.state.snapshots import Snapshots
 from protocol.identity import PeerId
-from protocol.invitations import member_of
-from protocol.records import PeerRecord, SnapshotRef
+from protocol.run.invitations import member_of
+from protocol.run.records import PeerRecord, SnapshotRef
 
 FINAL_MARGIN = 0.15
 """A peer adopts a final model whose loss is at most this much higher than its own, in nats per token."""

@@ -13,22 +13,22 @@ from pathlib import Path
 from node.events.control import NewRunNotJoined
 from node.events.log import EventLog
 from node.events.network import ProxyInTheWay
-from node.machine.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.peer.certificates import choose_certificate
 from node.peer.options import PeerOptions
 from node.peer.peer import newer_run, warn_of_unreadable_run
+from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
 from protocol.identity import PeerId
-from protocol.invitations import Certificate
 from protocol.libp2p.addresses import split_address
 from protocol.libp2p.proxy import proxy_problem
-from protocol.link import Link
-from protocol.manifest_transfer import fetch_manifest
-from protocol.membership import Membership
-from protocol.signed_manifest import SignedManifest, UnreadableRunError
-from protocol.transport import Transport
+from protocol.run.invitation_link import Link
+from protocol.run.invitations import Certificate
+from protocol.run.manifest_transfer import fetch_manifest
+from protocol.run.membership import Membership
+from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
+from protocol.wire.transport import Transport
 
 ORGANISER_S = 3.0
 """How long to wait for the organiser's node, which may be offline, to ask whether there is a new run."""

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import psutil
 
+from model.training.initial_model import model_shapes
+from model.training.privacy import check_noise
+from node.checkpoints.disk_check import check_blobs, check_large_files, repair_small_files
 from node.events.log import EventLog
 from node.events.network import Connecting, Listening
 from node.limits.monitor import LimitsMonitor
-from node.machine.compute import ThreadCompute
-from node.machine.home import Home, blobs_of, keep_manifest, read_list
 from node.peer.choose_devices import choose_devices
 from node.peer.find_run import Wanted, enter_run
 from node.peer.old_runs import remove_old_runs
@@ -22,18 +23,17 @@ from node.peer.options import PeerOptions
 from node.peer.pausing import wait_for_quota
 from node.peer.peer import Peer
 from node.peer.summary import Summary
-from node.state.disk_check import check_blobs, check_large_files, repair_small_files
+from node.runtime.compute import ThreadCompute
+from node.runtime.home import Home, blobs_of, keep_manifest, read_list
 from node.swarm.service import Resources
-from node.training.initial_model import model_shapes
-from node.training.privacy import check_noise
-from protocol.directory import validate_entry
-from protocol.gate import Gate
+from protocol.discovery.directory import validate_entry
 from protocol.helpers.state_files import write_state
 from protocol.identity import Identity, hold_identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.link import Link
-from protocol.signed_manifest import SignedManifest
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import Link
+from protocol.run.signed_manifest import SignedManifest
 
 
 async def join(

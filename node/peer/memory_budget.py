@@ -12,13 +12,13 @@ from dataclasses import replace
 
 import psutil
 
+from model.hardware.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from node.limits.monitor import Pause
-from node.machine.compute import Compute, release_freed_memory
-from node.machine.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
 from node.peer.options import PeerOptions
-from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from node.runtime.compute import Compute, release_freed_memory
 from protocol.errors import OutOfMemoryError
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 
 SHARE_AFTER_FAILURE = 0.8
 FORGET_FAILURE_S = 3600.0

@@ -5,8 +5,8 @@ import logging
 
 from node.events.disk import OldRunRemoved
 from node.events.log import EventLog
-from node.machine.home import Home
 from node.peer.stored_runs import StoredRun, stored_runs
+from node.runtime.home import Home
 from protocol.errors import UserError
 from protocol.identity import Identity, PeerId, RunId, hold_identity
 

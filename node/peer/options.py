@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.cluster.commands import Cluster
-from node.cluster.memory import ClusterEstimate
-from node.machine.devices import all_devices, has_fused_attention, num_cores
-from node.machine.home import Home
-from node.machine.memory import memory_for_training
-from node.script.channel import ScriptChannel
-from node.training.choose_precision import likely_precision
-from node.training.memory_estimate import MemoryEstimate
-from protocol.manifest import Manifest
+from model.hardware.devices import all_devices, has_fused_attention, num_cores
+from model.hardware.memory import memory_for_training
+from model.training.choose_precision import likely_precision
+from model.training.memory_estimate import MemoryEstimate
+from node.learners.cluster.commands import Cluster
+from node.learners.cluster.memory import ClusterEstimate
+from node.learners.script.channel import ScriptChannel
+from node.runtime.home import Home
+from protocol.run.manifest import Manifest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

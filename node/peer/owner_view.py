@@ -1,12 +1,12 @@
-"""What the status page shows to the owner of a peer, and what its buttons do (see bootstrap/own_node.py)."""
+"""What the status page shows to the owner of a peer, and what its buttons do (see node/status/own_node.py)."""
 
 import time
 from collections.abc import Callable
 
-from bootstrap.document import display_name
-from bootstrap.own_node import OwnNodeStatus
 from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
+from node.status.document import display_name
+from node.status.own_node import OwnNodeStatus
 from node.swarm.announcement import Announcement
 from protocol.helpers.safe_text import printable
 

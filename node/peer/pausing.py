@@ -9,15 +9,15 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from averaging.link_capacity import TIME_SHARE
+from averaging.matchmaking.uplink_capacity import TIME_SHARE
+from node.data.disk_estimate import max_disk_bytes
 from node.events.limits import Paused, Resumed
 from node.events.log import EventLog
 from node.limits.monitor import POLL_S, LimitsMonitor, Pause, RunNeeds
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.workload import Workload
 from node.swarm.session import Session
-from node.training.disk_estimate import max_disk_bytes
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 
 
 def run_needs(manifest: Manifest) -> RunNeeds:

@@ -15,12 +15,12 @@ import asyncio
 import functools
 import logging
 
-from bootstrap.notices import divergence_remedy
+from node.data.disk_estimate import check_free_disk
 from node.events.control import EndAnnounced, LengthReached, NewRunNotJoined, RollingBack
 from node.events.pipeline import StageTaken
-from node.events.rounds import NewRunFound
+from node.events.rounds import NewRunFound, divergence_remedy
+from node.learners.pipeline.assignment import Assignment
 from node.limits.monitor import LimitsMonitor
-from node.machine.compute import Compute, out_of_memory_cause, release_freed_memory
 from node.peer.certificates import not_invited
 from node.peer.decoder_workload import DecoderWorkload
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
@@ -28,22 +28,21 @@ from node.peer.options import PeerOptions
 from node.peer.owner_view import OwnerView
 from node.peer.pausing import Pausing
 from node.peer.script_workload import ScriptWorkload
-from node.peer.stint import Stint
 from node.peer.summary import Summary
+from node.peer.training_phase import Stint
+from node.peer.verdict import little_change_warning
 from node.peer.workload import Workload
-from node.pipeline.assignment import Assignment
 from node.rounds.learner import Learner
+from node.runtime.compute import Compute, out_of_memory_cause, release_freed_memory
+from node.status.status_service import StatusService
 from node.swarm.service import Resources
 from node.swarm.session import Session
-from node.swarm.status_service import StatusService
-from node.training.disk_estimate import check_free_disk
-from node.training.verdict import little_change_warning
 from protocol.errors import LlmNodeError, TransportError, UserError, is_out_of_memory
 from protocol.identity import PeerId
-from protocol.manifest import Manifest
-from protocol.manifest_transfer import fetch_manifest
-from protocol.signed_manifest import SignedManifest, UnreadableRunError
-from protocol.transport import Transport
+from protocol.run.manifest import Manifest
+from protocol.run.manifest_transfer import fetch_manifest
+from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
+from protocol.wire.transport import Transport
 
 logger = logging.getLogger(__name__)
 

@@ -1,10 +1,10 @@
 """A peer whose model is trained by a user's script."""
 
+from node.learners.script.channel import ScriptChannel
+from node.learners.script.custom_weights import fetch_custom_weights, initial_weights
+from node.learners.script.script_learner import ScriptLearner
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
-from node.script.channel import ScriptChannel
-from node.script.custom_weights import fetch_custom_weights, initial_weights
-from node.script.script_learner import ScriptLearner
 from node.swarm.session import Session
 from protocol.errors import UserError
 

@@ -1,11 +1,11 @@
 """What a peer of a split model does besides training: it keeps a copy of the next stage, and moves where it is needed."""
 
+from node.checkpoints.archive import Archive
 from node.events.pipeline import MovingToStage
+from node.learners.pipeline.assignment import Assignment
+from node.learners.pipeline.balance import Balance
+from node.learners.pipeline.stage_learner import StageLearner
 from node.peer.lifecycle import Lifecycle, Trigger
-from node.pipeline.assignment import Assignment
-from node.pipeline.balance import Balance
-from node.pipeline.stage_learner import StageLearner
-from node.state.archive import Archive
 from node.swarm.service import Watcher
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.machine.home import Home, blobs_of
+from node.runtime.home import Home, blobs_of
 from protocol.helpers.state_files import read_state
 from protocol.identity import SIGNATURE_BYTES, PeerId
 

@@ -5,7 +5,7 @@
     any model        it is not finite, or the rounds are discarded because the weights are not finite
 
 One such measurement may be a spike, so NUM_IN_A_ROW are needed, except at the end of a run. A held-out loss that rises
-while the training loss stays low is overfitting, which has another remedy (bootstrap/notices.py).
+while the training loss stays low is overfitting, which has another remedy (node/status/notices.py).
 
 Slow peers measure the held-out loss seldom. So a jump of the training loss, which costs nothing, asks for a measurement.
 """
@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from node.events.rounds import RunDiverged, RunRecovered
 from node.swarm.session import Session
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 
 MAX_RISE_NATS = 1.0
 NOISE_NATS = 0.25

@@ -18,13 +18,13 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from averaging.flat_parameters import FlatWeights
+from model.training.flat_parameters import FlatWeights
 from node.events.event import NodeEvent
 from node.events.rounds import RoundsStarted
 from node.rounds.training_state import TrainingState
 from node.swarm.session import Session
 from protocol.errors import UserError
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,7 @@ class HeldoutLoss:
 
 
 class Rebuilder(Protocol):
-    """Restores a pipeline stage that has lost all its peers (see node/pipeline/rebuild.py)."""
+    """Restores a pipeline stage that has lost all its peers (see node/learners/pipeline/rebuild.py)."""
 
     def swarm_round(self) -> int: ...
 

@@ -15,8 +15,8 @@ import sys
 from collections.abc import Awaitable, Callable
 
 from averaging.clock import SUSPENDED_S
-from averaging.link_capacity import TIME_SHARE
-from averaging.slice import Update
+from averaging.matchmaking.uplink_capacity import TIME_SHARE
+from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from node.events.network import ConnectionSlow
 from node.events.rounds import ExchangeEnded, LossMeasured, StepDone, TrainingDiverged
@@ -25,7 +25,7 @@ from node.rounds.learner import Learner, StepStats
 from node.rounds.partners import Partners
 from node.rounds.schedule import Schedule
 from node.swarm.session import Session
-from protocol.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
+from protocol.discovery.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
 
 EVALUATION_SHARE = 0.02
 """Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth

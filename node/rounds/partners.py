@@ -5,16 +5,16 @@ import math
 from collections.abc import Mapping
 
 from averaging.averager import Averager
-from averaging.lane import ExchangeLimits
-from averaging.public_candidates import PublicCandidates
-from averaging.slice import Outcome, RemoteUpdate, Update
+from averaging.defence.public_candidates import PublicCandidates
+from averaging.partner_pool import ExchangeLimits
+from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
 from node.rounds.training_state import TrainingState
 from node.swarm.session import Session
 from protocol.identity import PeerId
-from protocol.invitations import member_of
-from protocol.manifest import MIN_AUTO_PARTNERS
-from protocol.records import ExchangeNote, PeerRecord
+from protocol.run.invitations import member_of
+from protocol.run.manifest import MIN_AUTO_PARTNERS
+from protocol.run.records import ExchangeNote, PeerRecord
 
 MIN_EXCHANGE_SHARE = 0.5
 """An exchange always gets at least this share of a round, even if a long step has delayed its start."""

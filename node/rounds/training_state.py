@@ -17,10 +17,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from averaging.flat_parameters import FlatWeights
-from averaging.replica import Replica
-from averaging.slice import Outcome, RemoteUpdate, Update
+from averaging.rule.replica import Replica
+from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
+from model.training.flat_parameters import FlatWeights
 from node.rounds.divergence import LossHistory
 
 EMA_SHARE, MAX_EMA_PERIODS = 1 / 8, 16

@@ -8,8 +8,8 @@ from typing import Literal
 from node.swarm.progress import Progress
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
-from protocol.invitations import Certificate, member_of
-from protocol.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
+from protocol.run.invitations import Certificate, member_of
+from protocol.run.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
 from protocol.version import VERSION
 
 AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]

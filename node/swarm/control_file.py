@@ -1,4 +1,4 @@
-"""The newest control record of a run (protocol/control.py) in this node's folder.
+"""The newest control record of a run (protocol/run/control.py) in this node's folder.
 
 The organiser's commands run beside the organiser's node. Both change the record through this file, under a lock, and the
 node notices the changes at its next heartbeat.
@@ -9,11 +9,11 @@ import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 
-from protocol.control import Control, pack_control, unpack_control
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import Identity
-from protocol.manifest import Manifest
+from protocol.run.control import Control, pack_control, unpack_control
+from protocol.run.manifest import Manifest
 
 
 class ControlFile:

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from node.events.log import EventLog
 from node.swarm.control_file import ControlFile
-from protocol.control import MAX_CONTROL_BYTES
-from protocol.directory import Directory
+from protocol.discovery.directory import Directory
 from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.identity import PeerId
-from protocol.membership import Membership
-from protocol.transport import Stream, Transport
-from protocol.wire import read_frame, write_frame
+from protocol.run.control import MAX_CONTROL_BYTES
+from protocol.run.membership import Membership
+from protocol.wire.messages import read_frame, write_frame
+from protocol.wire.transport import Stream, Transport
 
 CONTROL_PROTOCOL = "/llm-node/control/1"
 TIMEOUT_S = 5.0

@@ -1,6 +1,6 @@
 """Counts, for each invitation, what became of the updates of this peer's recent partners.
 
-A trusted peer publishes the counts in its record, and bootstrap/reports.py adds them up.
+A trusted peer publishes the counts in its record, and node/status/reports.py adds them up.
 
 An honest peer on a slow link can miss every proposal for a long time, for example while it downloads a snapshot. So a
 missing answer counts as `silent` only if all our exchanges with that invitation have ended this way. Otherwise it is `broken`.
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple, get_args
 
 from protocol.identity import PeerId
-from protocol.records import MAX_INVITATION_NOTES, ExchangeNote, InvitationNote, PeerRecord
+from protocol.run.records import MAX_INVITATION_NOTES, ExchangeNote, InvitationNote, PeerRecord
 
 NUM_ROUNDS = 64
 """Older exchanges are forgotten, so a long good history does not hide an attack."""

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from node.swarm.partner_counts import PartnerCounts
-from protocol.records import ExchangeNote, LinkNote
-from protocol.transport import Traffic
+from protocol.run.records import ExchangeNote, LinkNote
+from protocol.wire.transport import Traffic
 
 VAL_WINDOW = 64
 """Measurements of the held-out loss that are remembered."""

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import is_public, is_relayed, one_per_ip_version
-from protocol.records import PeerRecord
+from protocol.run.records import PeerRecord
 
 
 def ranked_relays(records: Mapping[PeerId, PeerRecord]) -> list[PeerId]:

@@ -25,20 +25,20 @@ from node.events.network import IdentityShared
 from node.swarm.contact import Contact
 from node.swarm.control_gossip import ControlGossip
 from node.swarm.relay_choice import ranked_relays
-from protocol.blob_transfer import serve_blobs
-from protocol.blobs import BlobStore
-from protocol.directory import Directory
+from protocol.blobs.store import BlobStore
+from protocol.blobs.transfer import serve_blobs
+from protocol.discovery.directory import Directory
+from protocol.discovery.speed_groups import SpeedGroups
 from protocol.errors import LlmNodeError
-from protocol.gate import Gate
 from protocol.helpers.state_files import write_state
 from protocol.identity import Identity, PeerId
-from protocol.invitations import Certificate
-from protocol.manifest_transfer import publish_manifest
-from protocol.membership import Membership
-from protocol.records import PeerRecord
-from protocol.signed_manifest import SignedManifest
-from protocol.speed_groups import SpeedGroups
-from protocol.transport import Transport
+from protocol.run.gate import Gate
+from protocol.run.invitations import Certificate
+from protocol.run.manifest_transfer import publish_manifest
+from protocol.run.membership import Membership
+from protocol.run.records import PeerRecord
+from protocol.run.signed_manifest import SignedManifest
+from protocol.wire.transport import Transport
 
 logger = logging.getLogger(__name__)
 

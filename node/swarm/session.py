@@ -9,18 +9,18 @@ from pathlib import Path
 
 from averaging.clock import RoundClock
 from node.events.log import EventLog
-from node.machine.compute import Compute
+from node.runtime.compute import Compute
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.service import Resources, Service
-from protocol.control import Control
 from protocol.identity import Identity, PeerId
-from protocol.invitations import member_of
-from protocol.ledger import Ledger
-from protocol.manifest import Manifest
-from protocol.records import PeerRecord, reads_data
-from protocol.signed_manifest import SignedManifest
-from protocol.slots import Member
+from protocol.run.control import Control
+from protocol.run.invitations import member_of
+from protocol.run.ledger import Ledger
+from protocol.run.manifest import Manifest
+from protocol.run.records import PeerRecord, reads_data
+from protocol.run.signed_manifest import SignedManifest
+from protocol.wire.slots import Member
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,7 +30,7 @@ from protocol.libp2p.hivemind import (
 )
 from protocol.libp2p.process import MAX_MESSAGE_BYTES, DaemonProcess
 from protocol.libp2p.streams import DirectReader, Libp2pStream
-from protocol.transport import Stream, Traffic
+from protocol.wire.transport import Stream, Traffic
 
 logger = logging.getLogger(__name__)
 _FIRST_RESPAWN_DELAY_S, _LAST_RESPAWN_DELAY_S = 0.2, 60.0

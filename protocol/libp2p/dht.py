@@ -36,8 +36,8 @@ from protocol.libp2p.hivemind import (
     limit_blacklist,
     replace_storage,
 )
-from protocol.slots import Member
-from protocol.transport import (
+from protocol.wire.slots import Member
+from protocol.wire.transport import (
     MAX_TTL_S,
     NUM_HOLDERS,
     NUM_TRUSTED_HOLDERS,

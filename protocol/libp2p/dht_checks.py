@@ -11,8 +11,8 @@ from typing import Any
 from protocol.errors import ProtocolError
 from protocol.identity import PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
-from protocol.slots import Member, Slots
-from protocol.transport import MAX_TTL_S, Gatekeeper
+from protocol.wire.slots import Member, Slots
+from protocol.wire.transport import MAX_TTL_S, Gatekeeper
 
 MAX_CALLS = 128
 """Incoming DHT calls served at the same time."""

@@ -14,8 +14,8 @@ from protocol.libp2p.hivemind import (
     DictionaryDHTValue,
     ValueWithExpiration,
 )
-from protocol.slots import Member
-from protocol.transport import MAX_TTL_S
+from protocol.wire.slots import Member
+from protocol.wire.transport import MAX_TTL_S
 
 MAX_KEYS = 1024
 MAX_ENTRIES_PER_KEY = 512

@@ -27,8 +27,8 @@ from uuid import UUID
 import msgpack
 
 from protocol.errors import ProtocolError
-from protocol.transport import Traffic
-from protocol.wire import MAX_ITEMS
+from protocol.wire.messages import MAX_ITEMS
+from protocol.wire.transport import Traffic
 
 if (_package := find_spec("hivemind")) is not None:
     sys.modules.setdefault("hivemind", module_from_spec(_package))  # without running its __init__.py

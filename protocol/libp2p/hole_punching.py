@@ -35,9 +35,9 @@ from protocol.libp2p.dial_back import answering
 from protocol.libp2p.dial_policy import DialPolicy
 from protocol.libp2p.retries import Retries
 from protocol.libp2p.streams import Libp2pStream
-from protocol.slots import Member, Slots
-from protocol.transport import Stream
-from protocol.wire import Message, read_message, write_message
+from protocol.wire.messages import Message, read_message, write_message
+from protocol.wire.slots import Member, Slots
+from protocol.wire.transport import Stream
 
 logger = logging.getLogger(__name__)
 

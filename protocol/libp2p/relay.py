@@ -25,8 +25,8 @@ from protocol.libp2p.relay_messages import (
     write_relay_message,
 )
 from protocol.libp2p.streams import Libp2pStream
-from protocol.slots import Member, Slots
-from protocol.transport import Incoming, Stream
+from protocol.wire.slots import Member, Slots
+from protocol.wire.transport import Incoming, Stream
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 _STOP = "/libp2p/circuit/relay/0.2.0/stop"

@@ -13,7 +13,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.message import DecodeError
 
 from protocol.errors import ProtocolError
-from protocol.transport import Stream
+from protocol.wire.transport import Stream
 
 MAX_MESSAGE_BYTES = 4096
 

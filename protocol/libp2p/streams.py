@@ -6,7 +6,7 @@ from typing import Any, SupportsIndex, TypeVar
 
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
-from protocol.transport import Stream, Traffic
+from protocol.wire.transport import Stream, Traffic
 
 T = TypeVar("T")
 

@@ -30,7 +30,7 @@ from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from protocol.libp2p.relay import HOP, Relay, can_relay_to
 from protocol.libp2p.reservations import Reservations
 from protocol.libp2p.streams import Libp2pStream
-from protocol.transport import Gatekeeper, Handler, Incoming, Reach, Stream, Traffic, Transport, Validator
+from protocol.wire.transport import Gatekeeper, Handler, Incoming, Reach, Stream, Traffic, Transport, Validator
 
 logger = logging.getLogger(__name__)
 

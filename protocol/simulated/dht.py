@@ -18,7 +18,7 @@ from typing import Protocol
 
 from protocol.identity import PeerId
 from protocol.simulated.links import Counts, LinkSpec
-from protocol.transport import MAX_TTL_S, NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
+from protocol.wire.transport import MAX_TTL_S, NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
 
 _BUCKET_SIZE = 20
 """Contacts per distance in a Kademlia node's routing table. Each hop of a look-up reduces the distance by this

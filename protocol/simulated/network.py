@@ -21,7 +21,7 @@ from protocol.simulated.dht import Keyspace, MemoryDht
 from protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
 from protocol.simulated.streams import MemoryStream, Pipe
 from protocol.simulated.virtual_time import VirtualTimeLoop
-from protocol.transport import Incoming, Reach, Stream, Traffic, Transport, Validator, choose_holders
+from protocol.wire.transport import Incoming, Reach, Stream, Traffic, Transport, Validator, choose_holders
 
 KEEPALIVE_S = 30.0
 _MAX_WIRES = 1 << 16

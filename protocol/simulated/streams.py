@@ -10,7 +10,7 @@ from typing import Protocol
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
 from protocol.simulated.links import Wire
-from protocol.transport import Stream, Traffic
+from protocol.wire.transport import Stream, Traffic
 
 WINDOW_BYTES = 4 << 20
 _CHUNK_BYTES = 1 << 18

@@ -7,19 +7,19 @@ from typing import Any, Literal
 
 import torch
 
+from model.architectures.transformer import trained_parameters
 from model.formats.weights import encode_weights
-from model.transformer import trained_parameters
-from node.training.initial_model import initial_model
-from protocol.blob_transfer import serve_blobs
-from protocol.blobs import BlobStore
-from protocol.directory import Directory, validate_entry
-from protocol.gate import CERTIFICATE_PROTOCOL, CertificateReply
+from model.training.initial_model import initial_model
+from protocol.blobs.store import BlobStore
+from protocol.blobs.transfer import serve_blobs
+from protocol.discovery.directory import Directory, validate_entry
 from protocol.identity import Identity
-from protocol.invitations import Ticket
-from protocol.records import SnapshotRef
+from protocol.run.gate import CERTIFICATE_PROTOCOL, CertificateReply
+from protocol.run.invitations import Ticket
+from protocol.run.records import SnapshotRef
 from protocol.simulated.network import MemoryTransport
-from protocol.transport import Stream
-from protocol.wire import write_message
+from protocol.wire.messages import write_message
+from protocol.wire.transport import Stream
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, identity, record
 

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import torch
 
-from node.state.archive import decode_stage
-from protocol.blobs import BlobStore
+from node.checkpoints.archive import decode_stage
+from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId
-from protocol.records import MAX_ROUND, SnapshotRef
+from protocol.run.records import MAX_ROUND, SnapshotRef
 from tests.attacks.sybils import WAYS, Sybils, Way
-from tests.node.organiser.stories import (
+from tests.bootstrap.stories import (
     ROUND_S,
     STEP_S,
     approved_round,
@@ -255,7 +255,7 @@ async def test_a_public_peer_cannot_supply_the_model_before_the_first_trusted_pe
 async def test_a_public_newcomer_learns_why_a_run_without_trusted_peers_has_no_weights_for_it(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.state.joining.WAIT_FOR_STATE_S", 0.0)
+    monkeypatch.setattr("node.checkpoints.joining.WAIT_FOR_STATE_S", 0.0)
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "early", step_s=STEP_S, invited=public_ticket(swarm))

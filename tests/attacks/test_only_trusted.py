@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from node.machine.home import Home
-from node.organiser.controls import Controls
+from bootstrap.controls import Controls
+from node.runtime.home import Home
 from protocol.errors import ProtocolError, UserError
-from protocol.membership import Membership
+from protocol.run.membership import Membership
 from tests.protocol.samples import ORGANISER, identity, manifest, ticket
 
 LOCAL: dict[str, Any] = {"data": {"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0}}

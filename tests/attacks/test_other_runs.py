@@ -8,17 +8,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from bootstrap.serve import ServeOptions, serve_run
 from node.events.log import EventLog
-from node.machine.home import Home, blobs_of
-from node.organiser.serve import ServeOptions, serve_run
 from node.peer.join import join
 from node.peer.options import PeerOptions
-from protocol.blobs import BlobDamagedError, BlobStore
+from node.runtime.home import Home, blobs_of
+from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.libp2p.process import DaemonConfig
-from protocol.signed_manifest import SignedManifest
+from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.node.organiser.test_serve import home_and_manifest
+from tests.bootstrap.test_serve import home_and_manifest
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, flip_bit, virtual
 
@@ -34,9 +34,9 @@ async def served_store(home: Home, path: Path, monkeypatch: pytest.MonkeyPatch) 
     served = Mock()
     monkeypatch.setattr("node.swarm.service.serve_blobs", served)
     monkeypatch.setattr(
-        "node.organiser.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
+        "bootstrap.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
     )
-    monkeypatch.setattr("node.organiser.serve._for_links", lambda _: [f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"])
+    monkeypatch.setattr("bootstrap.serve._for_links", lambda _: [f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"])
     config = DaemonConfig(runtime_dir=home.root, announce=["/ip4/8.8.8.8/tcp/1"])
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(serve_run(home, path, config, ServeOptions(), events=Mock()), timeout=1)

@@ -3,14 +3,14 @@
 import pytest
 import torch
 
-from averaging.admission import CLIP_FACTOR
-from averaging.public_partners import MAX_PUBLIC_SHARE
-from averaging.slice import RemoteUpdate, Update
+from averaging.defence.admission import CLIP_FACTOR
+from averaging.defence.public_partners import MAX_PUBLIC_SHARE
+from averaging.rule.slice import RemoteUpdate, Update
 from kernels import lattice
-from node.training.device_learner import DeviceLearner
+from node.learners.device_learner import DeviceLearner
 from protocol.identity import PeerId
+from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, changed
-from tests.node.training.learners import batches_of, learner_of, step
 
 NUM_ROUNDS = 12
 

@@ -7,25 +7,25 @@ from pathlib import Path
 
 import pytest
 
-from averaging.pairing import priority
-from protocol.control import Control, pack_control
-from protocol.directory import Directory, validate_entry
+from averaging.matchmaking.pairing import priority
+from protocol.discovery.directory import Directory, validate_entry
 from protocol.errors import StreamClosedError, TransportError
-from protocol.gate import CERTIFICATE_PROTOCOL, Gate
-from protocol.guests import DAILY_QUOTA_SHARE
 from protocol.identity import PeerId
-from protocol.invitations import Ticket
 from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
 from protocol.libp2p.hivemind import DHTID
 from protocol.libp2p.relay import HOP
-from protocol.membership import Membership
-from protocol.records import pack_record
+from protocol.run.control import Control, pack_control
+from protocol.run.gate import CERTIFICATE_PROTOCOL, Gate
+from protocol.run.invitations import Ticket
+from protocol.run.membership import Membership
+from protocol.run.records import pack_record
 from protocol.simulated.dht import position_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.slots import Member
-from protocol.transport import MAX_STREAMS, Stream, Transport
-from protocol.wire import write_frame
+from protocol.wire.guests import DAILY_QUOTA_SHARE
+from protocol.wire.messages import write_frame
+from protocol.wire.slots import Member
+from protocol.wire.transport import MAX_STREAMS, Stream, Transport
 from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
 from tests.averaging.swarm import RUN, limits, make_update, open_swarm
 from tests.protocol.nodes import echo, transport_in
@@ -258,7 +258,7 @@ async def test_many_public_invitations_leave_room_for_a_trusted_peer_in_the_dire
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, limit in {"_MAX_SIGHTINGS": 8, "_MAX_SIGHTINGS_PER_INVITATION": 2, "_MAX_PUBLIC_SIGHTINGS": 6}.items():
-        monkeypatch.setattr(f"protocol.directory.{name}", limit)
+        monkeypatch.setattr(f"protocol.discovery.directory.{name}", limit)
     tickets = [*(ticket(f"forum {number // 2}", kind="public", run=MANIFEST.run_id) for number in range(10)), ticket()]
     async with MemoryTransport(MemoryNetwork(), identity(0).peer_id) as transport:
         reader = Directory(dht=transport.dht, identity=identity(0), run=MANIFEST.run_id)

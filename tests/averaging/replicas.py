@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from averaging.admission import Admission, Verdict
-from averaging.slice import Outcome, RemoteUpdate, Slice, Update
-from averaging.swarm_size import SwarmSize
+from averaging.defence.admission import Admission, Verdict
+from averaging.rule.slice import Outcome, RemoteUpdate, Slice, Update
+from averaging.rule.swarm_size import SwarmSize
 from protocol.identity import PeerId
 
 NUMEL = 16 * 256 + 50

@@ -8,16 +8,16 @@ from typing import Any
 
 from averaging.averager import Averager
 from averaging.exchange import PROTOCOL, Ack, Answer, Contribution, Exchange, Offer, Propose, Terms, payload_hash
-from averaging.lane import ExchangeLimits
-from averaging.slice import Update
+from averaging.partner_pool import ExchangeLimits
+from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.slots import Member
-from protocol.transport import Stream
-from protocol.wire import read_bulk, read_message, write_bulk, write_message
+from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
+from protocol.wire.slots import Member
+from protocol.wire.transport import Stream
 
 RUN = RunId("5a" * 32)
 PAYLOAD_BYTES = 4000

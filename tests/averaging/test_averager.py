@@ -12,7 +12,7 @@ import pytest
 
 from averaging.averager import Averager
 from averaging.exchange import PROTOCOL, Exchange, Propose
-from averaging.link_capacity import PROBE_ROUNDS
+from averaging.matchmaking.uplink_capacity import PROBE_ROUNDS
 from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
@@ -20,9 +20,9 @@ from protocol.libp2p.transport import Libp2pTransport
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from protocol.simulated.streams import MemoryStream
-from protocol.transport import Stream
-from protocol.wire import read_message, write_message
-from tests.averaging.matchings import greedy_matching
+from protocol.wire.messages import read_message, write_message
+from protocol.wire.transport import Stream
+from tests.averaging.matchmaking.matchings import greedy_matching
 from tests.averaging.replicas import new_replica, train
 from tests.averaging.swarm import RUN, Actor, identities, limits, make_update, open_swarm
 from tests.protocol.nodes import transport_in
@@ -240,7 +240,9 @@ class TestSlices:
     async def test_a_peer_that_needs_several_rounds_for_a_payload_averages_every_slice_and_stops_no_other_peer(
         self, num_slices: int, payload_s: float, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("protocol.wire.MIN_BYTES_PER_S", 10.0)  # as the payload is much smaller than a real one
+        monkeypatch.setattr(
+            "protocol.wire.messages.MIN_BYTES_PER_S", 10.0
+        )  # as the payload is much smaller than a real one
         slow, num_rounds = identities(1)[0].peer_id, 8 * num_slices
         network = SharedUplinks(lambda peer: 1e5 / (payload_s if peer == slow else 1.0), latency_s=0.01)
         async with open_swarm(6, network=network, partners=2, num_slices=num_slices, num_bytes=10**5) as swarm:

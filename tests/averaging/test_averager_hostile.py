@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from averaging.exchange import Ack, Answer, Offer, Propose
-from averaging.search import OFFER_TIMEOUT_S
-from protocol.wire import CHUNK_TIMEOUT_S
+from averaging.matchmaking.search import OFFER_TIMEOUT_S
+from protocol.wire.messages import CHUNK_TIMEOUT_S
 from tests.averaging.swarm import Actor, against, make_update, open_swarm
 from tests.protocol.samples import Log, offenders, virtual
 

@@ -3,11 +3,11 @@
 import pytest
 
 from averaging.clock import RoundClock
-from protocol.control import Control
 from protocol.identity import PeerId
-from protocol.invitations import Ticket
-from protocol.records import PeerRecord
-from protocol.slots import Member
+from protocol.run.control import Control
+from protocol.run.invitations import Ticket
+from protocol.run.records import PeerRecord
+from protocol.wire.slots import Member
 from tests.protocol.samples import ORGANISER, RUN, identity, record, ticket
 
 ROUND_S = 60.0

@@ -23,7 +23,7 @@ from averaging.exchange import (
 )
 from protocol.errors import ProtocolError
 from protocol.identity import Identity, RunId
-from protocol.wire import Message
+from protocol.wire.messages import Message
 
 TERMS = Terms(run=RunId("ab" * 32), turns_per_round=1)
 ALICE, BOB, MALLORY = (Identity.generate(seed * 32) for seed in (b"a", b"b", b"m"))

@@ -30,15 +30,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from bootstrap.creation.new_run import RunRequest, make_run
+from model.architectures.transformer import Stage
 from model.data.batches import heldout_batches
 from model.data.shards import ShardIndex, Tokens, decode_tokens
-from model.transformer import Stage
-from node.machine.compute import reuse_freed_memory
-from node.organiser.new_run import RunRequest, make_run
-from node.pipeline.codec import ActivationCodec
-from protocol.blobs import BlobStore
+from node.learners.pipeline.codec import ActivationCodec
+from node.runtime.compute import reuse_freed_memory
+from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.partial import FIELDS, train
 from tests.benchmarks.small_model import texts

@@ -24,9 +24,9 @@ import tokenizers
 import zstandard
 
 from model.data.reading.stdlib import iter_stdlib
-from node.machine.home import Home
-from protocol.blobs import BlobStore
-from protocol.manifest import Manifest
+from node.runtime.home import Home
+from protocol.blobs.store import BlobStore
+from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
 
 FORMATS = {"text": "data.txt", "jsonl.zst": "data.jsonl.zst", "parquet": "data.parquet"}

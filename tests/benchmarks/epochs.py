@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from bootstrap.creation.run_length import RunLength
 from model.data.shards import ShardIndex, token_dtype
-from node.organiser.run_length import RunLength
+from node.learners.whole_learner import WholeLearner
 from node.rounds.learner import StepStats
-from node.training.whole_learner import WholeLearner
-from protocol.signed_manifest import SignedManifest
+from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.node.runs import TINY, Run, changed, tiny_run

@@ -34,22 +34,22 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from bootstrap.creation.new_run import RunRequest, make_run
+from model.architectures.lora import SCALE
 from model.data.batch_format import token_ids
 from model.data.packing import pack
 from model.data.shards import ShardIndex, Tokens, boundary, decode_tokens
 from model.formats.hub_download import download
-from model.lora import SCALE
-from model.optim import BETAS, CLIP_NORM
-from node.machine.compute import reuse_freed_memory
-from node.machine.devices import cpu_description
-from node.organiser.new_run import RunRequest, make_run
+from model.hardware.devices import cpu_description
+from model.training.layer_trial import LayerTrial
+from model.training.optimizer import BETAS, CLIP_NORM
+from node.learners.device_learner import DeviceLearner
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.training.device_learner import DeviceLearner
-from node.training.layer_trial import LayerTrial
-from protocol.blobs import BlobStore
+from node.runtime.compute import reuse_freed_memory
+from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.process import ROOT
 

@@ -25,23 +25,23 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from averaging.flat_parameters import FlatParameters
+from bootstrap.creation.new_run import planned_run
+from model.architectures.layers.precision import Precision
+from model.architectures.transformer import Transformer, enable_activation_checkpointing
 from model.data.batch_format import START
-from model.layers.precision import Precision
-from model.optim import CLIP_NORM, build_optimizer
-from model.transformer import Transformer, enable_activation_checkpointing
-from node.machine.devices import has_fused_attention
-from node.organiser.new_run import planned_run
-from node.training.gradients import Gradients
-from node.training.memory_estimate import MemoryEstimate
-from node.training.mixed_precision import MixedPrecision
-from node.training.savings import Savings
-from node.training.speed_trial import FLOPS_PER_WEIGHT
-from protocol.manifest import Manifest
+from model.hardware.devices import has_fused_attention
+from model.training.flat_parameters import FlatParameters
+from model.training.gradients import Gradients
+from model.training.memory_estimate import MemoryEstimate
+from model.training.mixed_precision import MixedPrecision
+from model.training.optimizer import CLIP_NORM, build_optimizer
+from model.training.savings import Savings
+from model.training.speed_trial import FLOPS_PER_WEIGHT
+from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
-from tests.gpu.standin.card import KIND, Card
-from tests.gpu.standin.install import install
-from tests.gpu.standin.meter import Activity, Recorder
+from tests.gpu.emulated.card import KIND, Card
+from tests.gpu.emulated.install import install
+from tests.gpu.emulated.meter import Activity, Recorder
 
 ALL_BYTES = 1 << 50
 HOST_S, GAP_S = 10e-6, 2e-6

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 
-from node.__main__ import main as llm_node
+from llm_node.cli.main import main as llm_node
 from node.limits.monitor import POLL_S, SLOW_POLLS
 from node.limits.quota import MonthlyTraffic
-from node.machine.home import Home
+from node.runtime.home import Home
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import NodeProcess

@@ -37,7 +37,7 @@ from tests.net import internet
 
 def obstacle() -> str | None:
     """What this machine lacks, and the remedy. It is better to learn that before the run than after it."""
-    from tests.bootstrap.browser import CHROMIUM, NO_CHROMIUM
+    from tests.node.status.browser import CHROMIUM, NO_CHROMIUM
 
     if shutil.which(LLAMA_CPP) is None:
         return f"{LLAMA_CPP} is not on PATH; .ci/run shows how to install llama.cpp from conda-forge"

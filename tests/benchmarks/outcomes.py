@@ -28,7 +28,7 @@ from pathlib import Path
 import torch
 
 from model.formats.hub_download import download
-from node.machine.devices import cpu_description
+from model.hardware.devices import cpu_description
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.outcome_runs.tasks import GENERAL, TASKS, Questions
 from tests.net.process import ROOT, command_line

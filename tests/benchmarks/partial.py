@@ -31,16 +31,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from model.architectures.transformer import Stage
 from model.data.batches import Windows, heldout_batches
 from model.data.shards import Tokens
-from model.lr_schedule import lr_share
-from model.transformer import Stage
-from node.pipeline.codec import ActivationCodec
-from node.pipeline.routing import Holder, StageMap
-from node.pipeline.stage_learner import StageLearner
-from protocol.blobs import BlobStore
+from model.training.learning_rate import lr_share
+from node.learners.pipeline.codec import ActivationCodec
+from node.learners.pipeline.routing import Holder, StageMap
+from node.learners.pipeline.stage_learner import StageLearner
+from protocol.blobs.store import BlobStore
 from protocol.identity import PeerId
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
 from tests.benchmarks.small_model import VOCABULARY, texts
 from tests.model.shapes import run_path

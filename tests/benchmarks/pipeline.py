@@ -51,15 +51,15 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from node.pipeline.planning.bounds import lower_bound
-from node.pipeline.planning.live_problem import SPREAD, closing_s, live_case
-from node.pipeline.planning.live_search import make_plan, transfer_factor, with_slower_links
-from node.pipeline.planning.planner import search, solve
-from node.pipeline.planning.problem import Case, Plan, orders
-from node.pipeline.planning.variants import expected_s
+from node.learners.pipeline.planning.bounds import lower_bound
+from node.learners.pipeline.planning.live_problem import SPREAD, closing_s, live_case
+from node.learners.pipeline.planning.live_search import make_plan, transfer_factor, with_slower_links
+from node.learners.pipeline.planning.planner import search, solve
+from node.learners.pipeline.planning.problem import Case, Plan, orders
+from node.learners.pipeline.planning.variants import expected_s
 from protocol.identity import PeerId
-from protocol.manifest import PipelineSpec
-from protocol.records import PeerRecord
+from protocol.run.manifest import PipelineSpec
+from protocol.run.records import PeerRecord
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.sync_peers.driver import Json, PeerProcesses, running
 from tests.net.namespaces import Namespaces, obstacle

@@ -26,17 +26,17 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
+from model.architectures.layers.precision import Precision
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
-from model.layers.precision import Precision
-from model.lr_schedule import lr_share
-from node.machine.compute import reuse_freed_memory
-from node.training.device_learner import DeviceLearner
-from node.training.recipe import Recipe
-from node.training.savings import Savings
-from protocol.blobs import BlobStore
+from model.training.learning_rate import lr_share
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from node.learners.device_learner import DeviceLearner
+from node.runtime.compute import reuse_freed_memory
+from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
 from tests.net.process import ROOT, command_line
 

@@ -1,6 +1,6 @@
 """DiLoCo (arXiv 2311.08105), which our averaging rule is compared with, as plain torch on flat fp32 vectors.
 
-There is no network and no compression. tests/averaging/test_rivals.py compares it with torchft's DiLoCo.
+There is no network and no compression. tests/averaging/rule/test_rivals.py compares it with torchft's DiLoCo.
 """
 
 from __future__ import annotations

@@ -24,8 +24,8 @@ from typing import Any
 
 import numpy as np
 
-from node.simulation.scenario import Scenario
-from node.simulation.swarm import simulate
+from llm_node.simulation.scenario import Scenario
+from llm_node.simulation.swarm import simulate
 from tests.benchmarks.harness import arguments_for, finish
 
 LATENCY_S = 0.05

@@ -24,10 +24,10 @@ from typing import Any
 
 import numpy as np
 
-from node.pipeline.planning.planner import Solution, solve
-from node.pipeline.planning.problem import Case
+from node.learners.pipeline.planning.planner import Solution, solve
+from node.learners.pipeline.planning.problem import Case
 from tests.benchmarks.harness import arguments_for, finish
-from tests.node.pipeline.planning import referee
+from tests.node.learners.pipeline.planning import referee
 
 PUBLISHED = ("small", "v1_default", "head_linkfix")
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import functools
 
+from model.architectures.presets import PRESETS
 from model.data.reading.stdlib import iter_stdlib
 from model.data.shards import Tokens, decode_tokens
-from model.presets import PRESETS
-from model.tokenizer import Tokenizer, train_tokenizer
+from model.data.tokenizer import Tokenizer, train_tokenizer
 from tests.model.data.datasets import build_dataset
 
 VOCABULARY = 1024

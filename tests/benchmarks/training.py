@@ -38,20 +38,20 @@ import torch
 from torch import Tensor
 
 from kernels import compiled
+from model.architectures.layers.precision import DTYPES, Precision
+from model.architectures.presets import PRESETS
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
-from model.layers.precision import DTYPES, Precision
-from model.presets import PRESETS
-from node.machine.compute import reuse_freed_memory
-from node.machine.devices import cpu_description
-from node.machine.memory import LOADED_LATER_BYTES
+from model.hardware.devices import cpu_description
+from model.hardware.memory import LOADED_LATER_BYTES
+from model.training.layer_trial import LayerTrial
+from node.learners.device_learner import DeviceLearner
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.training.device_learner import DeviceLearner
-from node.training.layer_trial import LayerTrial
-from protocol.blobs import BlobStore
+from node.runtime.compute import reuse_freed_memory
+from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
-from protocol.manifest import InnerSpec, Manifest, ModelSpec
+from protocol.run.manifest import InnerSpec, Manifest, ModelSpec
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.process import ROOT, command_line
 

@@ -33,7 +33,7 @@ from typing import Any
 import psutil
 import torch
 
-from model.presets import PRESETS
+from model.architectures.presets import PRESETS
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.peers.averaging import Work
 from tests.benchmarks.peers.padded import padded_main, read_steps

@@ -16,11 +16,11 @@ from typing import Any
 import aiohttp
 from playwright.async_api import BrowserContext
 
-from bootstrap.summary import swarm_status
-from bootstrap.web import serve_web
+from node.status.summary import swarm_status
+from node.status.web import serve_web
 from tests.benchmarks.harness import arguments_for, finish
-from tests.bootstrap.browser import CHROMIUM, NO_CHROMIUM, chromium
-from tests.bootstrap.samples import NOW_S, crowded_store, full_document, manifest
+from tests.node.status.browser import CHROMIUM, NO_CHROMIUM, chromium
+from tests.node.status.samples import NOW_S, crowded_store, full_document, manifest
 
 NUM_PEERS = 2000
 NUM_REQUESTS = 100

@@ -15,7 +15,7 @@ from averaging.exchange import (
     payload_hash,
 )
 from protocol.identity import RunId
-from protocol.wire import M, decode_message, encode_message
+from protocol.wire.messages import M, decode_message, encode_message
 from tests.protocol.samples import RUN, identity
 
 NUM_VALUES = 600

@@ -9,22 +9,22 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from averaging.pairing import priority, speed_gap
-from averaging.replica import slice_spans
-from bootstrap.document import StatusDocument
-from model.initial_weights import initial_sha256
-from model.transformer import stage_layers
+from averaging.matchmaking.pairing import priority, speed_gap
+from averaging.rule.replica import slice_spans
+from model.architectures.initial_weights import initial_sha256
+from model.architectures.transformer import stage_layers
+from node.learners.pipeline.planning.plan_book import plan_number, planners
 from node.limits.settings import Limits
-from node.pipeline.planning.plan_book import plan_number, planners
-from protocol.directory import bucket_key, bucket_to_visit, speed_groups_of
+from node.status.document import StatusDocument
+from protocol.discovery.directory import bucket_key, bucket_to_visit, speed_groups_of
 from protocol.identity import RunId
-from protocol.lots import Lots
-from protocol.manifest import Manifest, PipelineSpec
-from protocol.wire import Message
+from protocol.run.manifest import Manifest, PipelineSpec
+from protocol.run.work_units import Lots
+from protocol.wire.messages import Message
 from tests.protocol import samples
 
 ROOT = Path(__file__).parents[2]
-_PACKAGES = ("averaging", "bootstrap", "node", "protocol")
+_PACKAGES = ("averaging", "bootstrap", "llm_node", "node", "protocol")
 _PROSE = ("title", "description")
 
 Schemas = dict[str, dict[str, Any]]

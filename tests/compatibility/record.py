@@ -23,11 +23,11 @@ from unittest import mock
 import torch
 
 from kernels import lattice
-from model.presets import PRESETS
-from node.pipeline.codec import ActivationCodec
-from protocol.manifest import Manifest
-from protocol.records import pack_record
-from protocol.signed_manifest import SignedManifest
+from model.architectures.presets import PRESETS
+from node.learners.pipeline.codec import ActivationCodec
+from protocol.run.manifest import Manifest
+from protocol.run.records import pack_record
+from protocol.run.signed_manifest import SignedManifest
 from protocol.version import VERSION
 from tests.compatibility.exchanges import DISTANCE, NUM_VALUES, play, weights_of
 from tests.compatibility.formats import ROOT, manifest_defaults, meaning_of, message_schemas, shared_rules, stream_names

@@ -10,28 +10,28 @@ from typing import Any
 import pytest
 import torch
 
-from bootstrap.document import parse_document
-from bootstrap.store import StatusStore
+from bootstrap.controls import Controls
+from bootstrap.serve import ServeOptions, read_manifest, serve
 from kernels import lattice
+from llm_node.results.trained_model import load_trained
 from model.formats.checkpoint import load_newest, save_checkpoint
+from node.checkpoints.disk_check import repair_small_files
 from node.limits.settings import read_limits
-from node.machine.home import Home, blobs_of, kept_manifest, read_certificate
-from node.organiser.controls import Controls
-from node.organiser.serve import ServeOptions, read_manifest, serve
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.results.trained_model import load_trained
-from node.state.disk_check import repair_small_files
+from node.runtime.home import Home, blobs_of, kept_manifest, read_certificate
+from node.status.document import parse_document
+from node.status.store import StatusStore
 from node.swarm.service import Resources
-from protocol.directory import validate_entry
+from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, RunId
-from protocol.invitations import Certificate
-from protocol.link import Link
-from protocol.manifest import Manifest
-from protocol.records import unpack_record
-from protocol.signed_manifest import SignedManifest
+from protocol.run.invitation_link import Link
+from protocol.run.invitations import Certificate
+from protocol.run.manifest import Manifest
+from protocol.run.records import unpack_record
+from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire import pack, unpack
+from protocol.wire.messages import pack, unpack
 from tests.compatibility.exchanges import DISTANCE, play, weights_of
 from tests.compatibility.formats import manifest_defaults, meaning_of, message_schemas, shared_rules, stream_names
 from tests.compatibility.record import hidden_states, small_codec

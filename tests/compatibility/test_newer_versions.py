@@ -12,30 +12,30 @@ import base58
 import pytest
 from rich.console import Console
 
-from bootstrap.document import STATUS_PROTOCOL, parse_document
-from bootstrap.store import StatusStore
-from bootstrap.summary import swarm_status
-from node.cli.status_table import render_status
-from node.machine.home import Home, kept_manifest
-from node.organiser.controls import Controls
+from bootstrap.controls import Controls
+from llm_node.cli.status_table import render_status
+from node.runtime.home import Home, kept_manifest
+from node.status.document import STATUS_PROTOCOL, parse_document
+from node.status.store import StatusStore
+from node.status.summary import swarm_status
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
-from protocol.control import Control, Succession, pack_control
-from protocol.directory import Directory, bucket_key
+from protocol.discovery.directory import Directory, bucket_key
 from protocol.errors import ProtocolError, UserError, VersionError, first_leaf
 from protocol.helpers.install_hints import upgrade_remedy
 from protocol.identity import Identity, RunId
-from protocol.link import PREFIX, Link
-from protocol.manifest import FORMAT, Manifest, canonical_json
-from protocol.manifest_transfer import MANIFEST_PROTOCOL
-from protocol.membership import Membership
-from protocol.signed_manifest import SignedManifest
-from protocol.transport import Stream, Transport
+from protocol.run.control import Control, Succession, pack_control
+from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.manifest import FORMAT, Manifest, canonical_json
+from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
+from protocol.run.membership import Membership
+from protocol.run.signed_manifest import SignedManifest
 from protocol.version import VERSION, checked_version
-from protocol.wire import pack, unpack, write_frame
-from tests.bootstrap import samples as pages
+from protocol.wire.messages import pack, unpack, write_frame
+from protocol.wire.transport import Stream, Transport
 from tests.node.peer.test_find_run import joining, link_to
 from tests.node.runs import Run, tiny_run
+from tests.node.status import samples as pages
 from tests.node.swarm.scenes import scene
 from tests.node.virtual_swarm import VirtualSwarm, neighbourhood
 from tests.protocol import samples
@@ -284,7 +284,7 @@ async def test_the_page_of_a_peer_says_when_it_cannot_read_the_status_of_the_org
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.node.swarm.scenes.record", functools.partial(samples.record, version=LATER))
-    monkeypatch.setattr("node.swarm.status_service.STATUS_AGE_S", -1.0)  # it is in real time
+    monkeypatch.setattr("node.status.status_service.STATUS_AGE_S", -1.0)  # it is in real time
     async with scene(run, tmp_path, 2, with_organiser=True) as here:
         peer, organiser = here.services
         await asyncio.sleep(10.0)

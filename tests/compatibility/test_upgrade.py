@@ -22,11 +22,11 @@ Program = Callable[[], None]
 LATER = "1.999.0"
 NOTE = "x" * 3000
 NEW_FIELDS = {
-    "protocol/manifest.py": ("class SyncSpec(", "colour: str = 'grey'"),
-    "protocol/records.py": ("class PeerRecord(", f"note: str = '{NOTE}'"),
-    "protocol/control.py": ("class Control(", "colour: str = 'red'"),
+    "protocol/run/manifest.py": ("class SyncSpec(", "colour: str = 'grey'"),
+    "protocol/run/records.py": ("class PeerRecord(", f"note: str = '{NOTE}'"),
+    "protocol/run/control.py": ("class Control(", "colour: str = 'red'"),
     "averaging/exchange.py": ("class Offer(", "colour: str = 'red'"),
-    "bootstrap/document.py": ("class PeerStatus(", "note: str = ''"),
+    "node/status/document.py": ("class PeerStatus(", "note: str = ''"),
 }
 """For each file, a class and the field that it gets."""
 

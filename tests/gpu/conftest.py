@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.machine.devices import best_device
+from model.hardware.devices import best_device
+from tests.gpu.emulated.card import KIND
 from tests.gpu.gpu import Gpu
-from tests.gpu.standin.card import KIND
 from tests.net.swarm import RealSwarm
 
 

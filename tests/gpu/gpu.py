@@ -10,10 +10,10 @@ from pathlib import Path
 
 import torch
 
+from tests.gpu.emulated.card import KIND, Card
+from tests.gpu.emulated.install import install
+from tests.gpu.emulated.meter import Meter, Recorder
 from tests.gpu.real_card import limit_memory, watch
-from tests.gpu.standin.card import KIND, Card
-from tests.gpu.standin.install import install
-from tests.gpu.standin.meter import Meter, Recorder
 
 _ROOT = Path(__file__).parents[2]
 _VARIABLE = "LLM_NODE_TEST_GPU"

@@ -2,14 +2,14 @@
 
 import torch
 
+from model.architectures.layers.precision import DTYPES, Precision
 from model.data.shards import decode_tokens
-from model.layers.precision import DTYPES, Precision
-from node.pipeline.stage_learner import StageLearner
-from node.training.device_learner import DeviceLearner
-from node.training.recipe import Recipe
-from node.training.savings import Savings
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from node.learners.device_learner import DeviceLearner
+from node.learners.pipeline.stage_learner import StageLearner
 from protocol.identity import BlobId
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.node.runs import Run
 
 CPU = torch.device("cpu")

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from tests.gpu.standin.meter import Meter
+from tests.gpu.emulated.meter import Meter
 
 _POLL_S = 0.02
 

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 from _pytest.assertion.rewrite import rewrite_asserts
 
-from tests.gpu.standin.card import Card
+from tests.gpu.emulated.card import Card
 from tests.net.process import FORKS
 
 _USUAL = Card()

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from node.machine.home import Home
+from node.runtime.home import Home
+from tests.gpu.emulated.card import Card
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on
-from tests.gpu.standin.card import Card
+from tests.llm_node.cli.runner import done
+from tests.llm_node.results.conftest import chat_home as chat_home
 from tests.net.process import Fork
-from tests.node.cli.runner import done
-from tests.node.results.conftest import chat_home as chat_home
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

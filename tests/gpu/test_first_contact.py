@@ -5,16 +5,16 @@ import logging.handlers
 import pytest
 import torch
 
-from model.layers.precision import Precision
-from model.presets import PRESETS
-from node.organiser.new_run import planned_run
-from node.training.choose_precision import choose_precision
-from node.training.memory_estimate import MemoryEstimate
+from bootstrap.creation.new_run import planned_run
+from model.architectures.layers.precision import Precision
+from model.architectures.presets import PRESETS
+from model.training.choose_precision import choose_precision
+from model.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
 from tests.benchmarks.gpu_step import ALL_BYTES, CardModel, StepSetting, count
+from tests.gpu.emulated.card import Card
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
-from tests.gpu.standin.card import Card
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 

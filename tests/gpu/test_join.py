@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.gpu.emulated.card import Card
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on
-from tests.gpu.standin.card import Card
 from tests.net.process import NodeProcess
 from tests.net.swarm import LISTEN, RUN_SETTINGS, RealSwarm
 

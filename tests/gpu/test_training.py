@@ -6,24 +6,24 @@ from pathlib import Path
 import pytest
 import torch
 
-from averaging.slice import RemoteUpdate
+from averaging.rule.slice import RemoteUpdate
+from model.architectures.activation_memory import mask_bytes
 from model.formats.checkpoint import load_newest, save_checkpoint
-from model.memory import mask_bytes
-from node.machine.compute import release_freed_memory
-from node.machine.device_choice import copy_to
-from node.training.device_learner import DeviceLearner
+from node.learners.device_learner import DeviceLearner
+from node.runtime.compute import release_freed_memory
+from node.runtime.device_choice import copy_to
+from tests.gpu.emulated.card import Card
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, stage_learner_on
 from tests.gpu.scenarios import in_own_process, on
-from tests.gpu.standin.card import Card
+from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import small_config, small_model
-from tests.model.wrapped.families import run_of, trials_in_this_process
+from tests.node.learners.learners import batches_of, step
+from tests.node.learners.pipeline.records import peer_id
+from tests.node.learners.pipeline.stages import microbatches, staged_manifest
 from tests.node.peer.test_published_models import run_from
-from tests.node.pipeline.records import peer_id
-from tests.node.pipeline.stages import microbatches, staged_manifest
 from tests.node.runs import Run, changed, tiny_run
-from tests.node.training.learners import batches_of, step
 
 pytestmark = pytest.mark.net
 

@@ -14,7 +14,7 @@ import torch
 
 from kernels import compiled
 from kernels.compiled import Compiler, compilable
-from model.presets import PRESETS
+from model.architectures.presets import PRESETS
 from node.events.logged import Logged
 from tests.model.shapes import small_model
 

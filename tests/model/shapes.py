@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from model.initial_weights import initialise
-from model.transformer import Stage, Transformer
-from protocol.manifest import ModelSpec
+from model.architectures.initial_weights import initialise
+from model.architectures.transformer import Stage, Transformer
+from protocol.run.manifest import ModelSpec
 
 
 def our_decoder(model: object) -> Transformer:

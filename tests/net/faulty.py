@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from node.pipeline.worker import StageWorker
+from node.learners.pipeline.worker import StageWorker
 from tests.net.process import main_with_pauses
 
 

@@ -20,9 +20,9 @@ from typing import Any, TextIO
 
 import psutil
 
-from node.__main__ import main
-from node.pipeline.steps import PipelineSteps
-from node.training.whole_learner import WholeLearner
+from llm_node.cli.main import main
+from node.learners.pipeline.steps import PipelineSteps
+from node.learners.whole_learner import WholeLearner
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 1100.0
@@ -62,7 +62,7 @@ def _with_pause(step: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
 
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["pytest", "torch._dynamo", "node.cli.app", "node.cli.terminal"])
+FORKS.set_forkserver_preload(["pytest", "torch._dynamo", "llm_node.cli.app", "llm_node.cli.terminal"])
 
 
 class Fork:
@@ -72,7 +72,7 @@ class Fork:
         arguments: command and options.
         temporary: see `environment`.
         errors: file for standard error.
-        program: the function to run: `node.__main__.main`, or one that calls it; must be picklable.
+        program: the function to run: `llm_node.cli.main.main`, or one that calls it; must be picklable.
     """
 
     def __init__(

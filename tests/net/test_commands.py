@@ -1,6 +1,6 @@
 """Commands with a live swarm: `llm-node status`, and mistakes of users with addresses, ports and keys.
 
-After a mistake, the program prints one line on standard error and exits with 1. tests/node/test_main.py has the
+After a mistake, the program prints one line on standard error and exits with 1. tests/llm_node/cli/test_main.py has the
 mistakes that need no other process.
 """
 

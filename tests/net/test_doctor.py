@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from node.doctor import examination
-from node.doctor.finding import Finding
-from node.doctor.supervisor import CheckRequest
+from llm_node.doctor import examination
+from llm_node.doctor.finding import Finding
+from llm_node.doctor.supervisor import CheckRequest
 from protocol.identity import RunId
 from protocol.libp2p import dht, process
-from protocol.link import Link
+from protocol.run.invitation_link import Link
 from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import ROOT, command_line, environment, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm

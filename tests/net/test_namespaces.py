@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import NodeProcess, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from playwright.async_api import BrowserContext, Page, expect
 
-from protocol.link import Link
-from tests.bootstrap.browser import NEEDS_CHROMIUM, chromium
+from protocol.run.invitation_link import Link
 from tests.net.process import NodeProcess
 from tests.net.swarm import RealSwarm
+from tests.node.status.browser import NEEDS_CHROMIUM, chromium
 
 pytestmark = [pytest.mark.net, NEEDS_CHROMIUM]
 

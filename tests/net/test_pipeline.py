@@ -17,17 +17,17 @@ import pytest
 import torch
 
 from model.formats.weights import decode_weights
+from model.training.initial_model import initial_model
+from model.training.memory_estimate import MEMORY_MARGIN
 from node.peer.options import PeerOptions
-from node.training.initial_model import initial_model
-from node.training.memory_estimate import MEMORY_MARGIN
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.net.faulty import faulty_main, give_order
 from tests.net.process import Event, NodeProcess
 from tests.net.swarm import LISTEN, RealSwarm
-from tests.node.pipeline.stages import Pipeline, whole_gradients
+from tests.node.learners.pipeline.stages import Pipeline, whole_gradients
 from tests.node.runs import TINY
 
 pytestmark = pytest.mark.net

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from protocol.link import Link
+from protocol.run.invitation_link import Link
 from tests.net.internet import HostKind, Internet, obstacle
 from tests.net.namespaces import run
 from tests.net.process import PATIENCE_S, NodeProcess, command_line, has_averaged, main_with_pauses

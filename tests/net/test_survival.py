@@ -13,16 +13,16 @@ import psutil
 import pytest
 
 from averaging.exchange import PROTOCOL, Offer, Propose
-from bootstrap.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_document
-from protocol.directory import validate_entry
+from node.status.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_document
+from protocol.discovery.directory import validate_entry
 from protocol.errors import StreamClosedError, TransportError
-from protocol.gate import Gate
 from protocol.identity import Identity, PeerId, RunId
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.link import Link
-from protocol.transport import Stream
-from protocol.wire import read_frame, write_frame, write_message
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import Link
+from protocol.wire.messages import read_frame, write_frame, write_message
+from protocol.wire.transport import Stream
 from tests.net.process import NodeProcess, has_averaged
 from tests.net.swarm import RUN_SETTINGS, RealSwarm, peer_in, status_until
 from tests.protocol.samples import bomb

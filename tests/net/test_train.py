@@ -9,9 +9,9 @@ from urllib.request import urlopen
 import psutil
 import pytest
 
+from tests.bootstrap.creation.prepared import pairs, write_records
 from tests.net.process import Fork
 from tests.net.swarm import LISTEN, RealSwarm
-from tests.node.organiser.prepared import pairs, write_records
 from tests.node.runs import FOR_CHATS, TINY
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from model.data.shards import Tokens, decode_tokens
-from node.training.device_learner import DeviceLearner
-from protocol.blobs import BlobStore
+from node.learners.device_learner import DeviceLearner
+from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, RunId
-from protocol.manifest import Manifest
+from protocol.run.manifest import Manifest
 from tests.node.runs import Run, tiny_run
 
 

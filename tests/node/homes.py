@@ -5,10 +5,10 @@ import shutil
 from pathlib import Path
 
 from model.formats.checkpoint import save_checkpoint
-from node.machine.home import Home, keep_manifest
+from node.learners.device_learner import DeviceLearner
 from node.peer.join import _remember_run
-from node.training.device_learner import DeviceLearner
-from protocol.signed_manifest import SignedManifest
+from node.runtime.home import Home, keep_manifest
+from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run
 
 

@@ -7,10 +7,10 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from node.organiser.new_run import RunRequest, make_run
-from protocol.blobs import BlobStore
-from protocol.manifest import PAYLOAD_BYTES_PER_WEIGHT, UPLINK_SHARE, Manifest
-from protocol.signed_manifest import SignedManifest
+from bootstrap.creation.new_run import RunRequest, make_run
+from protocol.blobs.store import BlobStore
+from protocol.run.manifest import PAYLOAD_BYTES_PER_WEIGHT, UPLINK_SHARE, Manifest
+from protocol.run.signed_manifest import SignedManifest
 from tests.model.shapes import spelled
 from tests.protocol.samples import ORGANISER
 

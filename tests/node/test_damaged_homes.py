@@ -18,35 +18,35 @@ from typing import Any
 
 import pytest
 
+from bootstrap.controls import Controls
+from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.serve import ServeOptions, read_manifest, serve_run
+from llm_node.results.trained_model import load_trained
 from model.data.shards import ShardIndex
+from node.checkpoints.approved import read_approved
+from node.checkpoints.archive import BLOBS_FILE, COPY_FILE
 from node.events.event import NodeEvent
 from node.events.log import EventLog
 from node.events.logged import LogToEvents
 from node.limits.monitor import LimitsMonitor
 from node.limits.own_pause import pause
 from node.limits.settings import change_limits
-from node.machine.home import Home, load_run
-from node.organiser.controls import Controls
-from node.organiser.new_run import RunRequest, make_run
-from node.organiser.serve import ServeOptions, read_manifest, serve_run
 from node.peer.join import join
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.results.trained_model import load_trained
-from node.state.approved import read_approved
-from node.state.archive import BLOBS_FILE, COPY_FILE
+from node.runtime.home import Home, load_run
 from node.swarm.service import Resources
-from protocol.blobs import BlobStore
-from protocol.directory import validate_entry
+from protocol.blobs.store import BlobStore
+from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, _encode_key
 from protocol.libp2p.process import DaemonConfig
-from protocol.link import Link
-from protocol.manifest import Manifest
+from protocol.run.invitation_link import Link
+from protocol.run.manifest import Manifest
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
+from tests.bootstrap.stories import LIMIT_S, ROUND_S, STEP_S, key_of, until
 from tests.node.limits.fakes import FakeSensors
-from tests.node.organiser.stories import LIMIT_S, ROUND_S, STEP_S, key_of, until
 from tests.node.peer.test_published_models import SETTINGS, published
 from tests.node.runs import TINY, write_corpus
 from tests.node.virtual_swarm import StepCompute
@@ -143,7 +143,7 @@ def simulated() -> Iterator[MemoryNetwork]:
         return MemoryTransport(network, identity.peer_id, validator=validate_entry)
 
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("node.organiser.serve", "node.peer.join"):
+        for module in ("bootstrap.serve", "node.peer.join"):
             patch.setattr(f"{module}.Libp2pTransport", transport)
             patch.setattr(f"{module}.ThreadCompute", lambda: _Compute(STEP_S, 0.05))
             patch.setattr(f"{module}.Resources", functools.partial(Resources, unix_time=network.now_s))
@@ -167,7 +167,7 @@ def init(home: Home, corpus: Path, *, num_stages: int = 1) -> Manifest:
         name="tiny", organiser=ORGANISER.peer_id, model="1m", data=[str(corpus)], heldout_tokens=160, overrides=settings
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("node.organiser.run_data.SHARD_TOKENS", 25_000)
+        patch.setattr("bootstrap.creation.run_data.SHARD_TOKENS", 25_000)
         return make_run(request, BlobStore(home.prepared), private=home.organiser_folder())
 
 

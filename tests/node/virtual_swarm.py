@@ -11,24 +11,24 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 
+from bootstrap.controls import Controls
+from bootstrap.serve import ServeOptions, serve
 from node.events.log import EventLog
 from node.limits.monitor import LimitsMonitor
-from node.machine.compute import Compute
-from node.machine.home import Home, keep_manifest
-from node.organiser.controls import Controls
-from node.organiser.serve import ServeOptions, serve
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.peer.summary import Summary
+from node.runtime.compute import Compute
+from node.runtime.home import Home, keep_manifest
 from node.swarm.service import Resources
 from node.swarm.session import Session
-from protocol.blob_transfer import serve_blobs
-from protocol.blobs import BlobStore
-from protocol.directory import validate_entry
+from protocol.blobs.store import BlobStore
+from protocol.blobs.transfer import serve_blobs
+from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
-from protocol.invitations import Ticket
-from protocol.records import PeerRecord, SnapshotRef
-from protocol.signed_manifest import SignedManifest
+from protocol.run.invitations import Ticket
+from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual

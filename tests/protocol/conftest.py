@@ -9,7 +9,7 @@ import pytest
 
 from protocol.identity import Identity
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.transport import Transport, Validator
+from protocol.wire.transport import Transport, Validator
 
 
 class Transports:

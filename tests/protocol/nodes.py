@@ -15,7 +15,7 @@ from protocol.identity import Identity, PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.transport import Stream, Validator
+from protocol.wire.transport import Stream, Validator
 
 ECHO = "/llm-node/echo/1"
 _ROOT = Path(__file__).parents[2]

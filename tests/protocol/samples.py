@@ -13,19 +13,19 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from protocol.blobs import (
+from protocol.blobs.store import (
     LEAF_BYTES,
     LeafList,
 )
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
-from protocol.invitations import Certificate, Kind, Ticket
-from protocol.manifest import Manifest
-from protocol.records import MAX_BLOCK, MAX_ROUND, LedgerState, PeerRecord
+from protocol.run.invitations import Certificate, Kind, Ticket
+from protocol.run.manifest import Manifest
+from protocol.run.records import MAX_BLOCK, MAX_ROUND, LedgerState, PeerRecord
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from protocol.simulated.virtual_time import run_virtual
-from protocol.transport import Stream
+from protocol.wire.transport import Stream
 
 Log = pytest.LogCaptureFixture
 P = ParamSpec("P")

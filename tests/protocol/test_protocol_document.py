@@ -5,18 +5,18 @@ import re
 from pathlib import Path
 
 from averaging.exchange import payload_hash
-from averaging.pairing import priority
-from bootstrap.document import MAX_DOCUMENT_BYTES
-from protocol.blob_transfer import BlobReply, BlobRequest
-from protocol.blobs import LEAF_BYTES, LeafList
-from protocol.control import MAX_CONTROL_BYTES, Approved, Control, Succession
-from protocol.directory import bucket_key
+from averaging.matchmaking.pairing import priority
+from node.status.document import MAX_DOCUMENT_BYTES
+from protocol.blobs.store import LEAF_BYTES, LeafList
+from protocol.blobs.transfer import BlobReply, BlobRequest
+from protocol.discovery.directory import bucket_key
 from protocol.identity import Identity, RunId
-from protocol.invitations import Certificate, Invitation, Ticket
-from protocol.link import Link
-from protocol.records import LedgerState
-from protocol.transport import MAX_VALUE_BYTES
-from protocol.wire import MAX_MESSAGE_BYTES, encode_message, pack
+from protocol.run.control import MAX_CONTROL_BYTES, Approved, Control, Succession
+from protocol.run.invitation_link import Link
+from protocol.run.invitations import Certificate, Invitation, Ticket
+from protocol.run.records import LedgerState
+from protocol.wire.messages import MAX_MESSAGE_BYTES, encode_message, pack
+from protocol.wire.transport import MAX_VALUE_BYTES
 from tests.protocol.samples import RUN
 
 ROOT = Path(__file__).parents[2]
@@ -26,7 +26,7 @@ TEXT = (ROOT / "docs" / "protocol.md").read_text()
 def test_the_document_names_every_stream_and_the_right_limits() -> None:
     sources = [
         path.read_text()
-        for folder in ("protocol", "averaging", "bootstrap", "node")
+        for folder in ("protocol", "averaging", "bootstrap", "llm_node", "node")
         for path in (ROOT / folder).rglob("*.py")
     ]
     names = {name for text in sources for name in re.findall(r'PROTOCOL = "(/llm-node/[a-z-]+/\d)"', text)}

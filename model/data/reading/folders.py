@@ -1,7 +1,7 @@
 """Finds the files of a folder.
 
 Files come in the order of their paths, so the same files give the same documents on every machine. Links are followed
-only within the folder (model/symbolic_links.py), and a file that can be reached by several paths comes once.
+only within the folder (model/data/symbolic_links.py), and a file that can be reached by several paths comes once.
 """
 
 import os
@@ -11,10 +11,10 @@ from pathlib import Path
 
 from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport
-from model.symbolic_links import is_home, leads_outside
+from model.data.symbolic_links import is_home, leads_outside
 
 EXPORT_RECORD = ".llm-node-export.json"
-"""Each exported model has this file (node/results/export_folder.py)."""
+"""Each exported model has this file (llm_node/results/export_folder.py)."""
 
 
 def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = frozenset()) -> Iterator[Path]:

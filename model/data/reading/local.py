@@ -16,7 +16,7 @@ from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.splits import find_splits, split_of
 from model.data.reading.streams import CHUNK_BYTES
-from model.symbolic_links import leads_outside
+from model.data.symbolic_links import leads_outside
 
 _DESCRIPTION = re.compile(
     r"(readme|licen[sc]e|copying|notice|citation|changelog|datasheet|(md5|sha\d+|check)sums?)(\.(md|txt|rst|cff|bib))?"

@@ -15,15 +15,15 @@ from torch import Tensor
 
 from averaging.averager import Averager
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
-from averaging.lane import LaneRound
-from averaging.replica import slice_spans
-from averaging.slice import RemoteUpdate, Update
+from averaging.partner_pool import LaneRound
+from averaging.rule.replica import slice_spans
+from averaging.rule.slice import RemoteUpdate, Update
 from averaging.transfer import ExchangeResult, PayloadTransfer
 from kernels import lattice
 from node.rounds.learner import StepStats
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
-from protocol.wire import read_bulk_into, write_bulk
+from protocol.wire.messages import read_bulk_into, write_bulk
 from tests.benchmarks.speedup_runs.peers import CheckedCompute
 
 P = ParamSpec("P")
@@ -121,9 +121,9 @@ ATTACKS = {
     "stall": Attack(conducts=("stall",)),
     "hangup": Attack(conducts=("hangup",)),
     "silent": Attack(conducts=("silent",)),
-    # Against averaging/recent_progress.py.
+    # Against averaging/defence/recent_progress.py.
     "disguised": Attack(forge=disguised, listens_first=True),
-    # Against averaging/public_candidates.py: used updates win back the chance that failures have cost.
+    # Against averaging/defence/public_candidates.py: used updates win back the chance that failures have cost.
     "flicker": Attack(conducts=("polite", "stall"), listens_first=True),
 }
 

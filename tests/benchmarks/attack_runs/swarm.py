@@ -9,7 +9,7 @@ from averaging.averager import Averager
 from node.events.event import NodeEvent
 from node.events.rounds import ExchangeEnded
 from protocol.identity import PeerId
-from protocol.invitations import Ticket
+from protocol.run.invitations import Ticket
 from tests.benchmarks.attack_runs.attackers import ATTACKS, AttackingAverager, IdleCompute, spies_of, transfer_for
 from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, identity_of
 from tests.benchmarks.speedup_runs.setup import Result, Setup
@@ -56,7 +56,7 @@ class AttackedSwarm(RowSwarm):
     async def train(self) -> Result:
         with (
             mock.patch("node.rounds.partners.Averager", self._averager),
-            mock.patch("averaging.lane.PayloadTransfer", transfer_for(self._attacks)),
+            mock.patch("averaging.partner_pool.PayloadTransfer", transfer_for(self._attacks)),
         ):
             return await super().train()
 

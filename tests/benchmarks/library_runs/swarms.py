@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 
 import llm_node
-from llm_node._command import command_line
+from llm_node.api.command import command_line
 from tests.benchmarks.library_runs import peers
 from tests.benchmarks.library_runs.task import STEP_S, Task
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from node.state.approved import read_approved
+from node.checkpoints.approved import read_approved
 from tests.benchmarks.long_run_parts.folder import ENVIRONMENT, Folder
 from tests.net.process import command_line
 

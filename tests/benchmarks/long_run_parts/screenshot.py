@@ -6,7 +6,7 @@ It is a program of its own, so that a browser that hangs can be ended.
 import asyncio
 import sys
 
-from tests.bootstrap.browser import chromium
+from tests.node.status.browser import chromium
 
 
 async def take(url: str, name: str) -> None:

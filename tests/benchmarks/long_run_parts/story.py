@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
-from node.machine.devices import num_cores
-from protocol.link import PREFIX
+from model.hardware.devices import num_cores
+from protocol.run.invitation_link import PREFIX
 from tests.benchmarks.long_run_parts.folder import Folder
 from tests.benchmarks.long_run_parts.node import Node
 from tests.net.internet import HostKind, Internet

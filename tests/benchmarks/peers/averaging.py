@@ -23,10 +23,10 @@ from hivemind.averaging.control import StepControl
 from hivemind.compression import Uniform8BitQuantization
 from torch import Tensor
 
-from averaging.flat_parameters import FlatParameters
-from model.optim import build_optimizer, set_learning_rate
-from model.transformer import Transformer
-from protocol.manifest import ModelSpec
+from model.architectures.transformer import Transformer
+from model.training.flat_parameters import FlatParameters
+from model.training.optimizer import build_optimizer, set_learning_rate
+from protocol.run.manifest import ModelSpec
 from tests.benchmarks.peers.padded import PaddedSteps
 
 

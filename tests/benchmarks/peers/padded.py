@@ -15,9 +15,9 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from node.__main__ import main as node_main
+from llm_node.cli.main import main as node_main
+from node.learners.device_learner import DeviceLearner
 from node.rounds.learner import StepStats
-from node.training.device_learner import DeviceLearner
 
 T = TypeVar("T")
 
@@ -73,6 +73,6 @@ def padded_main(step_s: float, log: Path) -> None:
     # With the same priority as hivemind's peers, so that other programs slow down both equally.
     with (
         patch("node.peer.decoder_workload.DeviceLearner", PaddedLearner),
-        patch("node.machine.compute.NICENESS", os.nice(0)),
+        patch("node.runtime.compute.NICENESS", os.nice(0)),
     ):
         node_main()

@@ -20,22 +20,22 @@ import torch
 import uvloop
 
 from node.events.log import EventLog
-from node.machine.compute import ThreadCompute
-from node.pipeline.codec import ActivationCodec
-from node.pipeline.iterations import Iterations
-from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
-from node.pipeline.routing import Holder, StageMap
-from node.pipeline.server import StageServer
-from node.pipeline.stage_learner import StageLearner
-from node.pipeline.terms import StageTerms
+from node.learners.pipeline.codec import ActivationCodec
+from node.learners.pipeline.iterations import Iterations
+from node.learners.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
+from node.learners.pipeline.routing import Holder, StageMap
+from node.learners.pipeline.server import StageServer
+from node.learners.pipeline.stage_learner import StageLearner
+from node.learners.pipeline.terms import StageTerms
+from node.runtime.compute import ThreadCompute
 from node.swarm.service import HEARTBEAT_S
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.manifest import Manifest
-from protocol.records import PeerRecord
-from protocol.transport import Stream
-from protocol.wire import read_bulk, write_bulk
+from protocol.run.manifest import Manifest
+from protocol.run.records import PeerRecord
+from protocol.wire.messages import read_bulk, write_bulk
+from protocol.wire.transport import Stream
 from tests.benchmarks.sync_peers.driver import Json, read_command, reply, used_cpu_s
 from tests.protocol.nodes import transport_in
 
@@ -234,5 +234,5 @@ async def main(folder: Path, host: str) -> None:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     # With the usual priority, since the passes must have the given duration.
-    with patch("node.machine.compute.NICENESS", 0), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with patch("node.runtime.compute.NICENESS", 0), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(main(Path(sys.argv[1]), sys.argv[2]))

@@ -16,19 +16,19 @@ from node.events.log import EventLog
 from node.events.rounds import (
     ExchangeEnded,
 )
+from node.learners.device_learner import DeviceLearner
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.rounds.learner import StepStats
 from node.rounds.training_state import TrainingState
 from node.swarm.service import HEARTBEAT_S, Resources, Service
-from node.training.device_learner import DeviceLearner
-from protocol.directory import validate_entry
+from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
-from protocol.invitations import Ticket
-from protocol.manifest import UPLINK_BYTES_PER_S
+from protocol.run.invitations import Ticket
+from protocol.run.manifest import UPLINK_BYTES_PER_S
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from protocol.wire import MIN_BYTES_PER_S
+from protocol.wire.messages import MIN_BYTES_PER_S
 from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
 from tests.node.virtual_swarm import StepCompute
 from tests.protocol.samples import ticket
@@ -57,9 +57,9 @@ def train_swarm(swarm: "RowSwarm") -> Result:
     with (
         mock.patch("node.rounds.loop.EVALUATION_SHARE", 0.0),
         mock.patch.object(Service, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in each round
-        mock.patch("protocol.wire.MIN_BYTES_PER_S", slowest),
-        mock.patch("protocol.blob_transfer.MIN_BYTES_PER_S", slowest),
-        mock.patch("protocol.blob_transfer.DONOR_BYTES_PER_S", 4 * slowest),
+        mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
+        mock.patch("protocol.blobs.transfer.MIN_BYTES_PER_S", slowest),
+        mock.patch("protocol.blobs.transfer.DONOR_BYTES_PER_S", 4 * slowest),
     ):
         return run_virtual(swarm.train())
 

@@ -4,8 +4,8 @@ import torch
 
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
-from model.lr_schedule import lr_share
-from node.training.device_learner import DeviceLearner
+from model.training.learning_rate import lr_share
+from node.learners.device_learner import DeviceLearner
 from protocol.identity import BlobId
 from tests.benchmarks.rivals import diloco
 from tests.benchmarks.speedup_runs.setup import Result, Setup

@@ -11,15 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from bootstrap.creation.new_run import RunRequest, make_run, planned_run
 from model.data.reading.stdlib import iter_stdlib
 from model.data.shards import decode_tokens
 from model.formats.huggingface_export import built_files, export_huggingface
-from node.organiser.new_run import RunRequest, make_run, planned_run
-from node.training.device_learner import DeviceLearner
-from node.training.recipe import Recipe
-from protocol.blobs import BlobStore
+from model.training.recipe import Recipe
+from node.learners.device_learner import DeviceLearner
+from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
-from protocol.signed_manifest import SignedManifest
+from protocol.run.signed_manifest import SignedManifest
 from tests.benchmarks.speedup_runs.rows import Row
 from tests.protocol.samples import ORGANISER
 

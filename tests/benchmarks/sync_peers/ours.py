@@ -18,12 +18,12 @@ import torch
 import uvloop
 
 from averaging.averager import Averager
-from averaging.lane import ExchangeLimits
+from averaging.partner_pool import ExchangeLimits
 from kernels.huge_pages import in_huge_pages
 from protocol.identity import Identity, PeerId, RunId
 from protocol.libp2p.streams import Libp2pStream
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.transport import Stream
+from protocol.wire.transport import Stream
 from tests.averaging.replicas import OneSlice, TrustingAdmission
 from tests.benchmarks.sync_peers.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
 from tests.protocol.nodes import transport_in

@@ -14,7 +14,7 @@ from model.data.encoding import Encoded, Encoder
 from model.data.end_tokens import with_end_of_turn
 from model.data.reading.report import ReadReport
 from model.data.shards import boundary
-from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
+from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from tests.model.shapes import TEXTS
 
 TOKENIZER_JSON = train_tokenizer(TEXTS, 400)

@@ -9,7 +9,7 @@ from model.data.encoding import Encoder
 from model.data.reading.report import ReadReport
 from model.data.shards import token_dtype
 from model.data.token_file import temporary_token_file
-from model.tokenizer import Tokenizer
+from model.data.tokenizer import Tokenizer
 
 
 class Dataset(NamedTuple):

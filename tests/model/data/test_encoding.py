@@ -12,8 +12,8 @@ from model.data.encoding import Encoder
 from model.data.packing import pack
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
+from model.data.tokenizer import Tokenizer
 from model.formats.huggingface import read_chat_template, read_tokenizer
-from model.tokenizer import Tokenizer
 from protocol.errors import DataError
 from tests.model.data.chats import (
     CHAT_ML,

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from model.transformer import Transformer
+from model.architectures.transformer import Transformer
 
 needs_llama_cpp = pytest.mark.skipif(
     shutil.which("llama-server") is None,

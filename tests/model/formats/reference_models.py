@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
+from model.architectures.transformer import Transformer
+from model.data.tokenizer import END_OF_TEXT, train_tokenizer
 from model.formats.huggingface import read_weights
 from model.formats.huggingface_export import built_files, export_huggingface
 from model.formats.weights import decode_tensors
-from model.tokenizer import END_OF_TEXT, train_tokenizer
-from model.transformer import Transformer
-from protocol.manifest import ModelSpec
+from protocol.run.manifest import ModelSpec
 from tests.model.shapes import TEXTS, small_model
 
 VOCABULARY = 400

@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 import torch
 
+from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.gguf_architectures import gguf_architecture
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.hub_download import download
 from model.formats.huggingface import read_tokenizer
-from model.tokenizer import END_OF_TEXT, Tokenizer
 from protocol.errors import DataError, NoGgufError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, their_continuation, their_tokens
 from tests.model.formats.reference_models import DATA, SHAPE, TOKENS, in_transformers

@@ -13,12 +13,12 @@ import torch
 from tokenizers import Regex, normalizers, pre_tokenizers
 from tokenizers.processors import TemplateProcessing
 
+from model.architectures.lora import MergedWeights, add_adapters
+from model.architectures.transformer import Transformer
+from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface_export import model_settings
-from model.lora import MergedWeights, add_adapters
-from model.tokenizer import END_OF_TEXT, Tokenizer
-from model.transformer import Transformer
 from protocol.errors import DataError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, our_choices, their_tokens
 from tests.model.formats.reference_models import DATA, TOKENS

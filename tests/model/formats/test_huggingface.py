@@ -11,10 +11,10 @@ import tokenizers
 import torch
 from safetensors.torch import load_file, save_file
 
+from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.huggingface import is_our_decoder, read_chat_template, read_config, read_tokenizer, read_weights
 from model.formats.published_files import PublishedFiles
 from model.generate import generate
-from model.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from protocol.errors import DataError
 from tests.model.formats.reference_models import (
     CONFIGS,

@@ -8,10 +8,10 @@ import tokenizers
 import torch
 from tokenizers.processors import TemplateProcessing
 
+from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.huggingface import read_chat_template, read_tokenizer
-from model.tokenizer import END_OF_TEXT, Tokenizer
 from protocol.errors import DataError
-from protocol.manifest import Family
+from protocol.run.manifest import Family
 from tests.model.formats.reference_models import (
     DATA,
     TOKENS,

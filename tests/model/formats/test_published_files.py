@@ -7,7 +7,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from model.formats.published_files import PublishedFiles, without_code
+from model.architectures.wrapped.safe_settings import without_code
+from model.formats.published_files import PublishedFiles
 from protocol.errors import DataError
 
 FILES = {"config.json": b'{ "eos_token_id": 7 }', "tokenizer.json": b"{}", "tokenizer_config.json": b"{}"}

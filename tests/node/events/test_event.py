@@ -14,7 +14,7 @@ from node.events.disk import DiskFailed
 from node.events.event import NodeEvent
 from node.events.rounds import ExchangeEnded, RunFinished
 from node.events.weights import SnapshotRefused
-from protocol.records import ExchangeNote, ExchangeOutcome
+from protocol.run.records import ExchangeNote, ExchangeOutcome
 from tests.protocol.samples import identity, record
 
 SILENT = {"step", "checkpoint_saved", "log", "serving", "summary"}

@@ -23,7 +23,7 @@ def test_log_records_become_events_in_one_line() -> None:
 
 
 def test_logged_errors_are_shown_but_no_warnings_about_other_peers() -> None:
-    assert Logged(level="warning", source="protocol.directory", text="a peer lied").describe() is None
+    assert Logged(level="warning", source="protocol.discovery.directory", text="a peer lied").describe() is None
     assert Logged(level="warning", source="node.peer.peer", text="there is little free memory").describe()
     message = Logged(level="error", source="x", text="p2pd does not come back").describe()
     assert message is not None

@@ -11,8 +11,8 @@ from node.limits import own_pause
 from node.limits.monitor import WIRE_OVERHEAD, LimitsMonitor, RunNeeds
 from node.limits.sensors import Sensors
 from node.limits.settings import change_limits
-from node.machine.home import Home
-from protocol.transport import Traffic
+from node.runtime.home import Home
+from protocol.wire.transport import Traffic
 from tests.node.limits.fakes import FakeSensors
 from tests.node.virtual_swarm import recording
 from tests.protocol.samples import virtual

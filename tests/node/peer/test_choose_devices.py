@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from model.presets import PRESETS
-from node.cluster.commands import Cluster
-from node.cluster.torchrun import RankPlace
+from model.architectures.presets import PRESETS
+from node.learners.cluster.commands import Cluster
+from node.learners.cluster.torchrun import RankPlace
 from node.peer.choose_devices import choose_devices, open_cluster
 from node.peer.options import PeerOptions
 from protocol.errors import UserError
-from protocol.manifest import Manifest
-from tests.node.machine.fake_cards import GIB, FakeCard, plug_in, refuse_tensors
+from protocol.run.manifest import Manifest
+from tests.model.hardware.fake_gpus import GIB, FakeCard, plug_in, refuse_tensors
 from tests.node.runs import Run
 
 AUTO = PeerOptions(device="auto", precision="bf16")

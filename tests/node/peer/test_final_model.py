@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 import torch
 
+from llm_node.results.trained_model import load_trained
 from model.formats.checkpoint import load_newest, save_checkpoint
-from node.results.trained_model import load_trained
+from node.checkpoints.approved import read_approved
 from node.rounds.training_state import TrainingState
-from node.state.approved import read_approved
 from protocol.errors import CheckpointError, first_leaf
-from tests.node.organiser.stories import approved_round, exported, has_weights, kept, story, swarm_of, until
+from tests.bootstrap.stories import approved_round, exported, has_weights, kept, story, swarm_of, until
 from tests.node.peer.outcomes import NAMES, assert_one_model
 from tests.node.runs import Run, changed, in_slices
 from tests.node.virtual_swarm import VirtualSwarm
@@ -126,7 +126,7 @@ def test_the_final_model_is_saved_as_soon_as_there_is_space(
             raise CheckpointError("No space left on device")
         save_checkpoint(*arguments, **options)
 
-    monkeypatch.setattr("node.state.checkpoints.save_checkpoint", save)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.save_checkpoint", save)
     swarm = VirtualSwarm(changed(run, sync__total_rounds=2), tmp_path)
     swarm.train("a")
     events = [event for event, _ in swarm.recorded["a"]]

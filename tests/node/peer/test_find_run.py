@@ -7,24 +7,24 @@ from typing import Any
 
 import pytest
 
-from node.machine.home import Home
 from node.peer.find_run import Wanted, enter_run
 from node.peer.join import _remember_run
 from node.peer.options import PeerOptions
 from node.peer.peer import newer_run
+from node.runtime.home import Home
 from node.swarm.control_gossip import ControlGossip
-from protocol.control import Control, pack_control
-from protocol.directory import Directory
+from protocol.discovery.directory import Directory
 from protocol.errors import PeerUnreachableError, UserError
-from protocol.gate import Gate
 from protocol.identity import Identity, PeerId
-from protocol.invitations import Certificate, Ticket
-from protocol.link import Link
-from protocol.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
-from protocol.membership import Membership
-from protocol.signed_manifest import SignedManifest
-from protocol.transport import Stream
-from protocol.wire import write_frame
+from protocol.run.control import Control, pack_control
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import Link
+from protocol.run.invitations import Certificate, Ticket
+from protocol.run.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
+from protocol.run.membership import Membership
+from protocol.run.signed_manifest import SignedManifest
+from protocol.wire.messages import write_frame
+from protocol.wire.transport import Stream
 from tests.node.homes import remember
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Node, neighbourhood, recording

@@ -3,8 +3,8 @@
 import json
 from pathlib import Path
 
-from node.machine.home import Home
 from node.peer.join import _remember_run
+from node.runtime.home import Home
 from tests.node.runs import Run
 
 

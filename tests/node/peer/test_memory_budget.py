@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 import torch
 
-from model.optim import InnerOptimizer
+from model.training.memory_estimate import MemoryEstimate
+from model.training.optimizer import InnerOptimizer
+from node.learners.device_learner import DeviceLearner
+from node.learners.pipeline.worker import StageWorker
 from node.limits import own_pause
-from node.machine.home import Home
 from node.peer import decoder_workload
 from node.peer.memory_budget import FORGET_FAILURE_S, MAX_FAILURES, MEASURE_AGAIN_S, RETRY_AFTER_S, MemoryBudget
 from node.peer.options import PeerOptions
-from node.pipeline.worker import StageWorker
 from node.rounds.training_state import TrainingState
-from node.training.device_learner import DeviceLearner
-from node.training.memory_estimate import MemoryEstimate
+from node.runtime.home import Home
 from protocol.errors import OutOfMemoryError, first_leaf
-from tests.node.machine.fake_cards import GIB
+from tests.model.hardware.fake_gpus import GIB
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm
 from tests.protocol.samples import virtual
@@ -33,10 +33,10 @@ class Memory:
         self.free_bytes = GIB
         self.planned_bytes: list[int] = []
         self._monkeypatch = monkeypatch
-        for module in ("node.training.memory_estimate", "node.peer.memory_budget"):
+        for module in ("model.training.memory_estimate", "node.peer.memory_budget"):
             monkeypatch.setattr(f"{module}.has_own_memory", lambda device: True)
         monkeypatch.setattr("node.peer.memory_budget.total_bytes", lambda device: GIB)
-        monkeypatch.setattr("node.training.memory_estimate.free_on", lambda device, main_bytes: self.free_bytes)
+        monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main_bytes: self.free_bytes)
         monkeypatch.setattr("node.peer.memory_budget.allowed_gpu_bytes", lambda device: self.free_bytes)
         choose_recipe = vars(decoder_workload)["choose_recipe"]
 

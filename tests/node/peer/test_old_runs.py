@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from node.events.log import EventLog
-from node.machine.home import Home, blobs_of, keep_manifest
 from node.peer.old_runs import remove_old_runs
+from node.runtime.home import Home, blobs_of, keep_manifest
 from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity, RunId
-from protocol.signed_manifest import SignedManifest
+from protocol.run.signed_manifest import SignedManifest
 from tests.node.virtual_swarm import recording
 from tests.protocol.samples import identity, manifest
 

@@ -8,7 +8,7 @@ import pytest
 
 from node.limits import own_pause
 from node.limits.settings import change_limits
-from node.machine.home import Home
+from node.runtime.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork

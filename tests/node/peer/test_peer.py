@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from node.training.memory_estimate import MemoryEstimate
+from model.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
-from protocol.manifest_transfer import publish_manifest
-from protocol.signed_manifest import SignedManifest
+from protocol.run.manifest_transfer import publish_manifest
+from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.peer.outcomes import NAMES, assert_one_model

@@ -9,32 +9,32 @@ import numpy as np
 import pytest
 import torch
 
+from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.run_length import RunLength
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.trained_model import Sampling, load_trained
+from model.architectures.layers.precision import Precision
 from model.data.batches import heldout_batches
 from model.data.shards import decode_tokens
+from model.data.tokenizer import train_tokenizer
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
-from model.layers.precision import Precision
-from model.tokenizer import train_tokenizer
-from node.machine.home import Home, keep_manifest
-from node.organiser.new_run import RunRequest, make_run
-from node.organiser.run_length import RunLength
-from node.pipeline.stage_learner import StageLearner
-from node.results.export import export_model
-from node.results.export_options import ExportOptions
-from node.results.trained_model import Sampling, load_trained
-from node.training.device_learner import DeviceLearner
-from node.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
-from node.training.recipe import Recipe
-from node.training.savings import Savings
-from protocol.blobs import BlobStore
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from node.learners.device_learner import DeviceLearner
+from node.learners.pipeline.stage_learner import StageLearner
+from node.runtime.home import Home, keep_manifest
+from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from protocol.manifest import Manifest
-from protocol.records import SnapshotRef
-from protocol.signed_manifest import SignedManifest
+from protocol.run.manifest import Manifest
+from protocol.run.records import SnapshotRef
+from protocol.run.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
+from tests.node.checkpoints.archives import approve
 from tests.node.runs import TINY, Run, write_corpus
-from tests.node.state.archives import approve
 from tests.protocol.samples import ORGANISER
 
 END = "<|end|>"
@@ -190,7 +190,7 @@ def test_a_model_on_the_hub_is_checked_before_its_weights_are_downloaded(
         asked.append(with_weights)
         return tmp_path
 
-    monkeypatch.setattr("node.organiser.new_run.download", download)
+    monkeypatch.setattr("bootstrap.creation.new_run.download", download)
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt99"}))
     request = RunRequest(name="run", organiser=ORGANISER.peer_id, model="a/b", data=["stdlib"])
     with pytest.raises(

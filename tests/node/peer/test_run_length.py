@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from node.cli.descriptions import summary_lines
+from llm_node.cli.descriptions import summary_lines
+from node.learners.decoder_learner import DecoderLearner
 from node.rounds.schedule import Schedule
-from node.training.decoder_learner import DecoderLearner
 from protocol.errors import UserError
-from protocol.ledger import Ledger
-from protocol.records import MAX_BLOCK, LedgerState
-from tests.node.organiser.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
+from protocol.run.ledger import Ledger
+from protocol.run.records import MAX_BLOCK, LedgerState
+from tests.bootstrap.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
+from tests.node.learners.learners import learner_of
 from tests.node.runs import Run, tiny_run
-from tests.node.training.learners import learner_of
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
 
@@ -234,7 +234,7 @@ async def test_on_a_tiny_held_out_set_only_a_clearly_better_checkpoint_replaces_
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_loss: float, num_replaced: int
 ) -> None:
     losses = iter([0.5])
-    monkeypatch.setattr("node.organiser.approval.whole_model_loss", lambda *_: next(losses, last_loss))
+    monkeypatch.setattr("bootstrap.checkpoints.approval.whole_model_loss", lambda *_: next(losses, last_loss))
     swarm = swarm_for(run, tmp_path, num_steps=24)
     async with swarm.organiser():
         await swarm.live("a")

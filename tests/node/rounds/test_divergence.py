@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.store import StatusStore
-from bootstrap.summary import swarm_status
-from node.cli.descriptions import summary_lines
-from node.machine.home import Home, keep_manifest
-from node.organiser.approval import Approval
+from bootstrap.checkpoints.approval import Approval
+from llm_node.cli.descriptions import summary_lines
 from node.rounds.divergence import LossHistory
 from node.rounds.schedule import Schedule
-from protocol.manifest import Manifest
+from node.runtime.home import Home, keep_manifest
+from node.status.store import StatusStore
+from node.status.summary import swarm_status
+from protocol.run.manifest import Manifest
 from protocol.simulated.virtual_time import run_virtual
-from tests.bootstrap.samples import custom_manifest, manifest
-from tests.node.cli.runner import done, refused
-from tests.node.organiser.stories import STEP_S, story, swarm_of
+from tests.bootstrap.stories import STEP_S, story, swarm_of
+from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import Run
+from tests.node.status.samples import custom_manifest, manifest
 from tests.node.virtual_swarm import VirtualSwarm
 
 FALLING = [6.9, 5.0, 4.0, 3.0, 2.5]
@@ -136,7 +136,7 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
         return 400.0 if diverges and self._session.progress.round >= 2 else 1.0
 
     monkeypatch.setattr(Schedule, "begin_step", share_of_rate)
-    monkeypatch.setattr("node.swarm.status_service.STATUS_AGE_S", -1.0)  # it is in real time
+    monkeypatch.setattr("node.status.status_service.STATUS_AGE_S", -1.0)  # it is in real time
     swarm = trained(run, tmp_path, has_organiser=has_organiser)
     assert len(swarm.events("a", "run_diverged")) == diverges
     texts = [summary_lines(swarm.summaries["a"])[-1], export_of_peer(swarm, tmp_path)]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from averaging.slice import RemoteUpdate, Slice, Update
+from averaging.rule.slice import RemoteUpdate, Slice, Update
 from averaging.transfer import PayloadTransfer
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from node.data.batches import ShardSource
 from node.rounds.loop import RoundLoop
-from node.training.batches import ShardSource
 from protocol.simulated.links import LinkSpec
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm

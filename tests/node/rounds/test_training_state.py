@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from model.formats.checkpoint import load_newest, save_checkpoint
+from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import in_slices, tiny_run
-from tests.node.training.learners import batches_of, learner_of, step
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])

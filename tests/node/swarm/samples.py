@@ -3,8 +3,8 @@
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from protocol.identity import Identity, RunId
-from protocol.records import ExchangeNote
-from protocol.transport import Traffic
+from protocol.run.records import ExchangeNote
+from protocol.wire.transport import Traffic
 from tests.protocol.samples import RUN, identity
 
 OWN: Identity = identity(1)

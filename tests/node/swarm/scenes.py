@@ -4,10 +4,10 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
+from node.status.status_service import StatusService
 from node.swarm.service import Resources
-from node.swarm.status_service import StatusService
-from protocol.records import PeerRecord
-from protocol.signed_manifest import SignedManifest
+from protocol.run.records import PeerRecord
+from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Node, neighbourhood, recording
 from tests.protocol.samples import record

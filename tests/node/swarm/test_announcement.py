@@ -6,7 +6,14 @@ from itertools import pairwise
 import pytest
 
 from protocol.identity import RunId
-from protocol.records import MAX_INVITATION_NOTES, InvitationNote, PeerRecord, SnapshotRef, pack_record, unpack_record
+from protocol.run.records import (
+    MAX_INVITATION_NOTES,
+    InvitationNote,
+    PeerRecord,
+    SnapshotRef,
+    pack_record,
+    unpack_record,
+)
 from tests.node.swarm.samples import OWN, announcement, note
 from tests.protocol.samples import RUN
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from protocol.directory import GONE_AFTER_S
+from protocol.discovery.directory import GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.simulated.dht import MemoryDht
-from tests.node.organiser.stories import error_of, key_of, seen_by, story, swarm_of, until
+from tests.bootstrap.stories import error_of, key_of, seen_by, story, swarm_of, until
 from tests.node.runs import Run
 from tests.protocol.samples import virtual
 

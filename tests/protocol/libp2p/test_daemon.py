@@ -14,7 +14,7 @@ from protocol.errors import PeerUnreachableError, StreamClosedError, UserError
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
 from protocol.libp2p.hivemind import P2PDaemonError, PeerID, dht_pb2
-from protocol.transport import Traffic
+from protocol.wire.transport import Traffic
 from tests.protocol.nodes import ECHO, answers, daemon_of, free_port, transport_in
 from tests.protocol.samples import eventually, identity, virtual
 

@@ -21,8 +21,8 @@ from protocol.libp2p.hivemind import (
     ValueWithExpiration,
     dht_pb2,
 )
-from protocol.slots import Member
-from protocol.transport import MAX_VALUE_BYTES
+from protocol.wire.slots import Member
+from protocol.wire.transport import MAX_VALUE_BYTES
 from tests.protocol.nodes import Attacker, answers, node_process, transport_in
 from tests.protocol.samples import bomb, identity, virtual
 

@@ -7,7 +7,7 @@ import pytest
 
 from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
 from protocol.libp2p.hivemind import DHTID
-from protocol.slots import Member
+from protocol.wire.slots import Member
 
 
 def trusted_author(subkey: str, value: bytes) -> Member:

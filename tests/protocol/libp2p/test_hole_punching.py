@@ -10,7 +10,7 @@ from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
 from protocol.libp2p.hole_punching import PUNCH_PROTOCOL, PunchMessage
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.wire import read_message, write_message
+from protocol.wire.messages import read_message, write_message
 from tests.protocol.nodes import transport_in
 
 pytestmark = pytest.mark.net

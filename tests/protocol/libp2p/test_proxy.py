@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.doctor.run_access import _run_finding
+from llm_node.doctor.run_access import _run_finding
 from protocol.libp2p.proxy import proxy_problem
 from tests.protocol.samples import ORGANISER, use_proxy
 

@@ -7,7 +7,7 @@ import pytest
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
 from protocol.libp2p.relay import HOP
-from protocol.transport import Stream, Transport
+from protocol.wire.transport import Stream, Transport
 from tests.protocol.nodes import transport_in
 
 

@@ -10,7 +10,7 @@ from protocol.libp2p.addresses import is_relayed
 from protocol.libp2p.dial_back import answering
 from protocol.libp2p.relay import HOP
 from protocol.libp2p.transport import Libp2pTransport
-from protocol.transport import Stream
+from protocol.wire.transport import Stream
 from tests.protocol.nodes import answers, free_port, transport_in
 from tests.protocol.samples import eventually
 

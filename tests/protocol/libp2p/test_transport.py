@@ -1,4 +1,4 @@
-"""How the libp2p transport finds and keeps its connections. tests/protocol/test_transport.py has more."""
+"""How the libp2p transport finds and keeps its connections. tests/protocol/wire/test_transport.py has more."""
 
 import asyncio
 import time

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from protocol.identity import PeerId
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.transport import Stream
+from protocol.wire.transport import Stream
 from tests.protocol.samples import identity, now_s
 
 A, B, C = (identity(number).peer_id for number in range(3))

@@ -10,7 +10,7 @@ from protocol.identity import PeerId
 from protocol.simulated.dht import position_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.transport import NUM_HOLDERS
+from protocol.wire.transport import NUM_HOLDERS
 from tests.protocol.samples import fuzz, now_s, virtual
 from tests.protocol.simulated.peers import A, B, three_peers
 

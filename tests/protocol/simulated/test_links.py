@@ -12,7 +12,7 @@ from protocol.simulated.links import Chance, LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.streams import StubPayload
 from protocol.simulated.virtual_time import run_virtual
-from protocol.transport import Stream
+from protocol.wire.transport import Stream
 from tests.protocol.samples import now_s, set_link, virtual
 from tests.protocol.simulated.peers import ECHO, SINK, A, B, C, ask, three_peers
 

@@ -1,0 +1,238 @@
+"""Incoming proposals: other peers ask to exchange weights with this peer, and wait for its answer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Protocol
+
+from averaging.exchange import (
+    Answer,
+    Exchange,
+    Offer,
+    Propose,
+    RejectReason,
+    Terms,
+)
+from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError, TransportError
+from protocol.identity import Identity, PeerId
+from protocol.wire.messages import read_message, write_message
+from protocol.wire.transport import Stream, log_violation
+
+MAX_HELD = 64
+"""Once this many proposals are held, only candidates can add more. Each peer can have one."""
+_MESSAGE_TIMEOUT_S = 10.0
+"""Time limit for receiving a proposal on a new stream, and for sending a rejection."""
+
+
+class Proposal:
+    """An incoming proposal and its stream.
+
+    A proposal ends when we reject it, when we call `finish` after the exchange, or when the proposer closes the stream.
+    To notice the last case at once, we always wait for the next message, which is the Offer.
+    """
+
+    def __init__(self, *, stream: Stream, message: Propose, exchange: Exchange) -> None:
+        self.peer = stream.peer
+        self.stream = stream
+        self.turn = message.turn
+        self.expected_turn = message.expected_turn
+        self.speed_gap = message.speed_gap
+        self.exchange = exchange
+        self.is_accepted = False
+        """Whether the search has accepted the proposal. If so, the search must call `finish` later."""
+        loop = asyncio.get_running_loop()
+        self.end: asyncio.Future[Answer | None] = loop.create_future()
+        """Done when the proposal has ended. Its result is the rejection to send, or None if it was not rejected."""
+        self._offer: asyncio.Future[Offer | LlmNodeError] = loop.create_future()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the proposal can still be accepted or rejected."""
+        return not self.is_accepted and not self.end.done()
+
+    def reject(self, reason: RejectReason, turn: int) -> None:
+        """Send a rejection in the background. `turn` is the earliest turn in which we can accept a proposal."""
+        if not self.end.done():
+            self.end.set_result(self.exchange.reject(reason, turn))
+
+    def finish(self) -> None:
+        """Close the stream. A second call does nothing."""
+        self.exchange.lose()
+        if not self.end.done():
+            self.end.set_result(None)
+
+    async def read_offer(self) -> Offer:
+        """Wait for the proposer's Offer. Call this after accepting the proposal.
+
+        Raises:
+            ProtocolError: the proposer sent something else.
+            StreamClosedError: the stream was closed.
+        """
+        result = await asyncio.shield(self._offer)
+        if isinstance(result, LlmNodeError):
+            raise result
+        return result
+
+    def set_offer(self, result: Offer | LlmNodeError) -> None:
+        """Store the Offer, or the error that occurred while waiting for it."""
+        if not self._offer.done():
+            self._offer.set_result(result)
+
+
+class ProposalListener(Protocol):
+    """The search that decides about proposals (averaging/matchmaking/search.py)."""
+
+    def arrived(self, proposal: Proposal) -> None: ...
+
+    def departed(self, proposal: Proposal) -> None: ...
+
+
+class Proposals:
+    """Reads and checks incoming proposals, and holds them until they are answered.
+
+    Each incoming stream carries one `Proposal`. While this peer searches for a partner, the search decides about the
+    proposals. Between two searches, this class holds the proposals for our next turn, so that faster peers wait for
+    slower ones, and rejects all others. A proposal for the slice of our next round is held until we are in that round.
+
+    Any peer may open a stream, but it can only make us read one small message and keep the stream open. If MAX_HELD
+    proposals are held, further ones are held only if they come from candidates of the last search. Each of these
+    replaces a proposal from a peer that was not a candidate, if there is one.
+    """
+
+    def __init__(self, *, terms: Terms, identity: Identity) -> None:
+        self._terms = terms
+        self._identity = identity
+        self._held: dict[PeerId, Proposal] = {}
+        self._search: ProposalListener | None = None
+        self._turn: int | None = None
+        """The turn of the present search, or else of the next one; None before the first one."""
+        self._candidates: frozenset[PeerId] = frozenset()
+        """The candidates of the last search."""
+        self._is_closed = False
+
+    # ---- called by the search
+
+    def attach(self, search: ProposalListener, *, turn: int, candidates: Iterable[PeerId]) -> None:
+        """Start a search: pass the waiting proposals to `search`, and from now on each new one."""
+        assert self._search is None, "another search is still running"
+        self._search = search
+        self._turn = turn
+        self._candidates = frozenset(candidates)
+        for proposal in self._waiting():
+            self._pass_on(proposal)
+
+    def detach(self, *, next_turn: int) -> None:
+        """End the search. The next one will be for `next_turn` or a later turn."""
+        self._search = None
+        self._turn = next_turn
+        for proposal in self._waiting():
+            self._pass_on(proposal)
+
+    def close(self) -> None:
+        """Reject all proposals, now and later."""
+        self._is_closed = True
+        for proposal in self._waiting():
+            proposal.reject("busy", self._turn or 0)
+
+    # ---- called by the network
+
+    async def serve(self, stream: Stream) -> None:
+        """Handler of one incoming stream (see protocol.wire.transport.Handler)."""
+        proposal = await self._read_proposal(stream)
+        async with asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(self._read_offer(proposal))
+            try:
+                self._admit(proposal)
+                answer = await proposal.end
+            finally:
+                self._forget(proposal)
+                reading.cancel()
+                proposal.set_offer(StreamClosedError("the transport has shut down"))
+            if answer is not None:
+                with suppress(TransportError, TimeoutError):
+                    async with asyncio.timeout(_MESSAGE_TIMEOUT_S):
+                        await write_message(stream, answer)
+
+    async def _read_proposal(self, stream: Stream) -> Proposal:
+        try:
+            async with asyncio.timeout(_MESSAGE_TIMEOUT_S):
+                message = await read_message(stream, Propose)
+        except TimeoutError:
+            raise DeadlineError("no proposal arrived on a new stream") from None
+        exchange = Exchange(terms=self._terms, identity=self._identity, partner=stream.peer)
+        exchange.receive_propose(message)
+        proposal = Proposal(stream=stream, message=message, exchange=exchange)
+        if message.run != self._terms.run:
+            proposal.reject("wrong-run", 0)
+        return proposal
+
+    async def _read_offer(self, proposal: Proposal) -> None:
+        result: Offer | LlmNodeError
+        try:
+            result = await read_message(proposal.stream, Offer)
+            if not proposal.is_accepted:
+                result = ProtocolError("offer before the proposal was accepted", peer=proposal.peer)
+        except LlmNodeError as error:
+            result = error
+        proposal.set_offer(result)
+        if proposal.is_accepted:
+            return  # the search handles the result, even if it is an error
+        if isinstance(result, LlmNodeError):
+            log_violation(result, proposal.peer, self._terms.protocol)
+        self._forget(proposal)  # now and not in `serve`, so that the search cannot accept it in the meantime
+        proposal.finish()
+
+    # ---- held proposals
+
+    def _admit(self, proposal: Proposal) -> None:
+        """Hold a new proposal, if there is room. It replaces an older proposal of the same peer."""
+        if not proposal.is_waiting:
+            return  # already rejected, because it is for another run
+        older = self._held.get(proposal.peer)
+        is_possible = not older.is_accepted if older is not None else self._make_room(proposal)
+        if self._is_closed or not is_possible:
+            proposal.reject("busy", proposal.turn)
+            return
+        if older is not None:
+            self._forget(older)
+            older.finish()
+        self._held[proposal.peer] = proposal
+        self._pass_on(proposal)
+
+    def _make_room(self, proposal: Proposal) -> bool:
+        if len(self._held) < MAX_HELD:
+            return True
+        if proposal.peer not in self._candidates:
+            return False
+        replaced = next((each for each in self._waiting() if each.peer not in self._candidates), None)
+        if replaced is not None:
+            self._forget(replaced)
+            replaced.reject("busy", replaced.turn)
+        return True
+
+    def _pass_on(self, proposal: Proposal) -> None:
+        """Let the search decide about a proposal. Between two searches, reject it unless it is for our next turn."""
+        if (turn := self._turn) is None:
+            return
+        can_pair = self._terms.can_pair(proposal.turn, turn)
+        if not can_pair and self._terms.round_of(proposal.turn) == self._terms.round_of(turn) + 1:
+            return
+        if self._search is not None:
+            self._search.arrived(proposal)
+        elif proposal.turn < turn:
+            proposal.reject("passed", turn)
+        elif not can_pair:
+            proposal.reject("too-far", turn)
+        elif proposal.expected_turn != turn:
+            proposal.reject("other-turn", turn)
+
+    def _waiting(self) -> list[Proposal]:
+        return [proposal for proposal in self._held.values() if proposal.is_waiting]
+
+    def _forget(self, proposal: Proposal) -> None:
+        if self._held.get(proposal.peer) is proposal:
+            del self._held[proposal.peer]
+            if self._search is not None:
+                self._search.departed(proposal)

@@ -1,0 +1,94 @@
+"""How many partners fit into a round on this peer's link, and in which rounds a slow peer takes part.
+
+A peer sends its slice to all partners of a round at the same time. If its link is slow, these exchanges end late or
+time out, for the partners too. So the peer measures how quickly its exchanges finish, and takes fewer partners if
+necessary. It uses the highest rate that it has seen during the round, so one slow partner does not reduce the number.
+
+If not even one payload fits into a round, the peer takes part in every k-th round, and its transfer lasts several rounds.
+k has no common divisor with the number of slices, so the peer still averages every slice.
+"""
+
+import itertools
+import math
+from collections import deque
+from collections.abc import Sequence
+
+from protocol.run.manifest import OPTIONAL_PARTNERS_SHARE
+
+TIME_SHARE = 0.75
+"""The transfers should keep the link busy for at most this share of the time."""
+PROBE_ROUNDS = 16
+"""Once in this many rounds, a capacity such as 1.5 payloads counts as 2 partners instead of 1. The measured capacity is
+too low if all partners were slower than this peer, and only an attempt with more partners can show that."""
+MAX_INTERVAL = 8
+"""A peer takes part about once in this many rounds or more often, whatever its link and its quota."""
+MANY_TIMEOUTS = 5
+"""A peer sits out rounds only while none of its last measurements was fast, because its partners may have been the cause. It
+remembers this many. If all were timeouts, it takes part as seldom as possible, because each attempt also
+costs another peer a partner."""
+
+
+class LinkCapacity:
+    """The number of payloads that this peer can exchange in a round. It is unlimited until it has been measured.
+
+    Args:
+        most: the largest number of partners per round.
+        num_optional: the number of those partners that are taken only if all transfers fit into
+            OPTIONAL_PARTNERS_SHARE of a round.
+    """
+
+    def __init__(self, *, most: int, num_optional: int, num_slices: int) -> None:
+        self.most = most
+        self._num_optional = num_optional
+        self._num_slices = num_slices
+        self._measured: deque[float] = deque(maxlen=MANY_TIMEOUTS)
+        """Payloads per round, newest last."""
+
+    @property
+    def is_too_slow(self) -> bool:
+        """Whether all exchanges have timed out in many rounds in a row."""
+        return len(self._measured) == MANY_TIMEOUTS and not any(self._measured)
+
+    @property
+    def best(self) -> float:
+        """The most payloads per round in the last measurements."""
+        return max(self._measured, default=math.inf)
+
+    def num_partners(self, round: int, *, allowed_payloads: float = math.inf, is_sending: bool = False) -> int:
+        """The number of partners to look for in `round`; 0 if this peer sits it out.
+
+        Args:
+            allowed_payloads: the capacity under the owner's limits. It is known, so it is never probed.
+            is_sending: whether a transfer of an earlier round is still in progress.
+        """
+        best = max(self._measured, default=0.0)
+        if is_sending and min(best, allowed_payloads) < 1.0:  # a further transfer might make both time out
+            return 0
+        is_known = best > 0.0 or self.is_too_slow
+        if round % self._interval(min(best if is_known else math.inf, allowed_payloads)):
+            return 0
+        possible = self._possible(self._measured[-1] if self._measured else math.inf)
+        measured = math.ceil(possible) if round % PROBE_ROUNDS == 0 else math.floor(possible)
+        return max(1, min(measured, math.floor(self._possible(allowed_payloads))))
+
+    def _interval(self, num_payloads: float) -> int:
+        """A peer with this capacity takes part once in this many rounds."""
+        if num_payloads >= 1.0:
+            return 1
+        least = math.ceil(1.0 / max(TIME_SHARE * num_payloads, 1.0 / MAX_INTERVAL))
+        return next(interval for interval in itertools.count(least) if math.gcd(interval, self._num_slices) == 1)
+
+    def _possible(self, num_payloads: float) -> float:
+        useful = max(self.most - self._num_optional, OPTIONAL_PARTNERS_SHARE * num_payloads)
+        return min(self.most, useful, TIME_SHARE * num_payloads)
+
+    def measure(self, finished_s: Sequence[float], *, has_timeouts: bool, round_s: float) -> None:
+        """Update the capacity from the transfers of one round.
+
+        Args:
+            finished_s: for each successful transfer, the time from the start of the round's first transfer to its end.
+            has_timeouts: whether the search or any transfer took too long.
+        """
+        rates = [count / max(seconds, 1e-9) for count, seconds in enumerate(sorted(finished_s), start=1)]
+        if rates or has_timeouts:
+            self._measured.append(round_s * max(rates, default=0.0))

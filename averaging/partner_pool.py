@@ -1,0 +1,265 @@
+"""The exchanges of one round with one group of candidates. averaging/averager.py says why a peer has two such lanes.
+
+A round is divided into *turns*, in each of which a peer can find one partner. In each turn, all peers that still need a
+partner form pairs (averaging/matchmaking/search.py), and each pair starts to exchange its weights (averaging/transfer.py). The next
+turn begins immediately, while the weights are still on their way. So a partner with a slow link delays no other transfer.
+The search ends with the round, but transfers may go on while the next rounds exchange other slices.
+
+If a partner crashes, stalls or breaks the protocol, no exception is raised: the result says how the exchange ended. If
+this happens before both Offers have arrived, the search for a partner continues. If it happens later, this peer has one
+partner fewer in this round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from averaging.exchange import Contribution, Terms, payload_hash
+from averaging.matchmaking.proposals import Proposals
+from averaging.matchmaking.search import Pairing, PartnerSearch, Patience
+from averaging.matchmaking.uplink_capacity import LinkCapacity
+from averaging.rule.slice import RemoteUpdate, Update
+from averaging.transfer import Ending, ExchangeResult, PayloadTransfer
+from protocol.identity import Identity, PeerId
+from protocol.wire.messages import bulk_buffer
+from protocol.wire.slots import Member
+from protocol.wire.transport import Transport
+
+SEARCH_SHARE = 0.5
+"""A peer that has a partner stops looking for further ones after this share of the time to the deadline."""
+FARTHER = 1.5
+"""A partner that expects this many times our distance might not be able to read our payload, so it gets a coarser one. This
+happens to a slow or new peer with a fast one, and to all others with a peer that has sat out some rounds."""
+_HASH_INLINE_BYTES = 1 << 20
+"""Up to this size, hashing takes less time than starting a thread for it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeLimits:
+    """The time and the traffic that the exchanges of one round may take.
+
+    Args:
+        search_deadline_s: loop time at which the search for partners ends.
+        transfer_deadline_s: loop time at which unfinished transfers are given up.
+        round_s: the time until the exchanges of the next round begin.
+        bytes_per_s: the mean rate in each direction that the owner allows.
+    """
+
+    search_deadline_s: float
+    transfer_deadline_s: float
+    round_s: float
+    bytes_per_s: float = math.inf
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LaneRound:
+    """What one lane has to do in one round.
+
+    Args:
+        gaps: the candidates, each with its `speed_gap` to us.
+        members: the membership of this peer and of the candidates; empty if all are trusted alike.
+        num_partners: the number of partners to look for.
+        on_update: called with each partner's update as soon as its exchange is committed.
+        may_send: our payloads wait while this is not set; None if they never wait.
+        max_pause_s: how long a partner's payload may wait in that way.
+        reports_waiting: whether a candidate that has timed out gets a result.
+    """
+
+    update: Update
+    limits: ExchangeLimits
+    gaps: Mapping[PeerId, int]
+    members: Mapping[PeerId, Member]
+    num_partners: int
+    on_update: Callable[[RemoteUpdate], None]
+    may_send: asyncio.Event | None = None
+    max_pause_s: float = 0.0
+    reports_waiting: bool = True
+
+    def is_trusted(self, peer: PeerId) -> bool:
+        """Whether `peer` has a trusted invitation."""
+        return not self.members or self.members[peer].is_trusted
+
+
+class Lane:
+    """Searches for partners, and transfers the weights.
+
+    Args:
+        capacity: learns from this lane's transfers.
+    """
+
+    def __init__(self, *, transport: Transport, identity: Identity, terms: Terms, capacity: LinkCapacity) -> None:
+        self.terms = terms
+        self.capacity = capacity
+        self.proposals = Proposals(terms=terms, identity=identity)
+        self._transport = transport
+        self._identity = identity
+        self._searching = asyncio.Lock()
+        self._transfers: set[PayloadTransfer] = set()
+        """The transfers of all calls of `exchange` that have not returned yet."""
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a transfer of an earlier round is still in progress."""
+        return bool(self._transfers)
+
+    async def exchange(self, work: LaneRound) -> list[ExchangeResult]:
+        """Exchange weights with some of the candidates. This may be called for the next round before it has returned.
+
+        Returns:
+            One result for each candidate that has timed out, and then one per partner. If there is
+            neither, the result of the search. Nothing if no partner was wanted.
+        """
+        loop = asyncio.get_running_loop()
+        limits = work.limits
+        started_s = loop.time()
+        patience = Patience(limits.search_deadline_s - started_s, seed=f"{self._identity.peer_id} {work.update.round}")
+        transfers: list[PayloadTransfer] = []
+        ending: Ending = "timeout"
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(limits.transfer_deadline_s), asyncio.TaskGroup() as tasks:
+
+                    def start(pairing: Pairing, payload: memoryview, search_s: float) -> None:
+                        is_trusted = work.is_trusted(pairing.exchange.partner)
+                        buffer = bulk_buffer(payload.nbytes)
+                        transfer = PayloadTransfer(pairing, buffer, search_s=search_s, is_trusted=is_trusted)
+                        transfers.append(transfer)
+                        self._transfers.add(transfer)
+                        tasks.create_task(
+                            transfer.run(
+                                payload,
+                                round_s=limits.round_s,
+                                may_send=work.may_send,
+                                max_pause_s=work.max_pause_s,
+                                on_update=work.on_update,
+                            )
+                        )
+
+                    with suppress(TimeoutError):
+                        async with self._searching, asyncio.timeout_at(limits.search_deadline_s):
+                            await self._find_partners(work, patience=patience, on_partner=start)
+                            ending = "alone"
+        finally:
+            self._transfers -= set(transfers)
+            for transfer in transfers:  # a task that is cancelled before it starts cannot close its stream
+                await transfer.pairing.close()
+        if not work.num_partners:
+            return []
+        self._measure(work, transfers, has_search_timed_out=ending == "timeout")
+        results = [each.result() for each in transfers]
+        missed = [
+            ExchangeResult(outcome="timeout", partner=peer, remote=None, seconds=seconds, is_silent=True)
+            for peer, seconds in patience.exhausted().items()
+            if work.reports_waiting and all(peer != each.partner for each in results)
+        ]
+        search = ExchangeResult(outcome=ending, partner=None, remote=None, seconds=loop.time() - started_s)
+        return [*missed, *results] or [search]
+
+    def _measure(self, work: LaneRound, transfers: list[PayloadTransfer], *, has_search_timed_out: bool) -> None:
+        """A withheld Ack and the silence of public candidates say nothing about our link."""
+        if transfers:
+            has_timeouts = any(each.ending == "timeout" and not each.has_payload for each in transfers)
+        else:
+            has_timeouts = has_search_timed_out and all(map(work.is_trusted, work.gaps))
+        self.capacity.measure(
+            [each.ended_s - transfers[0].started_s for each in transfers if each.ending == "averaged"],
+            has_timeouts=has_timeouts,
+            round_s=work.limits.round_s,
+        )
+
+    async def _find_partners(
+        self, work: LaneRound, *, patience: Patience, on_partner: Callable[[Pairing, memoryview, float], None]
+    ) -> None:
+        """Take the turns of a round, until there are enough partners or no candidate is left.
+
+        Args:
+            on_partner: see `PartnerSearch.run`.
+        """
+        loop = asyncio.get_running_loop()
+        update = work.update
+        num_turns = self.terms.turns_per_round
+        deadline_s = work.limits.search_deadline_s
+        search_ends_s = loop.time() + SEARCH_SHARE * (deadline_s - loop.time())
+        first = update.round * num_turns
+        invitations = {peer: member.invitation for peer, member in work.members.items()}
+        gaps = work.gaps
+        partners: list[PeerId] = []
+        try:
+            if not work.num_partners:
+                return
+            payloads = _Payloads(update, await _digest(update.payload), max_coarser=num_turns)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as time_limit:
+                    for turn in range(first, first + num_turns):
+                        search = PartnerSearch(
+                            payloads.contribution(turn),
+                            transport=self._transport,
+                            identity=self._identity,
+                            terms=self.terms,
+                            candidates=gaps,
+                            invitations=invitations,
+                            patience=patience,
+                            payload_for=payloads.for_distance,
+                        )
+                        self.proposals.attach(search, turn=turn, candidates=gaps)
+                        await search.run(on_partner)
+                        self.proposals.detach(next_turn=turn + 1)
+                        if search.partner is not None:
+                            partners.append(search.partner)
+                            time_limit.reschedule(search_ends_s)
+                        done = {*search.unreachable, *partners, *self._crowded_out(work, partners)}
+                        gaps = {peer: gap for peer, gap in gaps.items() if peer not in done}
+                        is_late = loop.time() >= (time_limit.when() or deadline_s)
+                        if len(partners) == work.num_partners or not gaps or is_late:
+                            break
+        finally:
+            self.proposals.detach(next_turn=first + num_turns)
+
+    def _crowded_out(self, work: LaneRound, partners: list[PeerId]) -> list[PeerId]:
+        """The candidates of public invitations that have half of the run's number of partners. Our own invitation is not
+        limited, because it may be the only one."""
+        own = work.members.get(self._identity.peer_id)
+        counts = Counter(work.members[peer] for peer in partners if not work.is_trusted(peer))
+        full = {member for member, count in counts.items() if member != own and count >= self.capacity.most // 2}
+        return [peer for peer in work.gaps if work.members[peer] in full] if full else []
+
+
+class _Payloads:
+    """The payloads of one update. A false distance costs us an encoding, so at most `max_coarser` are made."""
+
+    def __init__(self, update: Update, digest: bytes, *, max_coarser: int) -> None:
+        self._update = update
+        self._digest = digest
+        self._num_left = max_coarser
+
+    def contribution(self, turn: int) -> Contribution:
+        """What our messages of this turn say about the update."""
+        update = self._update
+        return Contribution(
+            turn=turn,
+            tokens=update.tokens,
+            num_bytes=update.payload.nbytes,
+            digest=self._digest,
+            distance=update.distance,
+        )
+
+    async def for_distance(self, distance: float) -> tuple[memoryview, bytes]:
+        """The payload for a partner that expects this distance, with its digest."""
+        update = self._update
+        if update.encode_for is None or distance <= FARTHER * update.distance or not self._num_left:
+            return update.payload, self._digest
+        self._num_left -= 1
+        is_small = update.payload.nbytes <= _HASH_INLINE_BYTES
+        payload = update.encode_for(distance) if is_small else await asyncio.to_thread(update.encode_for, distance)
+        return payload, await _digest(payload)
+
+
+async def _digest(data: memoryview) -> bytes:
+    if data.nbytes <= _HASH_INLINE_BYTES:
+        return payload_hash(data).digest()
+    return await asyncio.to_thread(lambda: payload_hash(data).digest())

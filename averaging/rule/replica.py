@@ -1,0 +1,184 @@
+"""One peer's copy of the weights, cut into slices that take turns in the exchanges.
+
+A home link cannot send a large model in one round. So the weights are cut into consecutive slices of equal size, and round
+r exchanges slice r mod their number (as Streaming DiLoCo, arXiv 2501.18512, but with gossip). A *period* is the time in
+which each slice has one turn. Longer rounds with all weights would send the same bytes, but the mean would arrive later,
+and each peer would meet fewer partners. A small model has one slice.
+
+averaging/rule/slice.py has the averaging rule, which works on one slice. Only the swarm's size is shared between slices.
+Each has its own history of partners, so that good updates of other slices do not hide an attack on one.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from averaging.defence.admission import Admission
+from averaging.rule.slice import Slice, Update
+from averaging.rule.swarm_size import SwarmSize
+from kernels import lattice
+from kernels.huge_pages import in_huge_pages
+
+BEHIND_PERIODS = 2
+
+
+def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
+    """The place of each slice in the weights. Slices consist of whole blocks of the 4-bit format, so very few weights
+    give fewer slices."""
+    num_blocks = lattice.num_blocks(num_weights)
+    num_slices = min(num_slices, num_blocks)
+    ends = [min(number * num_blocks // num_slices * lattice.BLOCK, num_weights) for number in range(num_slices + 1)]
+    return [slice(begin, end) for begin, end in itertools.pairwise(ends)]
+
+
+class Replica:
+    """Averaging state of one model. Not thread-safe: call it from the thread that trains, between two inner steps.
+
+    Args:
+        theta: θ, fp32 or bf16 [N], contiguous, on any device; changed in place.
+        num_buffer_values: this many values at the end of θ get no outer momentum, which could make a variance negative.
+        loss: returns the loss on a short text if θ[span] were replaced by the given values; None if it cannot be measured.
+    """
+
+    def __init__(
+        self,
+        theta: Tensor,
+        *,
+        num_slices: int = 1,
+        num_buffer_values: int = 0,
+        loss: Callable[[slice, Tensor], float | None] = lambda span, values: None,
+    ) -> None:
+        self.theta = theta
+        self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
+        """Each slice as it was after its last turn; fp32 [N], in main memory."""
+        self.swarm_size = SwarmSize()
+        self._num_learnt = theta.numel() - num_buffer_values
+        self._spans = slice_spans(theta.numel(), num_slices)
+        self.slices = [
+            Slice(
+                theta[span],
+                base=self.base[span],
+                admission=Admission(),
+                loss=functools.partial(loss, span),
+                swarm_size=self.swarm_size,
+                num_slices=len(self._spans),
+            )
+            for span in self._spans
+        ]
+        self._tokens = [0] * len(self.slices)
+        """For each slice, the training tokens since its last turn."""
+
+    def slice_of(self, round: int) -> Slice:
+        """The slice that is exchanged after `round`."""
+        return self.slices[round % len(self.slices)]
+
+    def span_of(self, round: int) -> slice:
+        """The place of that slice in θ."""
+        return self._spans[round % len(self.slices)]
+
+    def count_tokens(self, num_tokens: int) -> None:
+        """Count the tokens of an inner step."""
+        self._tokens = [each + num_tokens for each in self._tokens]
+
+    def end_round(self, round: int) -> Update:
+        """Take the outer momentum step of this round's slice, and pack it.
+
+        Raises:
+            FloatingPointError: the slice is not finite. The caller should call `undo_training`.
+        """
+        number = round % len(self.slices)
+        current = self.slices[number]
+        current.take_momentum_step(num_values=max(0, self._num_learnt - self._spans[number].start))
+        update = current.pack(round=round, tokens=0 if current.is_behind else self._tokens[number])
+        self._tokens[number] = 0
+        return update
+
+    def undo_training(self) -> None:
+        """Set each slice back to its last turn. Call this if θ is no longer finite."""
+        for each in self.slices:
+            each.undo_training()
+        self._tokens = [0] * len(self.slices)
+
+    def start_from(self, weights: Tensor) -> None:
+        """Replace our weights by those of another peer, fp32 [N]. Exchanges in progress are discarded."""
+        for span, each in zip(self._spans, self.slices, strict=True):
+            each.start_from(weights[span])
+        self._tokens = [0] * len(self.slices)
+
+    def fall_behind(self, num_rounds: int) -> None:
+        """Note that the swarm has trained for this many rounds since our weights were current.
+
+        If that is several periods, each slice reports no tokens until it has averaged once. So it takes over its partners'
+        values if they pass the loss check, instead of pulling them back.
+        """
+        for each in self.slices:
+            each.is_behind = num_rounds > BEHIND_PERIODS * len(self.slices)
+
+    def has_diverged(self, *, believes_public: bool) -> bool:
+        """Whether some slice is so far from all recent partners that this peer should fetch other weights.
+
+        Args:
+            believes_public: whether public partners can show this too.
+        """
+        return any(
+            each.admission.has_diverged or (believes_public and each.public_admission.has_diverged)
+            for each in self.slices
+        )
+
+    @property
+    def usual_distance(self) -> float:
+        """The distance (L2 norm over all weights) up to which the update of a partner is not scaled down."""
+        return math.hypot(*(max(each.admission.limit(0.0), each.public_admission.limit(0.0)) for each in self.slices))
+
+    def trust_ourselves(self) -> None:
+        """See `Admission.trust_ourselves`."""
+        for each in self._admissions:
+            each.trust_ourselves()
+
+    def forget_meetings(self) -> None:
+        """See `Admission.forget_meetings`."""
+        for each in self._admissions:
+            each.forget_meetings()
+
+    @property
+    def _admissions(self) -> list[Admission]:
+        return [admission for each in self.slices for admission in (each.admission, each.public_admission)]
+
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """The state without θ: the tensors themselves, not copies, and the histories in types that JSON can represent."""
+        tensors = {"base": self.base}
+        for number, each in enumerate(self.slices):
+            tensors |= {f"{number}.{name}": tensor for name, tensor in each.state_dict().items()}
+        histories = {
+            "tokens": self._tokens,
+            "admission": [each.state_dict() for each in self._admissions],
+            "swarm_size": self.swarm_size.state_dict(),
+            "public_partners": [each.public_partners.state_dict() for each in self.slices],
+        }
+        return tensors, histories
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
+        """Restore a state from `state_dict`. Call this before the first round ends.
+
+        Raises:
+            ValueError: a tensor is missing or has another shape; nothing is changed.
+        """
+        own, _ = self.state_dict()
+        for name, tensor in own.items():
+            if name not in tensors or tensors[name].shape != tensor.shape:
+                raise ValueError(f"averaging state lacks {name!r} of shape {tuple(tensor.shape)}")
+        for name, tensor in own.items():
+            tensor.copy_(tensors[name])
+        for admission, state in zip(self._admissions, histories["admission"], strict=True):
+            admission.load_state_dict(state)
+        for each, public in zip(self.slices, histories["public_partners"], strict=True):
+            each.public_partners.load_state_dict(public)
+        self._tokens = list(histories["tokens"])
+        self.swarm_size.load_state_dict(histories["swarm_size"])

@@ -1,0 +1,382 @@
+"""The averaging rule, and the state that one peer keeps for one slice of the weights (averaging/rule/replica.py).
+
+    in the slice's turn:        v ← μ·v + (θ − base)     (outer momentum, of this peer's own progress)
+                                θ ← θ + b·v              (b follows the size of the swarm, see swarm_size.py)
+                                base ← θ                 (the training of θ continues during the exchange)
+    when the exchange is done:  m ← mean of the partners' weights and `base`, weighted by tokens
+                                θ ← θ + (m − base)       (so the steps taken during the exchange are kept)
+                                base ← m
+
+With a few partners per round, this is gossip with outer momentum, as in NoLoCo (arXiv 2506.10911). With all peers as
+partners and equal b, it is DiLoCo (arXiv 2311.08105), because the mean of all v is the momentum of the mean progress.
+
+The pull towards the partners, m − base, is left out of v. It is large between peers of unequal speed, and momentum would
+make them overshoot. `base` (fp32) and v (bf16) are in main memory.
+
+An update that arrives before the others moves θ at once (`Slice.add`). `base` changes only at the end, so the order of
+arrival does not change the mean.
+
+partner_checks.py decides which partners count, and expected_distances.py how finely the weights are rounded.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from averaging.defence.admission import REFUSED, Admission, Verdict
+from averaging.defence.partner_checks import MeasuredUpdate, PartnerChecks
+from averaging.defence.public_partners import MAX_PUBLIC_SHARE, PublicPartners
+from averaging.defence.recent_progress import RecentProgress
+from averaging.rule.expected_distances import ExpectedDistances
+from averaging.rule.swarm_size import SwarmSize
+from kernels import lattice, outer_step
+from kernels.huge_pages import in_huge_pages
+from protocol.identity import PeerId
+
+OUTER_MOMENTUM = 0.85
+"""μ: the share of the outer momentum that is kept from one turn of a slice to the next."""
+
+_LAG_WEIGHT = 0.5
+"""Weight of a partner whose round is one before or after ours. That is possible only if there is a single slice."""
+
+_PUBLIC_SIZE = 0.25
+"""Factor for a public partner's weight in the swarm's size, in rounds that also have a trusted partner. The public one
+may not have trained at all, and larger steps would then only add noise."""
+
+_PIECE = 1 << 20
+"""Number of weights that are processed at a time. All at once would need memory for copies of the slice."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Update:
+    """What a peer sends for one round.
+
+    Args:
+        round: the round just finished, counted from 0.
+        tokens: training tokens since the slice's last turn; they determine the weight in the mean.
+        payload: the encoded weights of the slice.
+        distance: the distance to a partner's weights for which they are encoded; the mean of all blocks.
+        encode_for: encodes the same weights for a larger distance. Any thread may call it.
+    """
+
+    round: int
+    tokens: int
+    payload: memoryview
+    distance: float = 0.0
+    encode_for: Callable[[float], memoryview] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemoteUpdate:
+    """The update of a partner. Its payload has the right length and is writable, but may contain any bytes. `tokens`
+    cannot be checked. `is_trusted` is false if the partner has a public invitation."""
+
+    peer: PeerId
+    round: int
+    tokens: int
+    payload: memoryview
+    is_trusted: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """What one `apply` did.
+
+    Args:
+        kind: alone: there was no partner; averaged; clipped: every accepted update was scaled down; refused: no
+            update was used.
+        verdicts: one per partner.
+        unreadable_share: share of the blocks in the partners' payloads that were unreadable.
+    """
+
+    kind: Literal["alone", "averaged", "clipped", "refused"]
+    verdicts: Mapping[PeerId, Verdict]
+    unreadable_share: float = 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class _Turn:
+    """The exchanges of a slice that are in progress. So only such slices need memory for payloads."""
+
+    own: Update
+    measured: list[MeasuredUpdate] = field(default_factory=list)
+    verdicts: dict[PeerId, Verdict] = field(default_factory=dict)
+    proven: dict[PeerId, float] = field(default_factory=dict)
+    """See `PartnerChecks.judge`."""
+    added: dict[PeerId, float] = field(default_factory=dict)
+    """The partners' shares that θ already has."""
+
+    @property
+    def accepted(self) -> list[MeasuredUpdate]:
+        return [each for each in self.measured if self.verdicts[each.peer].kind != "refused"]
+
+
+class Slice:
+    """Averaging state of one slice. Not thread-safe: call it from the thread that trains, between two inner steps.
+
+    Args:
+        theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
+        base: θ after its last turn, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
+        admission: limits how far a trusted partner can move θ. Public partners have a history of their own.
+        loss: returns the model's loss on a short text with other values for θ, or None if it cannot be measured. It
+            decides whether partners beyond the limits of `admission` are accepted.
+        num_slices: of the whole model.
+    """
+
+    def __init__(
+        self,
+        theta: Tensor,
+        *,
+        base: Tensor,
+        admission: Admission,
+        loss: Callable[[Tensor], float | None],
+        swarm_size: SwarmSize,
+        num_slices: int,
+    ) -> None:
+        self.theta = theta
+        self.base = base
+        self.admission = admission
+        self.swarm_size = swarm_size
+        self.public_admission = Admission()
+        self.public_partners = PublicPartners()
+        self.is_behind = False
+        """See `Replica.fall_behind`."""
+        self._loss = loss
+        self._noise_scale = 1.0 / math.sqrt(num_slices)
+        """The noise of the loss is smaller by this factor if only one slice changes."""
+        self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
+        """The outer momentum v, bf16 [N], in main memory."""
+        self._expected = ExpectedDistances(theta.numel())
+        self._progress = RecentProgress()
+        self._turn: _Turn | None = None
+        self._motion = 0.0
+
+    @property
+    def payload_bytes(self) -> int:
+        """Exact number of bytes that a peer sends to each partner."""
+        return lattice.payload_bytes(self.theta.numel())
+
+    @property
+    def _payload(self) -> Tensor:
+        assert self._turn is not None
+        return torch.frombuffer(self._turn.own.payload, dtype=torch.uint8)
+
+    def take_momentum_step(self, *, num_values: int | None = None) -> None:
+        """Add the progress since the last turn to the outer momentum, and move θ along it. Call this before `pack`.
+
+        A peer that trains alone takes no such step, and keeps no momentum.
+
+        Args:
+            num_values: only this many values at the beginning take part; None for all.
+        """
+        step = self.swarm_size.gains.momentum_step
+        if not step:
+            self._momentum.zero_()
+            return
+        vectors = (torch.split(vector[:num_values], _PIECE) for vector in (self.theta, self.base, self._momentum))
+        for theta, base, momentum in zip(*vectors, strict=True):
+            weights = theta.cpu().float()
+            velocity = (weights - base).add_(momentum, alpha=OUTER_MOMENTUM)
+            momentum.copy_(velocity)
+            outer_step.write_rounded(theta, velocity.mul_(step).add_(weights))
+
+    def undo_training(self) -> None:
+        """Set θ back to `base`, and discard the outer momentum. Call this if θ is no longer finite."""
+        self.theta.copy_(self.base)
+        self._momentum.zero_()
+        if self._turn is not None:
+            self._turn.added.clear()
+
+    def pack(self, *, round: int, tokens: int) -> Update:
+        """Copy θ to `base`, and encode it for the partners. The arguments are those of `Update`.
+
+        Raises:
+            FloatingPointError: θ is not finite. `base` is unchanged, and the caller should call `undo_training`.
+        """
+        if not math.isfinite(float(torch.linalg.vector_norm(self.theta))):
+            raise FloatingPointError("the weights are not finite after this round")
+        theta = self.theta.cpu().float()
+        payload = in_huge_pages(torch.empty(self.payload_bytes, dtype=torch.uint8))
+        expected = self._expected
+        self._progress.begin_turn(start=self.base, end=theta)
+        self._motion = outer_step.pack(theta, self.base, expected.per_block, payload, drift=float(expected.drift))
+        own = Update(
+            round=round,
+            tokens=tokens,
+            payload=payload.numpy().data,
+            distance=float(expected.per_block.mean()),
+            encode_for=self._encode_for,
+        )
+        self._turn = _Turn(own=own)
+        return own
+
+    def _encode_for(self, distance: float) -> memoryview:
+        payload = torch.empty(self.payload_bytes, dtype=torch.uint8)
+        outer_step.pack(self.base, self.base.clone(), self._expected.per_block.clamp(min=distance), payload, drift=0.0)
+        return payload.numpy().data
+
+    def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
+        """Like `apply`, while further updates may still arrive. Only θ changes. `apply` must follow."""
+        if (turn := self._turn) is not None and turn.own is own:
+            self._judge(turn, partners)
+            self._move_theta(turn, self._final_shares(turn))
+
+    def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
+        """Measure the partners' distances, judge them, and average with those that are accepted. If our weights were
+        replaced since `pack`, all partners are refused.
+
+        Args:
+            own: what `pack` has returned.
+            partners: the updates of all committed exchanges, including those that `add` has got.
+        """
+        if (turn := self._turn) is None or turn.own is not own:
+            return _outcome({each.peer: REFUSED for each in partners}, [])
+        self._judge(turn, partners)
+        accepted = turn.accepted
+        shares = self._final_shares(turn)
+        parts = [(each.payload, shares[each.peer]) for each in accepted]
+        if turn.added:
+            self._move_theta(turn, shares)
+            outer_step.step(self.base, self.base, self._payload, parts)
+        elif parts:
+            self._move_to_mean(parts)
+
+        if own.tokens:  # if no step has ended since the last turn, the shares say nothing about the speeds
+            self.swarm_size.count_round(_sizes(accepted, shares))
+        public_limit = self.public_admission.limit(self._motion)
+        self._expected.adapt(turn.measured, accepted=accepted, proven=turn.proven, public_limit=public_limit)
+        self.is_behind = self.is_behind and not accepted
+        self._turn = None
+        return _outcome(turn.verdicts, turn.measured)
+
+    def has_added(self, partners: Sequence[RemoteUpdate]) -> bool:
+        """Whether `apply` would leave θ as it is, because `add` has got all these updates."""
+        turn = self._turn
+        if turn is None or any(each.peer not in turn.verdicts for each in partners):
+            return not partners
+        return len(turn.added) == len(turn.accepted)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """The tensors that only this slice has. They are not copies."""
+        return {"momentum": self._momentum, "distance": self._expected.per_block, "drift": self._expected.drift}
+
+    def start_from(self, weights: Tensor) -> None:
+        """Replace our weights by those of another peer, fp32 [N], and forget the momentum and all distances."""
+        self.base.copy_(weights)
+        self.theta.copy_(weights)
+        for tensor in self.state_dict().values():
+            tensor.zero_()
+        self.admission.forget_distances()
+        self.public_admission.forget_distances()
+        self._progress.forget()
+        self._turn = None
+
+    def _measure(self, partner: RemoteUpdate) -> MeasuredUpdate:
+        assert partner.payload.nbytes == self.payload_bytes
+        payload = torch.frombuffer(partner.payload, dtype=torch.uint8)
+        squares = outer_step.measure(self.base, self._payload, payload)
+        is_readable = 2 * int((squares < 0.0).sum()) <= len(squares)
+        return MeasuredUpdate(
+            peer=partner.peer,
+            round=partner.round,
+            tokens=partner.tokens,
+            is_trusted=partner.is_trusted,
+            payload=payload,
+            squares=squares,
+            distance=math.sqrt(float(squares.clamp(min=0.0).double().sum())) if is_readable else math.inf,
+        )
+
+    def _judge(self, turn: _Turn, partners: Sequence[RemoteUpdate]) -> None:
+        """Measure and judge those partners that have no verdict yet."""
+        new = sorted((each for each in partners if each.peer not in turn.verdicts), key=lambda each: each.peer)
+        measured = [self._measure(each) for each in new]
+        verdicts, proven = PartnerChecks(
+            admission=self.admission,
+            public_admission=self.public_admission,
+            public_partners=self.public_partners,
+            base=self.base,
+            progress=self._progress,
+            motion=self._motion,
+            tokens=turn.own.tokens,
+            shares=functools.partial(self._shares, turn.own),
+            loss_with=lambda parts: self._loss(self._mean_with(parts) if parts else self.base),
+            noise_scale=self._noise_scale,
+            lr_factor=self.swarm_size.gains.learning_rate,
+        ).judge(measured)
+        turn.measured += measured
+        turn.verdicts |= verdicts
+        turn.proven |= proven
+
+    def _final_shares(self, turn: _Turn) -> dict[PeerId, float]:
+        """The accepted partners' shares of the mean, after clipping and with the limit for public partners."""
+        accepted = turn.accepted
+        shares = self._shares(turn.own, accepted, turn.proven)
+        public_share = sum(shares[each.peer] for each in accepted if not each.is_trusted)
+        public_scale = MAX_PUBLIC_SHARE / max(public_share, MAX_PUBLIC_SHARE)
+        return {
+            each.peer: shares[each.peer] * turn.verdicts[each.peer].weight * (1.0 if each.is_trusted else public_scale)
+            for each in accepted
+        }
+
+    def _shares(
+        self, own: Update, partners: Sequence[MeasuredUpdate], proven: Collection[PeerId]
+    ) -> dict[PeerId, float]:
+        """Each partner's share of the mean: in proportion to its tokens, and less if it is in another round."""
+        shares = self.admission.token_shares(own.tokens, {each.peer: each.tokens for each in partners}, proven=proven)
+        return {each.peer: shares[each.peer] * _LAG_WEIGHT ** abs(each.round - own.round) for each in partners}
+
+    def _move_to_mean(self, partners: Sequence[tuple[Tensor, float]]) -> None:
+        """Average with the partners' payloads, each with its share of the mean."""
+        if self.theta.device.type == "cpu" and self.theta.dtype == torch.float32:
+            outer_step.step(self.theta, self.base, self._payload, partners)
+        else:
+            self._shift_theta(mean := self._mean_with(partners))
+            self.base.copy_(mean)
+
+    def _mean_with(self, partners: Sequence[tuple[Tensor, float]]) -> Tensor:
+        mean = self.base.clone()
+        outer_step.step(mean, mean, self._payload, partners)
+        return mean
+
+    def _move_theta(self, turn: _Turn, shares: dict[PeerId, float]) -> None:
+        """Give θ what it still lacks of these shares."""
+        if shares != turn.added:
+            lacking = [(each.payload, shares[each.peer] - turn.added.get(each.peer, 0.0)) for each in turn.accepted]
+            self._shift_theta(self._mean_with(lacking))
+            turn.added = shares
+
+    def _shift_theta(self, mean: Tensor) -> None:
+        """θ ← θ + (mean − base), for any θ. In pieces, because a GPU may have no room for a second copy of the slice."""
+        vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, mean))
+        for theta, base, new in zip(*vectors, strict=True):
+            outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
+
+
+def _sizes(accepted: Sequence[MeasuredUpdate], shares: Mapping[PeerId, float]) -> dict[PeerId, float]:
+    """How much each partner counts in the swarm's size, if we count as 1."""
+    own_share = 1.0 - sum(shares.values())
+    public_size = _PUBLIC_SIZE if any(each.is_trusted for each in accepted) else 1.0
+    return {each.peer: shares[each.peer] / own_share * (1.0 if each.is_trusted else public_size) for each in accepted}
+
+
+def _outcome(verdicts: Mapping[PeerId, Verdict], measured: Sequence[MeasuredUpdate]) -> Outcome:
+    kinds = {verdict.kind for verdict in verdicts.values()}
+    num_unreadable = sum(int((each.squares < 0.0).sum()) for each in measured)
+    return Outcome(
+        kind="averaged"
+        if "averaged" in kinds
+        else "clipped"
+        if "clipped" in kinds
+        else "refused"
+        if kinds
+        else "alone",
+        verdicts=verdicts,
+        unreadable_share=num_unreadable / max(sum(each.squares.numel() for each in measured), 1),
+    )

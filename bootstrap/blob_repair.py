@@ -1,0 +1,128 @@
+"""What the organiser's node does about damaged blobs, of which it may have had the only copy.
+
+    tokenizer, index, held-out text   every peer needs them and they are small, so the run's folder has spare copies
+    shards, initial weights           they are downloaded from peers; repeating `llm-node init` also writes them again
+    approved checkpoints              the newest intact one takes the place of a damaged one
+
+Replacing a checkpoint is not a rollback. Peers with newer weights keep them, and their next snapshot is approved as usual.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+
+from node.checkpoints.approved import current, read_approved, write_approved
+from node.checkpoints.disk_check import check_blobs, check_large_files
+from node.data.shard_supply import listed_shards
+from node.swarm.control_file import ControlFile
+from node.swarm.service import Service
+from protocol.blobs.store import MAX_BLOB_BYTES, BlobStore
+from protocol.blobs.transfer import fetch_blob
+from protocol.errors import TransportError, UserError
+from protocol.identity import BlobId
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 600.0
+"""Time between two searches for damaged shards."""
+INIT_AGAIN = (
+    "repeat the `llm-node init` of this run with the same options and home but another file name, and restart this node"
+)
+"""The same options give the same blobs. The manifest may have been edited since, so it must not be replaced."""
+
+
+class BlobRepair:
+    """The blobs of one run.
+
+    Args:
+        folder: the run's folder.
+    """
+
+    def __init__(self, service: Service, folder: Path) -> None:
+        self._service = service
+        self._store = service.store
+        self._manifest = service.membership.manifest
+        self._folder = folder
+        self._control_file = ControlFile(folder, self._manifest)
+        self._checked: list[str] = []
+        self._is_all_checked = False
+        self._has_advised = False
+
+    async def start(self) -> None:
+        """Check what a new peer needs first. This waits until the damaged blobs of the manifest are replaced."""
+        approved = self._service.membership.control.approved
+        self._checked = [*self._manifest.blobs, *(part.root for part in (approved.parts if approved else []))]
+        await check_blobs(self._store, self._checked)
+        await self._use_spares()
+        await self.replace_checkpoints()
+        while damaged := self._damaged(self._manifest.blobs):
+            await self._download(damaged)
+
+    async def check_others(self) -> None:
+        """Check all other blobs once. Then try regularly to download damaged shards."""
+        if not self._is_all_checked:
+            self._is_all_checked = True
+            await check_large_files(self._store, self._folder, checked=self._checked)
+        if (index := self._manifest.data.index) is not None:
+            await self._download(self._damaged(await asyncio.to_thread(listed_shards, self._store, BlobId(index))))
+        await asyncio.sleep(RETRY_S)
+
+    async def replace_checkpoints(self) -> None:
+        """Mark the checkpoints with a damaged part, and let the control record name the newest intact one."""
+        parts = [part for each in read_approved(self._folder) if not each.is_damaged for part in each.approved.parts]
+        if not all(self._store.has(BlobId(part.root)) for part in parts):
+            with contextlib.suppress(UserError):  # the disk is full; the next heartbeat tries again
+                self._mark_damaged()
+            self._service.control_gossip.read_file()
+
+    def _mark_damaged(self) -> None:
+        identity = self._service.resources.identity
+        with self._control_file.locked() as control:
+            before = read_approved(self._folder)
+            kept = [
+                each if each.is_in(self._store) else each.model_copy(update={"is_damaged": True}) for each in before
+            ]
+            if control.leader == identity.peer_id and control.approved in [k.approved for k in kept if k.is_damaged]:
+                newest = current(kept)
+                self._control_file.sign(control.model_copy(update={"approved": newest and newest.approved}), identity)
+                weights = (
+                    "the initial weights" if newest is None else f"the checkpoint of round {newest.approved.round}"
+                )
+                logger.warning("new peers start from %s, until a peer offers newer weights", weights)
+            write_approved(self._folder, kept)
+
+    async def _use_spares(self) -> None:
+        """Restore small blobs from their spare copies, and make the copies that are missing."""
+        small = sorted(set(self._manifest.blobs) - set(self._manifest.initial_state.files))
+        with contextlib.suppress(UserError):  # on a full disk the node works without them
+            spares = BlobStore(self._folder / "spares")
+            await check_blobs(spares, small)
+            for blob in map(BlobId, small):
+                source, target = (self._store, spares) if self._store.has(blob) else (spares, self._store)
+                if source.has(blob) and not target.has(blob):
+                    target.remove(blob)  # the damaged file
+                    await asyncio.to_thread(target.put, await asyncio.to_thread(source.read, blob))
+
+    def _damaged(self, blobs: Iterable[str]) -> list[BlobId]:
+        """Those blobs of which only a part is here. A successor has never had some of the others."""
+        return sorted(blob for blob in self._store.files(set(blobs)) if not self._store.has(blob))
+
+    async def _download(self, blobs: list[BlobId]) -> None:
+        service = self._service
+        for blob in blobs:
+            try:
+                await fetch_blob(
+                    blob,
+                    transport=service.transport,
+                    store=self._store,
+                    donors=service.donors,
+                    max_bytes=MAX_BLOB_BYTES,
+                )
+            except TransportError:
+                if not self._has_advised and not self._store.has(blob):
+                    self._has_advised = True
+                    logger.warning(
+                        "a file of this run is lost, and no peer has sent it; to get it back, %s", INIT_AGAIN
+                    )

@@ -1,0 +1,360 @@
+"""The organiser's node downloads snapshots, checks them, and approves good ones in the control record.
+
+A checkpoint is approved if all its weights are finite, and its loss on the organiser's private text is at most MAX_RISE above
+the best one so far. The stages of a split model are checked together, as one model. Snapshots of public peers are used only
+while no trusted peer trains, and not as the first checkpoint, which trusted peers would adopt when they start.
+A public peer can list old weights under a new round. So a checkpoint from a public peer is also replaced by a
+snapshot of about the same round that has a lower loss.
+
+A run ends with its best model. If an earlier checkpoint is better than a trusted peer's final weights, it is approved
+again as the final model, and the peers adopt it. For those of a public peer, that happens only if they are refused.
+
+The check finds damage, but not a backdoor that keeps the loss low (SECURITY.md).
+"""
+
+import asyncio
+import math
+import secrets
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from bootstrap.checkpoints.model_check import whole_model_loss
+from model.data.shards import Tokens
+from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
+from node.checkpoints.archive import serve_copies
+from node.checkpoints.offers import final_patience_s, vouched_snapshots
+from node.checkpoints.snapshot_store import SnapshotStore
+from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen, TrustedPeerNeeded
+from node.runtime.compute import Compute
+from node.swarm.control_file import ControlFile
+from node.swarm.service import Service
+from protocol.blobs.transfer import fetch_blob
+from protocol.errors import CheckpointError, LlmNodeError, UserError
+from protocol.identity import BlobId, PeerId
+from protocol.run.control import Approved
+from protocol.run.manifest import MAX_EXCHANGE_ROUNDS
+from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
+
+MAX_RISE = 0.02
+"""A share of the best loss. The loss of good weights varies a little from round to round."""
+FEW_TOKENS = 1000
+"""A loss on fewer tokens is too noisy to rank similar checkpoints. On n tokens, a trusted peer's loss may then be 1 / √n nats
+higher. Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
+DEFAULT_BUDGET_BYTES = 20 * 10**9
+PUBLIC_BYTES_PER_S = 100_000.0
+"""A slower download from public peers is given up, because it keeps this node from trying other snapshots."""
+PAUSE_PER_CHECK = 2.0
+"""After a check, this node waits this many times as long as the check took, except for the final model."""
+_LAG_ROUNDS = 2 + MAX_EXCHANGE_ROUNDS
+"""A new snapshot of an honest peer is up to this many rounds behind the newest round that a peer may claim."""
+_MAX_REFUSED = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class _Offer:
+    """A snapshot, the nodes to download it from, and the record of one of them."""
+
+    ref: SnapshotRef
+    holders: list[PeerId]
+    source: PeerRecord | None
+
+
+class Approval:
+    """The approval of one run's checkpoints.
+
+    Args:
+        folder: the run's folder.
+        tokens: the private text, [T].
+        budget_bytes: disk space for the kept checkpoints.
+        allows_public_start: whether the first checkpoint may come from a public peer.
+    """
+
+    def __init__(
+        self,
+        service: Service,
+        *,
+        folder: Path,
+        compute: Compute,
+        tokens: Tokens,
+        budget_bytes: int,
+        allows_public_start: bool,
+    ) -> None:
+        self._service = service
+        self._membership = service.membership
+        self._manifest = service.membership.manifest
+        self._folder = folder
+        self._compute = compute
+        self._tokens = tokens
+        num_targets = int((tokens >= 0).sum())
+        self._noise_nats = 1 / math.sqrt(num_targets) if 0 < num_targets < FEW_TOKENS else 0.0
+        self._budget_bytes = budget_bytes
+        self._allows_public_start = allows_public_start
+        self._has_asked_for_trusted = False
+        self._control_file = ControlFile(folder, self._manifest)
+        self._blobs = SnapshotStore(service.store, folder, name="approved-blobs.json")
+        self._pending: dict[int, _Offer] = {}
+        """By stage, the snapshots that are downloaded but not checked yet."""
+        self._pending_since_s = 0.0
+        self._num_rollbacks = 0
+        self._refused: set[SnapshotRef] = set()
+        self._next_check_s = -math.inf
+        self._next_try_s: dict[str, float] = {}
+        """For each public invitation, the loop time before which none of its snapshots is downloaded."""
+        serve_copies(service.transport, self._manifest.run_id, self._copy_of)
+
+    async def poll(self) -> None:
+        """Download newer snapshots, and check them once every stage has one."""
+        control = self._membership.control
+        if control.num_rollbacks != self._num_rollbacks:
+            self._num_rollbacks = control.num_rollbacks
+            self._pending.clear()
+        kept = current(read_approved(self._folder))
+        if kept is None:  # the list may be lost, and then its checkpoints must not count as unused
+            self._blobs.spare_others(offer.ref.root for offer in self._pending.values())
+        old = None if kept is None else kept.approved.parts
+        for stage in range(self._manifest.pipeline.stages):
+            newest = self._pending[stage].ref if stage in self._pending else None if old is None else old[stage]
+            await self._download_newer(stage, than_round=-1 if newest is None else newest.round)
+        if self._is_check_due(old):
+            pending, self._pending = self._pending, {}
+            stages = range(self._manifest.pipeline.stages)
+            await self._check([pending[s].ref if s in pending else (old or [])[s] for s in stages], pending)
+        elif self._is_final_overdue(kept):
+            await self._end_with_best()
+        self._delete_unused()
+
+    def _copy_of(self, stage: int) -> SnapshotRef | None:
+        approved = self._membership.control.approved
+        return approved.parts[stage] if approved is not None and stage < len(approved.parts) else None
+
+    def _is_final(self, ref: SnapshotRef) -> bool:
+        return 0 < self._membership.total_rounds <= ref.round
+
+    def _is_final_overdue(self, kept: KeptCheckpoint | None) -> bool:
+        """Whether only bad final weights have come from public peers, and honest ones would have published theirs by now.
+
+        They first wait for the attacker to publish, for twice the final patience (node/peer/final_model.py).
+        """
+        if self._pending or kept is None or self._is_final(kept.approved.parts[0]):
+            return False
+        manifest, control = self._manifest, self._membership.control
+        ended_at_s = (control.started_at_s or 0.0) + self._membership.total_rounds * manifest.sync.round_s
+        is_late = self._service.resources.unix_time() > ended_at_s + 3 * final_patience_s(manifest)
+        return is_late and any(map(self._is_final, self._refused))
+
+    async def _download_newer(self, stage: int, *, than_round: int) -> None:
+        for offer in self._offers(stage, after_round=than_round):
+            if await self._download(offer):
+                if not self._pending:
+                    self._pending_since_s = asyncio.get_running_loop().time()
+                self._pending[stage] = offer
+                return
+
+    def _offers(self, stage: int, *, after_round: int) -> Iterator[_Offer]:
+        """The snapshots of a stage to try, in order: those of trusted peers, the one in the control record, and, if no trusted
+        peer has trained lately, a random one from each public invitation."""
+        directory, control = self._service.directory, self._membership.control
+        trainers = {peer: record for peer, record in directory.trainers.items() if (record.stage or 0) == stage}
+        elapsed_s = self._service.resources.unix_time() - (control.started_at_s or 0.0)
+        last_round = min(elapsed_s / self._manifest.sync.round_s + 1, self._membership.total_rounds or math.inf)
+        if self._membership.ledger.last_round:  # the data is used up, so the last rounds may end early
+            last_round = self._membership.total_rounds
+
+        def is_wanted(ref: SnapshotRef) -> bool:
+            return after_round < ref.round <= last_round and ref not in self._refused
+
+        def offer_of(ref: SnapshotRef, source: PeerRecord | None) -> _Offer:
+            return _Offer(ref, [peer for peer, record in trainers.items() if ref in record.snapshots], source)
+
+        trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
+        for ref, holders in vouched_snapshots(trusted).items():
+            if is_wanted(ref):
+                yield _Offer(ref, holders, trusted[holders[0]])
+        if control.approved is not None and is_wanted(earlier := control.approved.parts[stage]):
+            yield offer_of(earlier, None)  # approved by the node that led the run before
+        if self._manifest.custom:  # this node could not check those of public peers
+            return
+        if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in directory.departed.values()):
+            return
+        if control.approved is None and not self._allows_public_start:
+            if not self._has_asked_for_trusted and any(record.snapshots for record in trainers.values()):
+                self._has_asked_for_trusted = True
+                self._service.events.emit(TrustedPeerNeeded())
+            return
+        rivals = self._rivals(trainers.values())
+        offered = [(r, ref) for r in trainers.values() for ref in r.snapshots if is_wanted(ref) or ref in rivals]
+        if self._pending:  # it must be checked first, or an attacker could always replace it
+            offered = [(record, ref) for record, ref in offered if self._is_final(ref)]
+        secrets.SystemRandom().shuffle(offered)
+        # The invitations take turns, and only one snapshot of each is tried.
+        offered.sort(
+            key=lambda each: (self._next_try_s.get(each[0].invitation, -math.inf), not self._is_final(each[1]))
+        )
+        for record, ref in offered:
+            if (now_s := asyncio.get_running_loop().time()) >= self._next_try_s.get(record.invitation, -math.inf):
+                self._next_try_s[record.invitation] = now_s + self._manifest.sync.round_s / 4
+                yield offer_of(ref, record)
+
+    def _rivals(self, trainers: Iterable[PeerRecord]) -> set[SnapshotRef]:
+        """Unchecked snapshots that are no newer than the current checkpoint, but may replace it, because it is from a public
+        peer. Only a final model can replace a final model."""
+        kept = read_approved(self._folder)
+        if (newest := current(kept)) is None or newest.is_from_trusted:
+            return set()
+        last = newest.approved.round
+        first = (
+            last
+            if self._is_final(newest.approved.parts[0])
+            else last - self._manifest.sync.snapshot_rounds - _LAG_ROUNDS
+        )
+        checked = self._refused | {each.approved.parts[0] for each in kept}
+        return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
+
+    async def _download(self, offer: _Offer) -> bool:
+        service, blob, limit = self._service, BlobId(offer.ref.root), self._manifest.max_snapshot_bytes
+        if not service.store.has(blob):
+            self._blobs.add(blob)
+        is_public = offer.source is not None and not offer.source.is_trusted
+        try:
+            async with asyncio.timeout(30.0 + limit / PUBLIC_BYTES_PER_S if is_public else None):
+                await fetch_blob(
+                    blob, transport=service.transport, store=service.store, donors=offer.holders, max_bytes=limit
+                )
+        except (LlmNodeError, TimeoutError) as error:
+            if isinstance(error, UserError):
+                service.events.note_disk(service.store.root, "there is no room for another checkpoint")
+            if is_public:
+                self._blobs.remove(blob)
+            return False
+        service.events.note_disk(service.store.root, None)
+        return True
+
+    def _is_check_due(self, old: list[SnapshotRef] | None) -> bool:
+        """Whether every stage has a new snapshot. If some stage delivers none for long, its old one is used."""
+        if not self._pending:
+            return False
+        now_s, sync = asyncio.get_running_loop().time(), self._manifest.sync
+        missing = [stage for stage in range(self._manifest.pipeline.stages) if stage not in self._pending]
+        if missing and old is None:
+            return False
+        is_late = now_s >= self._pending_since_s + 2 * sync.snapshot_rounds * sync.round_s
+        is_complete = all(old is not None and self._is_final(old[stage]) for stage in missing)
+        has_rested = now_s >= self._next_check_s or any(self._is_final(offer.ref) for offer in self._pending.values())
+        return (is_complete or is_late) and has_rested
+
+    async def _check(self, parts: list[SnapshotRef], offers: dict[int, _Offer]) -> None:
+        service, loop = self._service, asyncio.get_running_loop()
+        source = next(iter(offers.values())).source
+        is_trusted = source is None or source.is_trusted
+        started_s = loop.time()
+        try:
+            loss = await self._compute.run(whole_model_loss, self._manifest, service.store, parts, self._tokens)
+            problem = self._objection(loss, is_trusted=is_trusted)
+        except CheckpointError as error:
+            loss, problem = None, str(error).removeprefix("weights: ").partition(";")[0]
+        self._next_check_s = loop.time() + PAUSE_PER_CHECK * (loop.time() - started_s)
+        name = _invitation_name(source)
+        round = min(part.round for part in parts)
+        is_final = all(map(self._is_final, parts))
+        if is_final and is_trusted and self._has_better(loss, is_usable=not problem):
+            self._refused |= set(parts)
+            await self._end_with_best(last_loss=loss)
+            return
+        is_beaten = not is_trusted and self._loses_to_current(round, loss)
+        if problem or is_beaten:
+            if len(self._refused) > _MAX_REFUSED:
+                self._refused.clear()
+            self._refused |= {offer.ref for offer in offers.values()}
+            if not is_beaten:
+                service.events.emit(CheckpointNotApproved(round=round, source=name, reason=problem))
+            return
+        checkpoint = KeptCheckpoint(
+            approved=Approved(parts=parts, loss=loss, ledger=self._ledger_of(source)),
+            approved_at_s=service.resources.unix_time(),
+            size_bytes=sum(service.store.path(BlobId(part.root)).stat().st_size for part in parts),
+            source=name,
+            is_from_trusted=is_trusted,
+        )
+        if await asyncio.to_thread(self._keep, checkpoint):
+            service.control_gossip.read_file()
+            is_custom = self._manifest.custom is not None
+            service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss, is_custom=is_custom))
+
+    def _has_better(self, loss: float | None, *, is_usable: bool) -> bool:
+        """Whether a kept checkpoint should replace the final weights of a trusted peer. That of a public peer could have a
+        backdoor, so it replaces only unusable ones."""
+        lowest = best(read_approved(self._folder))
+        if lowest is None or not is_usable:
+            return lowest is not None
+        return lowest.is_from_trusted and loss is not None and (lowest.approved.loss or 0.0) + self._noise_nats < loss
+
+    async def _end_with_best(self, *, last_loss: float | None = None) -> None:
+        """Approve the best checkpoint again, as the final model."""
+        if (lowest := best(read_approved(self._folder))) is None:
+            return
+        service, earlier = self._service, lowest.approved
+        parts = [SnapshotRef(round=self._membership.total_rounds, root=part.root) for part in earlier.parts]
+        changes = {
+            "approved": earlier.model_copy(update={"parts": parts}),
+            "approved_at_s": service.resources.unix_time(),
+        }
+        if await asyncio.to_thread(self._keep, lowest.model_copy(update=changes)):
+            service.control_gossip.read_file()
+            last_loss = last_loss if last_loss is not None and math.isfinite(last_loss) else None
+            service.events.emit(EarlierModelChosen(round=earlier.round, loss=earlier.loss or 0.0, last_loss=last_loss))
+            service.events.emit(CheckpointApproved(round=parts[0].round, loss=earlier.loss))
+
+    def _ledger_of(self, source: PeerRecord | None) -> LedgerState:
+        """The progress of the run at about the time at which `source` offered its snapshot."""
+        approved = self._membership.control.approved
+        if source is None and approved is not None:
+            return approved.ledger
+        if source is not None and source.is_trusted and source.ledger is not None:
+            return source.ledger
+        return self._membership.ledger.state
+
+    def _loses_to_current(self, round: int, loss: float | None) -> bool:
+        """Whether a snapshot is neither newer nor better than the current checkpoint. That is normal for `_rivals`."""
+        kept = current(read_approved(self._folder))
+        if kept is None or round > kept.approved.round:
+            return False
+        return loss is None or not loss < (kept.approved.loss or 0.0)
+
+    def _objection(self, loss: float | None, *, is_trusted: bool) -> str:
+        """Why weights with this loss are not approved; empty if they are."""
+        if loss is None:
+            return "" if is_trusted else "it is from a public peer, and this node cannot measure its loss"
+        lowest = best(read_approved(self._folder))
+        reference = self._manifest.guessing_loss if lowest is None else lowest.approved.loss or 0.0
+        if loss <= (1.0 + MAX_RISE) * reference + self._noise_nats * is_trusted:  # false for NaN
+            return ""
+        return f"its loss is {loss:.3f}, but {'random guessing' if lowest is None else 'an earlier one'} has {reference:.3f}"
+
+    def _keep(self, checkpoint: KeptCheckpoint) -> bool:
+        """Add a checkpoint to the list and to the control record, unless the organiser has rolled back meanwhile."""
+        identity = self._service.resources.identity
+        with self._control_file.locked() as control:
+            if control.num_rollbacks != self._num_rollbacks or control.leader != identity.peer_id:
+                return False
+            kept = thinned([*read_approved(self._folder), checkpoint], budget_bytes=self._budget_bytes)
+            write_approved(self._folder, kept)
+            self._control_file.sign(control.model_copy(update={"approved": checkpoint.approved}), identity)
+        return True
+
+    def _delete_unused(self) -> None:
+        """Delete thinned-out and refused snapshots, and partial downloads that no trusted peer offers any more."""
+        refs = [part for each in read_approved(self._folder) for part in each.approved.parts]
+        refs += [offer.ref for offer in self._pending.values()]
+        if (approved := self._membership.control.approved) is not None:
+            refs += approved.parts
+        offered = [ref for record in self._service.directory.trusted_trainers.values() for ref in record.snapshots]
+        partial = [ref for ref in offered if not self._service.store.has(BlobId(ref.root))]
+        self._blobs.remove_others(ref.root for ref in [*refs, *partial])
+
+
+def _invitation_name(record: PeerRecord | None) -> str:
+    if record is None or record.certificate is None:
+        return "the organiser"
+    invitation = record.certificate.invitation
+    return invitation.name or f"…{invitation.key[-8:]}"

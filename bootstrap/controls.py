@@ -1,0 +1,273 @@
+"""What the organiser's commands do: invite, revoke, finish, roll back, and name a successor.
+
+They change files in the home. The bootstrap node reads the control record from there, and passes it on.
+"""
+
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from bootstrap.invitation_book import InvitationBook, opened_book
+from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
+from node.runtime.home import Home, kept_manifest, read_list
+from node.status.store import SeenRecord, StatusStore
+from node.swarm.control_file import ControlFile
+from protocol.errors import UserError
+from protocol.identity import Identity, is_peer_id
+from protocol.run.control import MAX_REVOKED, Control, Succession
+from protocol.run.invitation_link import MAX_ADDRESSES, Link
+from protocol.run.invitations import Kind, Ticket
+from protocol.run.ledger import earliest_end
+from protocol.run.manifest import Manifest
+from protocol.run.records import MAX_ROUND
+from protocol.version import FIRST_VERSION
+
+logger = logging.getLogger(__name__)
+
+ADDRESSES_FILE = "addresses.json"
+"""The addresses for new links. The bootstrap node keeps them up to date."""
+DEFAULT_NAME = "default"
+"""Name of the invitation that `llm-node bootstrap` prints."""
+OPEN_NAME = "open"
+MIN_FALL_ROUNDS = 3
+DEFAULT_FALL_SHARE = 0.1
+"""By default, `finish` adds this share of the rounds so far."""
+_MIN_SUFFIX_CHARS = 6
+
+
+class Controls:
+    """The controls of one run.
+
+    Args:
+        identity: the key of this home.
+        unix_time: returns the time of the machine's clock.
+    """
+
+    def __init__(
+        self, home: Home, manifest: Manifest, identity: Identity, *, unix_time: Callable[[], float] = time.time
+    ) -> None:
+        self.manifest = manifest
+        self.folder: Path = home.run(manifest.run_id)
+        self.file = ControlFile(self.folder, manifest)
+        self._home = home
+        self._identity = identity
+        self._unix_time = unix_time
+
+    def check_leads(self, control: Control | None = None) -> None:
+        """Raise UserError unless this home's key may change the run."""
+        control = control or self.file.read()
+        leader, own = control.leader, self._identity.peer_id
+        if leader == own:
+            control.check_understood()
+            return
+        if own == self.manifest.organiser:
+            raise UserError(
+                f"your successor {leader} has taken over this run; `llm-node successor --none` takes it back"
+            )
+        raise UserError(f"only the organiser of {self.manifest.name} can do this; use the --home of its bootstrap node")
+
+    @contextlib.contextmanager
+    def book(self) -> Iterator[InvitationBook]:
+        """The home's invitations; see `opened_book`."""
+        with opened_book(self._home.organiser_folder(), published_revocations=self._published_revocations) as book:
+            yield book
+
+    def _published_revocations(self) -> list[str]:
+        """The revoked keys in the control records of all runs that this home leads."""
+        keys: list[str] = []
+        for folder in self._home.runs():
+            with contextlib.suppress(UserError):  # a run of an older version
+                control = ControlFile(folder, kept_manifest(folder).manifest).read()
+                keys += control.revoked if control.leader == self._identity.peer_id else []
+        return list(dict.fromkeys(keys))
+
+    def publish(self) -> Ticket:
+        """Bring the control record up to date when the bootstrap node starts; returns the ticket that the node prints."""
+        with self.book() as book, self.file.locked() as control:
+            self.check_leads(control)
+            valid = [
+                t for t in book.for_run(self.manifest.run_id) if book.state_of(t, now_s=self._unix_time()) == "valid"
+            ]
+            default = next(
+                (t for t in valid if (t.invitation.name, t.invitation.kind) == (DEFAULT_NAME, "trusted")), None
+            )
+            default = default or self._issue(book, kind="trusted", name=DEFAULT_NAME)
+            changed = control.model_copy(update={"revoked": self._revoked(book, control)})
+            if control.started_at_s is None:
+                changed = changed.model_copy(update=self._beginning())
+            if self.manifest.is_open and control.open_ticket is None:
+                changed = changed.model_copy(update={"open_ticket": self._issue(book, kind="public", name=OPEN_NAME)})
+            if changed != control:
+                self.file.sign(changed, self._identity)
+            return default
+
+    def _beginning(self) -> dict[str, object]:
+        """The fields of the first control record. If there are checkpoints, the record was lost, and the run goes on."""
+        newest = current(read_approved(self.folder))
+        trained_s = 0.0 if newest is None else newest.approved.round * self.manifest.sync.round_s
+        return {
+            "approved": newest and newest.approved,
+            "started_at_s": self._unix_time() - trained_s,
+            "is_paused": True,
+        }
+
+    def link(self, ticket: Ticket) -> str:
+        """The link for a ticket.
+
+        Raises:
+            UserError: the bootstrap node has never run, so its address is unknown.
+        """
+        addresses = read_list(self.folder / ADDRESSES_FILE)[:MAX_ADDRESSES]
+        if not addresses:
+            raise UserError("the run has no address yet; start `llm-node bootstrap MANIFEST` first")
+        return Link(run=self.manifest.run_id, addresses=addresses, ticket=ticket).encode()
+
+    def invite(self, *, kind: Kind, name: str = "", days: float = 0.0) -> Ticket:
+        """Issue an invitation. With 0 `days` it never expires."""
+        self.check_leads()
+        if kind == "public" and (reason := self.manifest.why_only_trusted):
+            raise UserError(f"this run accepts no public invitations, because {reason}; leave out --public")
+        with self.book() as book:
+            expires_at_s = math.ceil(self._unix_time() + days * 86_400) if days else 0
+            return self._issue(book, kind=kind, name=name, expires_at_s=expires_at_s)
+
+    def seen_peers(self) -> list[SeenRecord]:
+        """The newest record of each peer that the bootstrap node has seen, the latest first."""
+        if not (self.folder / "status.db").exists():
+            return []
+        try:
+            with StatusStore(self.folder / "status.db") as history:
+                return sorted(history.latest.values(), key=lambda seen: -seen.seen_at_s)
+        except UserError as error:  # the organiser must still be able to revoke
+            logger.warning("%s", error)
+            return []
+
+    def revoke(self, wanted: str) -> Ticket | str:
+        """Revoke an invitation or exclude a peer; returns the invitation's ticket or the peer's id.
+
+        Args:
+            wanted: an invitation's name or key, or a peer's id. The last characters of a key or id are enough.
+        """
+        with self.book() as book, self.file.locked() as control:
+            self.check_leads(control)
+            found = self._find(wanted, book)
+            key = found if isinstance(found, str) else found.invitation.key
+            if key == self._identity.peer_id:
+                raise UserError(f"{wanted} is this node itself; name an invitation or another peer")
+            if control.succession is not None and key == control.succession.successor:
+                raise UserError(f"{wanted} is your successor; use `llm-node successor --none` first")
+            book.revoked = list(dict.fromkeys([*book.revoked, key]))
+            self.file.sign(control.model_copy(update={"revoked": self._revoked(book, control)}), self._identity)
+            return found
+
+    def finish(self, *, in_s: float | None) -> int:
+        """End the run after this many seconds of training, or after a default time; returns the number of rounds left."""
+        with self.file.locked() as control:
+            self.check_leads(control)
+            round, round_s = self._round(control), self.manifest.sync.round_s
+            planned = earliest_end(self.manifest.sync.total_rounds, control.data_end_round)
+            total = earliest_end(control.last_round, planned)
+            if total and round >= total - 1:
+                raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
+            wanted = DEFAULT_FALL_SHARE * round if in_s is None else in_s / round_s
+            last_round = min(round + 1 + max(math.ceil(wanted), MIN_FALL_ROUNDS), MAX_ROUND)
+            if 0 < planned <= last_round:
+                raise UserError(f"the run ends after {planned} rounds anyway; choose a shorter --in")
+            fall_from_round = control.fall_from_round if control.last_round else round + 1
+            changes = {"last_round": last_round, "fall_from_round": fall_from_round}
+            self.file.sign(control.model_copy(update=changes), self._identity)
+            return last_round - round
+
+    def roll_back(self, round: int | None) -> KeptCheckpoint:
+        """Let the swarm continue from the checkpoint of `round`; by default from the one before the current one."""
+        with self.file.locked() as control:
+            self.check_leads(control)
+            kept = read_approved(self.folder)
+            earlier = [each for each in kept if each is not current(kept)]
+            target = current(earlier) if round is None else of_round(kept, round)
+            if target is None:
+                raise UserError("there is no older checkpoint; `llm-node checkpoints` lists them")
+            place = kept.index(target)
+            kept = [
+                each.model_copy(update={"is_discarded": True}) if n > place else each for n, each in enumerate(kept)
+            ]
+            kept[place] = target.model_copy(update={"is_discarded": False})
+            changes = {
+                "approved": target.approved,
+                "num_rollbacks": control.num_rollbacks + 1,
+                "started_at_s": self._unix_time() - target.approved.round * self.manifest.sync.round_s,
+                "is_paused": True,
+                "last_round": 0,
+                "fall_from_round": 0,
+                "data_end_round": 0,
+            }
+            write_approved(self.folder, kept)
+            self.file.sign(control.model_copy(update=changes), self._identity)
+            return target
+
+    def name_successor(self, successor: str | None) -> None:
+        """Allow the node with this peer id to take over; None allows no node. The organiser then leads the run (again)."""
+        if self._identity.peer_id != self.manifest.organiser:
+            raise UserError(f"only the organiser of {self.manifest.name} can name a successor; use its --home")
+        if successor is not None and (not is_peer_id(successor) or successor == self._identity.peer_id):
+            raise UserError(
+                f"{successor[:60]!a} is not the id of another node; to see its id, run there: llm-node identity show"
+            )
+        with self.file.locked() as control:
+            number = 1 if control.succession is None else control.succession.number + 1
+            succession = Succession.sign(self._identity, run=control.run, number=number, successor=successor)
+            # A new succession outranks all earlier records. The count restarts, because a successor may have used it up.
+            changes: dict[str, object] = {"succession": succession, "number": 0}
+            if control.leader != self.manifest.organiser:  # a successor may demand a version that does not exist
+                changes["min_version"] = FIRST_VERSION
+            self.file.sign(control.model_copy(update=changes), self._identity)
+
+    def take_over(self) -> None:
+        """Lead the run from now on, if the organiser has named this home's key as its successor."""
+        with self.file.locked() as control:
+            if control.leader == self._identity.peer_id:
+                return
+            if control.succession is None or control.succession.successor != self._identity.peer_id:
+                raise UserError(
+                    f"this node is not the successor of {self.manifest.name}; join once more after its organiser "
+                    f"has run: llm-node successor {self._identity.peer_id}"
+                )
+            self.file.sign(control, self._identity)
+
+    def _issue(self, book: InvitationBook, *, kind: Kind, name: str, expires_at_s: int = 0) -> Ticket:
+        ticket = Ticket.issue(self._identity, run=self.manifest.run_id, kind=kind, name=name, expires_at_s=expires_at_s)
+        book.tickets = [*book.tickets, ticket]
+        return ticket
+
+    def _round(self, control: Control) -> int:
+        if control.is_paused or control.started_at_s is None:
+            return 0 if control.approved is None else control.approved.round
+        return max(0, int((self._unix_time() - control.started_at_s) / self.manifest.sync.round_s))
+
+    def _revoked(self, book: InvitationBook, control: Control) -> list[str]:
+        """The keys for the control record. If there is no room for all, the oldest excluded peers are left out."""
+        keys = list(dict.fromkeys([*control.revoked, *book.revoked]))
+        invitations = {ticket.invitation.key for ticket in book.tickets}
+        kept = set(sorted(keys, key=lambda key: key in invitations)[-MAX_REVOKED:])
+        return [key for key in keys if key in kept]
+
+    def _find(self, wanted: str, book: InvitationBook) -> Ticket | str:
+        suffix = wanted.lstrip("….")
+        tickets = book.for_run(self.manifest.run_id)
+
+        def fits(key: str) -> bool:
+            return len(suffix) >= _MIN_SUFFIX_CHARS and key.endswith(suffix)
+
+        named = [t for t in tickets if (wanted and t.invitation.name == wanted) or fits(t.invitation.key)]
+        found: list[Ticket | str] = [*([t for t in named if t.invitation.key not in book.revoked] or named[-1:])]
+        found = found or [seen.record.peer for seen in self.seen_peers() if fits(seen.record.peer)]
+        if not found and is_peer_id(wanted):
+            return wanted
+        if not found:
+            raise UserError(f"no invitation or peer fits {wanted[:60]!a}; `llm-node invite --list` shows them")
+        if len(found) > 1:
+            raise UserError(f"several invitations or peers fit {wanted!a}; use a key from `llm-node invite --list`")
+        return found[0]

@@ -1,0 +1,65 @@
+"""`llm-node init --weights`: makes the manifest of a run for a custom model, from a file of its initial weights."""
+
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+from torch import Tensor
+
+from bootstrap.creation.defaults import snapshot_rounds
+from bootstrap.creation.new_run import RunRequest, setting_error, take_section
+from model.formats.weights import decode_tensors, encode_weights
+from protocol.blobs.store import BlobStore
+from protocol.errors import CheckpointError, UserError
+from protocol.run.manifest import CustomSpec, InitialStateSpec, Manifest, SyncSpec
+
+
+def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, unit: str, has_loss: bool) -> Manifest:
+    """Store the weights; returns the manifest, which is not signed yet. The request's model and data are not used.
+
+    Raises:
+        UserError: the file is unusable, or a setting is wrong.
+    """
+    if request.length.epochs:
+        raise UserError("--epochs needs the size of the data, which only the scripts know; use --samples or --days")
+    overrides: dict[str, Any] = dict(request.overrides or {})
+    sync = take_section(overrides, "sync")
+    if overrides:
+        raise UserError(f"--set cannot change {next(iter(overrides))!r} for a custom model; choose a field of sync")
+    tensors = _read_float_tensors(weights)
+    data = encode_weights(tensors)
+    try:
+        custom = CustomSpec(num_values=sum(each.numel() for each in tensors.values()), unit=unit, has_loss=has_loss)
+        draft = Manifest(
+            name=request.name,
+            organiser=request.organiser,
+            is_open=request.is_open,
+            custom=custom,
+            sync=SyncSpec(**sync),
+            initial_state=InitialStateSpec(files=[str(store.put(data))]),
+        )
+    except ValidationError as error:
+        raise setting_error(error) from None
+    if len(data) > draft.max_snapshot_bytes:
+        raise UserError(f"{weights} has too many tensors ({len(tensors):,}); merge some, or give them shorter names")
+    draft = draft.model_copy(update={"sync": SyncSpec(**{"snapshot_rounds": snapshot_rounds(draft)} | sync)})
+    return request.length.applied_to(draft)
+
+
+def _read_float_tensors(path: Path) -> dict[str, Tensor]:
+    """In fp32. Other tensors, such as BatchNorm's counters, cannot be averaged."""
+    try:
+        tensors = decode_tensors(path.read_bytes())
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}; name a safetensors file") from None
+    except CheckpointError:
+        raise UserError(
+            f"{path} is not a safetensors file, or is cut off; write it with safetensors.torch.save_file"
+        ) from None
+    floats = {name: tensor.float() for name, tensor in tensors.items() if tensor.is_floating_point() and tensor.numel()}
+    if not floats:
+        raise UserError(f"{path} has no float tensors; save the model's weights in it")
+    for name, tensor in floats.items():
+        if not bool(tensor.isfinite().all()):
+            raise UserError(f"{name} in {path} has values that are not finite; leave it out if it is a constant mask")
+    return floats

@@ -1,0 +1,137 @@
+"""The default settings of a new run, which depend on the size of its model and on its length."""
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from model.architectures.presets import PRESETS
+from model.data.mixing import MAX_EPOCHS
+from model.training.batch_size import batch_for_enough_steps
+from model.training.learning_rate import MAX_RISE_SHARE
+from protocol.run.manifest import InnerSpec, Manifest, ModelSpec, TransformersSpec
+
+LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
+DEFAULT_LEARNING_RATE = 3e-4
+"""From scratch, for one peer and the smallest step. docs/decisions.md says where each rate in this file comes from."""
+CONTINUED_TRAINING_FACTOR = 1 / 3
+"""Factor of the learning rate, if a run continues from the export of one of our runs from scratch."""
+FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
+"""The best rate for all weights of SmolLM2-135M, which has this width. Wider models get one in proportion to 1 / width."""
+ADAPTER_FACTORS = {"adamw": 10.0, "muon": 30.0}
+"""Adapters need a rate that is this many times as high."""
+WARMUP_STEPS = {"muon": 16, "adamw": 100}
+"""With a short warm-up, a swarm with AdamW learns hardly more than one peer. With Muon, a long one only costs time."""
+STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
+"""The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
+as much as training on 3 · width tokens."""
+MOST_STEP_TOKENS = 32_768
+FINE_TUNING_STEP_TOKENS = 8192
+"""For runs that continue from published weights. On slow CPUs, larger steps would take ten minutes and more."""
+BATCH_PER_ROOT = 2.0
+"""A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
+RATE_EXPONENT = 1 / 3
+"""If a short run has a smaller batch, its learning rate falls with this power of the size."""
+
+
+def snapshot_rounds(draft: Manifest) -> int:
+    """Rounds between two snapshots. Sending one to three other peers may take a quarter of this time."""
+    sending_s = 3 * 4 * draft.num_trained_per_peer / draft.sync.uplink_bytes_per_s
+    return min(max(4, math.ceil(4 * sending_s / draft.sync.round_s)), 100_000)
+
+
+def inner_spec(
+    model: ModelSpec | TransformersSpec, changes: dict[str, Any], *, is_pretrained: bool, is_own: bool = False
+) -> InnerSpec:
+    """The training settings that suit the model, with the organiser's changes.
+
+    Args:
+        is_own: the weights come from one of our runs from scratch. Unless adapters are trained, pre-training goes on.
+    """
+    preset = nearest_preset(model.num_parameters)
+    has_adapters = bool(changes.get("lora_rank"))
+    is_fine_tuning = is_pretrained and (has_adapters or not is_own)
+    # All weights of a published model learn as much with AdamW, in less time.
+    default = "adamw" if is_fine_tuning and not has_adapters else "muon"
+    optimizer = "adamw" if changes.get("optimizer", default) == "adamw" else "muon"
+    rate = LEARNING_RATES.get(preset, DEFAULT_LEARNING_RATE) * (CONTINUED_TRAINING_FACTOR if is_own else 1.0)
+    if is_fine_tuning:
+        rate = FINE_TUNING_RATE * MEASURED_WIDTH / max(model.hidden_size, MEASURED_WIDTH)
+        rate *= ADAPTER_FACTORS[optimizer] if has_adapters else 1.0
+    settings: dict[str, Any] = {
+        "lr": float(f"{rate:.2g}"),
+        "optimizer": optimizer,
+        "warmup_steps": WARMUP_STEPS[optimizer],
+        "steps_grow": "step_sequences" not in changes,
+        "sequence_tokens": min(model.max_sequence_tokens, 1024),
+    } | changes
+    if isinstance(settings["sequence_tokens"], int):
+        step_tokens = FINE_TUNING_STEP_TOKENS if is_fine_tuning else STEP_TOKENS.get(preset, MOST_STEP_TOKENS)
+        settings.setdefault("step_sequences", max(1, step_tokens // max(settings["sequence_tokens"], 1)))
+    return InnerSpec(**settings)
+
+
+def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
+    """Lower batch size, learning rate and warm-up for a short run, so that one peer gets enough steps.
+
+    Args:
+        manifest: with its data, its length and the settings of `inner_spec`.
+        fixed: the settings that the organiser has chosen, such as "inner.lr". They stay.
+    """
+    if manifest.data.kind == "local":  # peers with --noise need large batches, and the others adapt theirs
+        return manifest
+    run_tokens = manifest.sync.total_tokens or MAX_EPOCHS * manifest.train_tokens
+    inner = manifest.inner
+    run_sequences = run_tokens / inner.sequence_tokens
+    wanted = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
+    wanted = batch_for_enough_steps(wanted, run_sequences=run_sequences)
+    usual = batch_sequences(manifest)
+    sizes = {"inner.step_sequences": min(wanted, inner.step_sequences)}
+    if (pipeline := manifest.pipeline).stages > 1 and wanted < usual:
+        sizes["pipeline.microbatches"] = min(wanted, pipeline.microbatches)
+        sizes["pipeline.microbatch_sequences"] = max(wanted // pipeline.microbatches, 1)
+    manifest = _with_settings(manifest, sizes, fixed=fixed)
+    batch = batch_sequences(manifest)
+    schedule = {"inner.lr": float(f"{inner.lr * (batch / usual) ** RATE_EXPONENT:.2g}")}
+    if manifest.sync.total_tokens:
+        schedule["inner.warmup_steps"] = min(inner.warmup_steps, int(MAX_RISE_SHARE * run_sequences / batch))
+    return _with_settings(manifest, schedule, fixed=fixed)
+
+
+def batch_sequences(manifest: Manifest) -> int:
+    """The batch size of a slow peer that trains alone, or of a pipeline with one peer in each stage."""
+    pipeline = manifest.pipeline
+    return (
+        pipeline.microbatches * pipeline.microbatch_sequences if pipeline.stages > 1 else manifest.inner.step_sequences
+    )
+
+
+def _with_settings(manifest: Manifest, settings: Mapping[str, float], *, fixed: Collection[str]) -> Manifest:
+    fields = manifest.model_dump()
+    for name, value in settings.items():
+        if name not in fixed:
+            section, field = name.split(".")
+            fields[section][field] = value
+    return Manifest.model_validate(fields)
+
+
+def with_chosen_context(model: ModelSpec, overrides: dict[str, Any]) -> tuple[ModelSpec, dict[str, Any]]:
+    """Shape and settings for a run that continues from one of our own exports.
+
+    Such a model was trained on sequences as long as its context, so that is the default length. Setting either length raises both,
+    because rotary positions need no new weights.
+    """
+    overrides = dict(overrides)
+    context = overrides.pop("model.max_sequence_tokens", model.max_sequence_tokens)
+    length = overrides.setdefault("inner.sequence_tokens", context)
+    if isinstance(length, int) and isinstance(context, int):  # other values are refused with their usual errors
+        context = max(context, length)
+    return ModelSpec(**model.model_dump() | {"max_sequence_tokens": context}), overrides
+
+
+def nearest_preset(num_parameters: float) -> str:
+    """The preset whose number of parameters is closest by ratio."""
+
+    def distance(name: str) -> float:
+        return abs(math.log(PRESETS[name].num_parameters / num_parameters))
+
+    return min(PRESETS, key=distance)

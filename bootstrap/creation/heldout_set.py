@@ -1,0 +1,143 @@
+"""Chooses the held-out tokens of a new run: a public set for all peers, and a private one for the organiser."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from bootstrap.creation.data_defaults import HELDOUT_SHARE, HELDOUT_TOKENS, choose_heldout_size, heldout_limit
+from model.data.batches import has_sequence
+from model.data.dataset import hold_out, split_position
+from model.data.shards import boundary, token_dtype
+from model.data.token_counts import TokenCounts
+from model.data.token_file import Piece, TokenFile
+from node.units import size
+from protocol.errors import UserError
+from protocol.run.manifest import Manifest
+
+
+class HeldoutSource(NamedTuple):
+    """A source from which tokens can be held out.
+
+    Attributes:
+        number: in the `TokenFile`.
+        weight: its share of the held-out set, relative to the other sources.
+        is_trained: false if all of it may be held out.
+    """
+
+    number: int
+    counts: TokenCounts
+    weight: float
+    is_trained: bool
+
+
+class HeldoutPart(NamedTuple):
+    """The held-out part of one source. `public` and `private` divide the stored tokens of `pieces` between them."""
+
+    pieces: list[Piece]
+    public: bytes = b""
+    private: bytes = b""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HeldoutChooser:
+    """Takes the held-out sets from tokenised sources.
+
+    Attributes:
+        asked_tokens: `--heldout-tokens`; 0 if the size follows the data.
+        has_private: whether a private set can be stored.
+    """
+
+    draft: Manifest
+    file: TokenFile
+    sources: Sequence[HeldoutSource]
+    asked_tokens: int
+    has_private: bool
+
+    def choose(self) -> list[HeldoutPart]:
+        """A part for each source, which is empty if the source is too small.
+
+        Raises:
+            UserError: there is too little data.
+        """
+        available = sum(map(_most_tokens, self.sources))
+        if available < self.asked_tokens:
+            raise self._too_little(
+                self.asked_tokens, f", or use --heldout-tokens {available}" * (available >= self._window_tokens)
+            )
+        tokens_per_weight = (self.asked_tokens or HELDOUT_TOKENS) / sum(source.weight for source in self.sources)
+        sizes = [round(tokens_per_weight * source.weight) for source in self.sources]
+        parts = list(map(self._part, self.sources, sizes))
+        if not any(part.public for part in parts):
+            parts = list(map(self._smallest_part, self.sources))
+        if any(part.public for part in parts):
+            return self._padded(parts)
+        if any(source.counts.num_conversations for source in self.sources):
+            raise UserError("there are too few conversations to hold one out for testing; add more conversations")
+        raise self._too_little(self._window_tokens * len(self.sources), ", or use a lower --set inner.sequence_tokens")
+
+    @property
+    def _window_tokens(self) -> int:
+        return self.draft.inner.sequence_tokens + 1
+
+    def _part(self, source: HeldoutSource, share_tokens: int) -> HeldoutPart:
+        if source.is_trained and not self.asked_tokens:
+            return self._limited_part(source, share_tokens)
+        total = self.asked_tokens or HELDOUT_TOKENS
+        most = _most_tokens(source)
+        least = min(self._window_tokens, total) if source.counts.is_chat else self._window_tokens
+        public = min(max(share_tokens, least), most)
+        spare = source.counts.num_tokens - public * (2 if source.is_trained else 1)
+        private = min(public, spare // 2) if self.asked_tokens else public * (spare >= public)
+        wanted = public + private * self.has_private
+        pieces = hold_out(self.file, source.number, wanted, max_tokens=min(wanted + total, most))
+        return self._divided(pieces, public)
+
+    def _limited_part(self, source: HeldoutSource, share_tokens: int) -> HeldoutPart:
+        """Under a tenth of the source's tokens, and of its conversations."""
+        counts = source.counts
+        chosen = choose_heldout_size(sum(each.counts.num_tokens for each in self.sources))
+        most = heldout_limit(counts.num_tokens)
+        public = min(max(share_tokens, self._window_tokens), int(HELDOUT_SHARE * counts.num_tokens))
+        public = public if counts.is_chat else max(public, self._window_tokens)
+        wanted = min(2 * public if self.has_private and chosen.private_tokens else public, most)
+        max_documents = heldout_limit(counts.num_conversations) if counts.is_chat else math.inf
+        pieces = hold_out(self.file, source.number, wanted, max_tokens=most, max_documents=max_documents)
+        return self._divided(pieces, public)
+
+    def _smallest_part(self, source: HeldoutSource) -> HeldoutPart:
+        """Hold out one conversation or one sequence, even if that is more than a tenth of the source."""
+        wanted = 1 if source.counts.is_chat else self._window_tokens
+        return self._divided(hold_out(self.file, source.number, wanted, max_tokens=_most_tokens(source)), wanted)
+
+    def _divided(self, pieces: list[Piece], public_tokens: int) -> HeldoutPart:
+        """An empty part if no loss can be measured on the public tokens."""
+        data = b"".join(map(self.file.read, pieces))
+        end = split_position(pieces, public_tokens) * token_dtype(self.draft.model.vocab_size).itemsize
+        return HeldoutPart(pieces, data[:end], data[end:]) if has_sequence(data[:end], self.draft) else HeldoutPart([])
+
+    def _padded(self, parts: list[HeldoutPart]) -> list[HeldoutPart]:
+        """A manifest needs more held-out tokens than a sequence has. Packing ignores the boundaries that are added."""
+        dtype = token_dtype(self.draft.model.vocab_size)
+        missing = self._window_tokens - sum(len(part.public) for part in parts) // dtype.itemsize
+        padding = np.full(max(missing, 0), boundary(dtype), dtype).tobytes()
+        first = next(part for part in parts if part.public)
+        return [part._replace(public=part.public + padding) if part is first else part for part in parts]
+
+    def _too_little(self, wanted: int, other_remedy: str) -> UserError:
+        num_tokens = sum(source.counts.num_tokens for source in self.sources)
+        num_bytes = sum(source.counts.num_bytes for source in self.sources)
+        is_trained = any(source.is_trained for source in self.sources)
+        needed = wanted * (2 if is_trained else 1)
+        return UserError(
+            f"the {'data' if is_trained else 'held-out data'} has only {num_tokens:,} tokens (duplicates count once), but "
+            f"{needed:,} are needed to hold out {wanted:,} for testing; add about "
+            f"{size(num_bytes * (needed / num_tokens - 1))} of text{other_remedy}"
+        )
+
+
+def _most_tokens(source: HeldoutSource) -> int:
+    """At least half of a source is left for training."""
+    return source.counts.num_tokens // (2 if source.is_trained else 1)

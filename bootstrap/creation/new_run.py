@@ -1,0 +1,395 @@
+"""`llm-node init`: makes the manifest and the data of a new run from a model and some text.
+
+The model is a preset, or a published one in Hugging Face's format. For a preset, a tokenizer is trained on the text.
+Then the text is converted to tokens and divided into shards and a held-out set. The manifest contains hashes of the
+initial weights, so that every peer can check that it starts from the same ones. All data is stored as blobs in the
+organiser's home, from which the bootstrap node serves it.
+
+The data is prepared in bootstrap/creation/run_data.py. Settings that the organiser leaves out come from
+bootstrap/creation/defaults.py.
+"""
+
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import ValidationError
+
+from bootstrap.creation.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
+from bootstrap.creation.defaults import fitted_to_length, inner_spec, snapshot_rounds, with_chosen_context
+from bootstrap.creation.published_model import with_description
+from bootstrap.creation.run_data import RunData
+from bootstrap.creation.run_length import RunLength, default_epochs
+from bootstrap.creation.run_sources import run_sources
+from bootstrap.creation.source_reader import Progress
+from model.architectures.initial_weights import initial_sha256
+from model.architectures.presets import PRESETS
+from model.data.chat_template import simple_template
+from model.data.encoding import Encoder
+from model.data.end_tokens import for_frozen_head, with_end_of_turn
+from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
+from model.formats.hub_download import download, plain_name
+from model.formats.huggingface import (
+    is_our_decoder,
+    is_own_model,
+    read_chat_template,
+    read_config,
+    read_tokenizer,
+    read_weights,
+)
+from model.formats.model_folder import check_folder
+from model.formats.output_head import read_head
+from model.formats.wrapped_import import published_files, random_files, read_spec
+from protocol.blobs.store import BlobStore
+from protocol.errors import DataError, UserError
+from protocol.identity import Identity, PeerId
+from protocol.run.manifest import (
+    DataSpec,
+    InitialStateSpec,
+    Manifest,
+    ModelSpec,
+    PipelineSpec,
+    PublishedSpec,
+    SyncSpec,
+    TokenizerSpec,
+    TransformersSpec,
+)
+
+NO_HASH = "0" * 64
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunRequest:
+    """The organiser's choices. Everything else has a default, which the manifest file shows and explains.
+
+    Attributes:
+        model: a preset, the folder of a published model, or its name or address on the Hugging Face Hub.
+        from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
+        data: `local` alone, or sources with their weights (model/data/reading/sources.py).
+        heldout: the source of the held-out set, or the name of a split of `data`.
+        text_field: the column with the text; empty if it should be found.
+        train_on: see `DataSpec`.
+        heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
+        overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
+        max_chars: use at most this many characters of each source; 0 means all.
+        is_open: whether a bare address is enough to join.
+        length: without one, fine-tuning takes `default_epochs`, and other runs have no end.
+        must_end: whether other runs take `default_epochs` too.
+    """
+
+    name: str
+    organiser: PeerId
+    model: str
+    from_scratch: bool = False
+    data: list[str]
+    heldout: str | None = None
+    text_field: str = ""
+    train_on: Literal["answers", "all"] = "answers"
+    heldout_tokens: int = 0
+    seed: int = 0
+    max_chars: int = 0
+    is_open: bool = False
+    length: RunLength = field(default_factory=RunLength)
+    must_end: bool = False
+    overrides: dict[str, Any] | None = None
+
+
+def make_run(
+    request: RunRequest, store: BlobStore, *, data: RunData | None = None, private: Path | None = None
+) -> Manifest:
+    """Create and store the blobs of a run; returns its manifest, which is not signed yet.
+
+    Args:
+        data: the result of `run_data`, if the caller wants to see the progress or what was read.
+        private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
+
+    Raises:
+        UserError: unknown or unusable model, unusable data, or settings that contradict each other.
+    """
+    data = data or run_data(request)
+    request = replace(request, model=plain_name(request.model))
+    folder = None
+    try:
+        if request.model not in PRESETS:
+            folder = _model_folder(request.model, with_weights=False)
+        config = PRESETS[request.model] if folder is None else _published_spec(folder)
+        weights = None if request.from_scratch else folder
+        draft = _draft(request, config, weights=weights)
+        request.length.check(draft)
+        tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
+        tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
+        if folder is None:  # little text gives a smaller vocabulary
+            request = _with_override(request, "model.vocab_size", tokenizer.vocab_size)
+            draft = _draft(request, config, weights=None)
+        encoder = _encoder(draft, tokenizer, chat_template)
+        if longest := _longest_sequence_to_choose(request, config, weights):
+            encoder = replace(encoder, sequence_tokens=longest)
+        data.check(encoder)
+        if draft.is_fine_tuning:  # first, because preparing the data can take hours
+            draft = _with_published_weights(draft, request.model, store, private)
+        elif draft.transformers:
+            draft = _with_files(draft, random_files(draft.transformers, request.seed), store)
+        if draft.inner.lora_rank and (head := read_head(_model_folder(request.model, with_weights=True))) is not None:
+            encoder, data.notes = for_frozen_head(encoder, head)
+            del head
+        if longest:
+            length = data.sequence_tokens(encoder, is_from_scratch=weights is None)
+            draft = _with_sequence_tokens(draft, length, request=request, config=config, weights=weights)
+            encoder = replace(encoder, sequence_tokens=length)
+        stored = data.store(draft, encoder, store, private=private)
+        has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
+        spec = _tokenizer_spec(encoder, blob=store.put(tokenizer_json), has_chat=has_chat)
+        draft = Manifest.model_validate(draft.model_dump() | {"tokenizer": spec, "data": stored})
+        draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
+        return draft if draft.initial_state.files else with_initial_state(draft)
+    except DataError as error:
+        raise _with_model_name(error, request.model, folder) from None
+    except ValidationError as error:
+        raise setting_error(error) from None
+
+
+def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, Any] | None = None) -> Manifest:
+    """The manifest that `make_run` would make for a large dataset, for estimates. Its hashes are placeholders.
+
+    Raises:
+        UserError: unknown or unusable model, or settings that contradict each other.
+    """
+    model = plain_name(model)
+    name = f"preset-{model}" if model in PRESETS else "planned"
+    organiser = Identity.generate(bytes(32)).peer_id
+    request = RunRequest(name=name, organiser=organiser, model=model, data=["stdlib"], overrides=overrides)
+    folder = None if model in PRESETS else _model_folder(model, with_weights=False)
+    try:
+        config = PRESETS[model] if folder is None else _published_spec(folder)
+        draft = _draft(request, config, weights=None if from_scratch else folder)
+    except DataError as error:
+        raise _with_model_name(error, model, folder) from None
+    except ValidationError as error:
+        raise setting_error(error) from None
+    return draft.model_copy(update={"optional_data": draft.data.model_copy(update={"train_tokens": 10**12})})
+
+
+def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:
+    return read_config(folder) if is_our_decoder(folder) else read_spec(folder)
+
+
+def _length(request: RunRequest, draft: Manifest) -> RunLength:
+    is_set = request.length or {"sync.total_rounds", "sync.total_tokens"} & set(request.overrides or {})
+    if is_set or not (draft.is_fine_tuning or request.must_end) or draft.data.kind == "local":
+        return request.length
+    return RunLength(epochs=default_epochs(draft))
+
+
+def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:
+    """tokenizer.json, the token that ends a text, and the chat template: of the published model in `folder`, or new ones."""
+    if folder is None:
+        return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
+    return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
+
+
+def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> TokenizerSpec:
+    return TokenizerSpec(
+        blob=blob,
+        end_of_text=encoder.tokenizer.end_of_text,
+        end_of_turn=encoder.tokenizer.end_of_turn if has_chat else "",
+        chat_template=encoder.chat_template if has_chat else "",
+    )
+
+
+def _with_published_weights(draft: Manifest, model: str, store: BlobStore, private: Path | None) -> Manifest:
+    folder = _model_folder(model, with_weights=True)
+    in_16_bits = draft.inner.lora_rank > 0  # enough for frozen weights
+    if draft.transformers:
+        draft = _with_files(draft, published_files(folder, draft.transformers, in_16_bits=in_16_bits), store)
+    else:
+        draft = _with_files(draft, read_weights(folder, draft.decoder, in_16_bits=in_16_bits), store)
+    context_tokens = 0 if draft.transformers else draft.model.max_sequence_tokens
+    state = with_description(
+        draft.initial_state, model=model, folder=folder, context_tokens=context_tokens, store=store, private=private
+    )
+    return draft.model_copy(update={"initial_state": state})
+
+
+def _with_files(draft: Manifest, files: Iterable[bytes], store: BlobStore) -> Manifest:
+    """Store the files with the initial weights."""
+    blobs = [store.put(file) for file in files]
+    stored_bytes = sum(store.path(blob).stat().st_size for blob in blobs)
+    return draft.model_copy(
+        update={
+            "initial_state": InitialStateSpec(seed=draft.initial_state.seed, files=[*map(str, blobs)]),
+            "transformers": draft.transformers and draft.transformers.model_copy(update={"stored_bytes": stored_bytes}),
+        }
+    )
+
+
+def _model_folder(name: str, *, with_weights: bool) -> Path:
+    """The folder of a published model, which is downloaded if `name` is no folder."""
+    if os.path.isdir(name):  # `Path(name).is_dir()` would take an empty name for the current folder
+        check_folder(Path(name), with_weights=with_weights)
+        return Path(name)
+    if os.path.isfile(name):
+        raise UserError(f"{name} is a file; name a folder that has a model's config.json and weights in safetensors")
+    if "/" not in name or name.startswith((".", "/", "~")):
+        raise UserError(
+            f"no model {name!r}; choose one of {', '.join(PRESETS)}, a folder, or a name on the Hugging Face Hub"
+        )
+    return download(name, with_weights=with_weights)
+
+
+def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights: Path | None) -> Manifest:
+    """The manifest with placeholders for its hashes. Wrong settings are found here, before the slow steps begin.
+
+    Args:
+        weights: the folder with the weights that the run starts from; None for random weights.
+    """
+    overrides = dict(request.overrides or {})
+    is_pretrained = weights is not None
+    is_own = weights is not None and is_own_model(weights)
+    if is_own and isinstance(config, ModelSpec):
+        config, overrides = with_chosen_context(config, overrides)
+    kind: Literal["files", "stdlib", "local"] = "files"
+    if request.data in (["stdlib"], ["local"]):
+        kind = "local" if "local" in request.data else "stdlib"
+    index = None if kind == "local" else NO_HASH
+    has_context = "model.max_sequence_tokens" in overrides
+    model = _model_spec(config, take_section(overrides, "model"), is_pretrained=is_pretrained)
+    inner = inner_spec(model, take_section(overrides, "inner"), is_pretrained=is_pretrained, is_own=is_own)
+    # Exported models must not claim a longer context than they have learnt.
+    if not is_pretrained and not has_context and isinstance(model, ModelSpec):
+        model = model.model_copy(update={"max_sequence_tokens": inner.sequence_tokens})
+    # A published model has not learnt to do without some of its layers.
+    pipeline = PipelineSpec(**({"skip_ratio": 0.0} if is_pretrained else {}) | take_section(overrides, "pipeline"))
+    sync = take_section(overrides, "sync")
+    draft = Manifest(
+        name=request.name,
+        organiser=request.organiser,
+        is_open=request.is_open,
+        model=model if isinstance(model, ModelSpec) else None,
+        transformers=model if isinstance(model, TransformersSpec) else None,
+        tokenizer=TokenizerSpec(blob=NO_HASH),
+        data=DataSpec(
+            kind=kind,
+            index=index,
+            heldout=NO_HASH,
+            heldout_tokens=max(request.heldout_tokens or HELDOUT_TOKENS, inner.sequence_tokens + 1),
+            train_tokens=0,
+            train_on=request.train_on,
+        ),
+        inner=inner,
+        sync=SyncSpec(**sync),
+        pipeline=pipeline,
+        initial_state=_planned_state(model, seed=request.seed, is_pretrained=is_pretrained),
+    )
+    if overrides:
+        raise UserError(
+            f"--set cannot change {next(iter(overrides))!r}; choose a field of model, inner, sync or pipeline"
+        )
+    return draft.model_copy(update={"sync": SyncSpec(**{"snapshot_rounds": snapshot_rounds(draft)} | sync)})
+
+
+def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None) -> int:
+    """0 if the sequence length does not follow the data. The local data of volunteers is not known."""
+    overrides = request.overrides or {}
+    if "inner.sequence_tokens" in overrides or "local" in request.data or (weights and is_own_model(weights)):
+        return 0
+    return min(int(overrides.get("model.max_sequence_tokens", config.max_sequence_tokens)), MAX_CHOSEN_SEQUENCE_TOKENS)
+
+
+def _with_sequence_tokens(
+    draft: Manifest, length: int, *, request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None
+) -> Manifest:
+    """The draft as if the organiser had set this sequence length."""
+    changed = _draft(_with_override(request, "inner.sequence_tokens", length), config, weights=weights)
+    return changed.model_copy(update={"initial_state": draft.initial_state, "transformers": draft.transformers})
+
+
+def _with_override(request: RunRequest, name: str, value: int) -> RunRequest:
+    return replace(request, overrides=(request.overrides or {}) | {name: value})
+
+
+def _planned_state(model: ModelSpec | TransformersSpec, *, seed: int, is_pretrained: bool) -> InitialStateSpec:
+    if not is_pretrained and isinstance(model, ModelSpec):
+        return InitialStateSpec(seed=seed, sha256=NO_HASH)
+    num_files = 1 + model.num_layers if isinstance(model, ModelSpec) else 3
+    published = PublishedSpec(dtype="bfloat16", blob=NO_HASH) if is_pretrained else None
+    return InitialStateSpec(seed=seed, files=[NO_HASH] * num_files, published=published)
+
+
+def _model_spec(
+    config: ModelSpec | TransformersSpec, changes: dict[str, Any], *, is_pretrained: bool
+) -> ModelSpec | TransformersSpec:
+    if isinstance(config, TransformersSpec):
+        if changes:
+            raise UserError(
+                f"model.{next(iter(changes))} cannot be set for a {config.family} model; change config.json in a copy of its "
+                "folder, and use that with --from-scratch"
+            )
+        return config
+    if is_pretrained and changes:
+        raise UserError(
+            f"model.{next(iter(changes))} cannot be changed, because the weights are given; leave it out, or start "
+            "with --from-scratch"
+        )
+    return ModelSpec(**config.model_dump() | changes)
+
+
+def with_initial_state(manifest: Manifest) -> Manifest:
+    """A copy of the manifest with the hash of its random initial weights, which follow from its model and seed."""
+    seed = manifest.initial_state.seed
+    state = InitialStateSpec(seed=seed, sha256=initial_sha256(manifest.decoder, seed))
+    return manifest.model_copy(update={"initial_state": state})
+
+
+def run_data(request: RunRequest, progress: Progress = lambda doing, report: None) -> RunData:
+    """The sources that a request names. For a `local` run, this is the source of the held-out set.
+
+    Raises:
+        UserError: a source does not exist, or the options contradict each other.
+    """
+    return RunData(
+        run_sources(request.data, request.heldout),
+        text_field=request.text_field,
+        max_chars=request.max_chars,
+        heldout_tokens=request.heldout_tokens,
+        run_tokens=request.length.tokens,
+        progress=progress,
+    )
+
+
+def _encoder(draft: Manifest, tokenizer: Tokenizer, chat_template: str) -> Encoder:
+    """A model without a chat template gets a simple one."""
+    if tokenizer.vocab_size > draft.model.vocab_size:
+        raise UserError(
+            f"the tokenizer has {tokenizer.vocab_size} tokens, but the model only {draft.model.vocab_size}; use "
+            "another model"
+        )
+    end_of_text = tokenizer.decode([tokenizer.eot_id], with_special=True)
+    return Encoder(
+        tokenizer=with_end_of_turn(tokenizer, chat_template) if chat_template else tokenizer,
+        vocab_size=draft.model.vocab_size,
+        chat_template=chat_template or simple_template(begin_of_text=tokenizer.begin_of_text, end_of_text=end_of_text),
+        only_answers=draft.data.train_on == "answers",
+        sequence_tokens=draft.inner.sequence_tokens,
+    )
+
+
+def take_section(overrides: dict[str, Any], section: str) -> dict[str, Any]:
+    """Remove the settings of one section from `overrides`, and return them without the section's name."""
+    names = [name for name in overrides if name.startswith(section + ".")]
+    return {name.split(".", 1)[1]: overrides.pop(name) for name in names}
+
+
+def _with_model_name(error: DataError, model: str, folder: Path | None) -> UserError:
+    """The error with the model's name on the Hub instead of the folder to which it was downloaded."""
+    is_downloaded = folder is not None and not os.path.isdir(model)
+    return UserError(str(error).replace(str(folder), model) if is_downloaded else str(error))
+
+
+def setting_error(error: ValidationError) -> UserError:
+    """The error for the organiser about a wrong setting."""
+    problem = error.errors(include_url=False, include_input=False)[0]
+    section = [] if error.title == "Manifest" else [error.title.removesuffix("Spec").lower()]
+    where = ".".join([*section, *map(str, problem["loc"])])
+    return UserError(f"setting {where}: {problem['msg'].removeprefix('Value error, ')}".replace("setting : ", ""))

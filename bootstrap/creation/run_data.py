@@ -1,0 +1,261 @@
+"""The data part of `llm-node init`: reads the sources, and stores them as shards and a held-out set."""
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+from bootstrap.creation.data_defaults import MIN_SOURCE_SAMPLE_TOKENS, choose_sample_tokens, choose_sequence_tokens
+from bootstrap.creation.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
+from bootstrap.creation.run_sources import RunSource
+from bootstrap.creation.source_reader import Progress, SourceReader, SourceResult
+from model.data.batches import has_sequence
+from model.data.dataset import add_training_pieces, make_shards, training_documents
+from model.data.encoding import Encoder
+from model.data.mixing import MAX_EPOCHS, training_sizes
+from model.data.overlap import PASSAGE_TOKENS, find_overlap
+from model.data.shards import ShardIndex, token_dtype
+from model.data.token_file import TokenFile, temporary_token_file
+from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
+from protocol.helpers.safe_text import escaped
+from protocol.helpers.state_files import write_state
+from protocol.run.manifest import DataSpec, Manifest, SourceSpec
+
+SHARD_TOKENS = 1 << 19
+"""With 16-bit tokens a shard has 1 MiB, which is one leaf of a blob."""
+PIECE_SEQUENCES = 8
+LEAST_PIECE_TOKENS = 2048
+"""Long documents are spread over the shards in pieces. A piece is 8 sequences long, but at least 2,048 tokens. So at most one
+sequence in eight contains a cut."""
+TOKENIZER_SAMPLE_CHARS = 4 << 20
+_EXAMPLE_CHARS = 60
+_TOO_LITTLE = "there is too little text for training besides the held-out set; add text, or hold out less"
+
+
+class RunData:
+    """The sources of a new run.
+
+    Args:
+        text_field: see `read_source`.
+        max_chars: each source is read only up to this many characters; 0 for no limit.
+        heldout_tokens: 0 if the size follows the data.
+        run_tokens: the length of the run, if it is given in tokens.
+    """
+
+    def __init__(
+        self,
+        sources: Sequence[RunSource],
+        *,
+        text_field: str,
+        max_chars: int,
+        heldout_tokens: int,
+        run_tokens: int | None,
+        progress: Progress,
+    ) -> None:
+        self._heldout_tokens = heldout_tokens
+        self._run_tokens = run_tokens or math.inf
+        self.results: list[SourceResult] = []
+        """One for each source. `store` fills them in."""
+        for number, use in enumerate(sources, 1):
+            name = use.source.name
+            is_taken = any(result.name == name for result in self.results)
+            self.results.append(SourceResult(name=f"{name[:120]} ({number})" if is_taken else name, use=use))
+        self._readers = [
+            SourceReader(result, text_field=text_field, max_chars=max_chars, progress=progress)
+            for result in self.results
+        ]
+        self._trained = [reader for reader in self._readers if reader.result.use.is_trained]
+        """Trained sources come first, so an index in this list is also the source's number in the `TokenFile`."""
+        self._weights = [reader.source.weight for reader in self._trained if reader.source.weight is not None]
+        self.notes: list[str] = []
+        """Lines for the report that concern all sources."""
+        self.num_trained_examples = 0
+        self.num_heldout_examples = 0
+        """Conversations and texts in both held-out sets. A text of which only a part is held out counts as trained."""
+
+    def check(self, encoder: Encoder) -> None:
+        """Find unusable sources before the slow steps.
+
+        Raises:
+            DataError: a source has no document that can be trained on.
+        """
+        for reader in self._readers:
+            reader.check(encoder)
+
+    def tokenizer_sample(self) -> list[str]:
+        """A few megabytes of text on which to train a tokenizer. Only a `local` run takes it from a held-out source."""
+        sample: list[str] = []
+        readers = self._trained or self._readers
+        weights = self._weights or [1.0] * len(readers)
+        for reader, weight in zip(readers, weights, strict=True):
+            sample += reader.texts(math.ceil(TOKENIZER_SAMPLE_CHARS * weight / sum(weights)))
+        return sample
+
+    def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool) -> int:
+        """The sequence length that suits the data. It is at most that of the encoder."""
+        return choose_sequence_tokens(
+            min(sum(reader.survey(encoder).num_tokens for reader in self._trained), self._run_tokens),
+            context_tokens=int(encoder.sequence_tokens),
+            is_from_scratch=is_from_scratch,
+            conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers],
+        )
+
+    def store(self, draft: Manifest, encoder: Encoder, store: BlobStore, *, private: Path | None) -> DataSpec:
+        """Tokenise all sources and store the blobs.
+
+        Args:
+            private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
+        """
+        width = token_dtype(draft.model.vocab_size).itemsize
+        with temporary_token_file(width) as file:
+            self._tokenise(encoder, file)
+            held = self._hold_out(draft, file, has_private=private is not None)
+            self.num_heldout_examples = sum(file.is_whole(piece) for part in held for piece in part.pieces)
+            heldout = _store_heldout(draft, held, store, private)
+            training = self._mix(draft, file, held[: len(self._trained)]) if self._trained else []
+            shards = _store_shards(draft, file, sum(training), store) if self._trained else {}
+            self.notes.append(self._totals_line(draft, sum(training), held))
+            self.notes += self._overlap_lines(encoder, file, held) if self._trained else []
+        training += [0] * (len(held) - len(training))
+        sizes = [len(each.public) // width for each in held]
+        sources = [
+            SourceSpec(name=result.name, train_tokens=num_training, heldout_tokens=num_heldout)
+            for result, num_training, num_heldout in zip(self.results, training, sizes, strict=True)
+        ]
+        found = {"heldout": heldout, "heldout_tokens": sum(sizes), "train_tokens": sum(training)}
+        return DataSpec(**draft.data.model_dump() | shards | found | {"sources": sources})
+
+    def _tokenise(self, encoder: Encoder, file: TokenFile) -> None:
+        for number in range(len(self._trained), len(self._readers)):
+            wanted = choose_sample_tokens(0, heldout_tokens=self._heldout_tokens)
+            self._readers[number].tokenise(encoder, file=file, number=number, wanted_tokens=wanted)
+        for number, wanted in enumerate(self._sample_sizes(encoder)):
+            self._readers[number].tokenise(encoder, file=file, number=number, wanted_tokens=wanted)
+
+    def _sample_sizes(self, encoder: Encoder) -> list[float]:
+        """The tokens that the run needs of each trained source."""
+        total = choose_sample_tokens(self._run_tokens, heldout_tokens=self._heldout_tokens)
+        if total == math.inf:
+            return [total] * len(self._trained)
+        if self._weights:
+            return [max(total * weight / sum(self._weights), MIN_SOURCE_SAMPLE_TOKENS) for weight in self._weights]
+        local = [reader for reader in self._trained if not reader.source.is_remote]
+        sizes = {reader: max(reader.survey(encoder).usable_tokens(encoder.sequence_tokens), 1) for reader in local}
+        # The size of a download is unknown, so each must suffice alone.
+        return [total * sizes[reader] / sum(sizes.values()) if reader in sizes else total for reader in self._trained]
+
+    def _hold_out(self, draft: Manifest, file: TokenFile, *, has_private: bool) -> list[HeldoutPart]:
+        """A part for each source."""
+        sources = []
+        for number, result in enumerate(self.results):
+            if result.use.is_tested:
+                trained = result if result.use.split_of is None else self.results[result.use.split_of]
+                weight = trained.use.source.weight or trained.counts.num_tokens
+                sources.append(HeldoutSource(number, result.counts, weight, result.use.is_trained))
+        chooser = HeldoutChooser(
+            draft=draft, file=file, sources=sources, asked_tokens=self._heldout_tokens, has_private=has_private
+        )
+        try:
+            parts = iter(chooser.choose())
+        except UserError as error:
+            reasons = [each.read.skipped_lines()[0] for each in self.results if each.read.num_skipped]
+            raise UserError(" | ".join([str(error), *reasons])) from None
+        return [next(parts) if result.use.is_tested else HeldoutPart([]) for result in self.results]
+
+    def _overlap_lines(self, encoder: Encoder, file: TokenFile, held: Sequence[HeldoutPart]) -> list[str]:
+        lines = []
+        if num_copies := sum(result.num_heldout_copies for result in self.results):
+            lines.append(f"Overlap: exact copies of held-out data are not trained; dropped: {num_copies:,}")
+        pieces = [piece for part in held for piece in part.pieces]
+        found = find_overlap(
+            file, heldout=pieces, trained=range(len(self._trained)), dtype=token_dtype(encoder.vocab_size)
+        )
+        if found.example is not None:
+            kinds = {
+                "their question": found.num_questions,
+                f"a passage of {PASSAGE_TOKENS} tokens or more": found.num_passages,
+            }
+            shared = " and ".join(f"{count:,} share {kind}" for kind, count in kinds.items() if count)
+            example = " ".join(encoder.tokenizer.decode(found.example.tolist()).split())
+            lines.append(
+                f"Overlap: of {found.num_checked:,} held-out examples, {shared} with the training data (first: "
+                f'"{escaped(example, _EXAMPLE_CHARS)}"). The held-out loss may look too good; remove the repetitions, or '
+                "name separate data with --heldout"
+            )
+        return lines or ["Overlap: none found between training and held-out data"]
+
+    def _totals_line(self, draft: Manifest, train_tokens: int, held: Sequence[HeldoutPart]) -> str:
+        counts = [result.counts for result in self.results]
+        if all(each.is_chat or each.num_tokens <= each.num_documents * draft.inner.sequence_tokens for each in counts):
+            unit = "Examples"
+            trained = self.num_trained_examples
+            heldout = self.num_heldout_examples
+        else:
+            unit = "Tokens"
+            trained = train_tokens
+            heldout = sum(piece.num_tokens for part in held for piece in part.pieces)
+        return f"{unit}: {f'{trained:,} trained, ' if trained else ''}{heldout:,} held out for measuring the loss"
+
+    def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[HeldoutPart]) -> list[int]:
+        """Choose the training pieces of all sources, and return the number of tokens of each."""
+        available = [
+            sum(document.num_tokens for document in training_documents(file, number, each.pieces))
+            for number, each in enumerate(held)
+        ]
+        results = [reader.result for reader in self._trained]
+        sampled = [number for number, result in enumerate(results) if result.sampling]
+        sizes = training_sizes(available, self._weights, sampled=sampled) if self._weights else available
+        for result, num_used, num_available in zip(results, sizes, available, strict=True):
+            result.epochs = num_used / num_available
+            if num_used < min(num_available, draft.inner.sequence_tokens):
+                if sampled:
+                    raise UserError(
+                        f"with these weights only {num_used:,} tokens of {result.name} would be trained; raise its weight "
+                        "or --tokens, or add text to the smallest source"
+                    )
+                raise UserError(
+                    f"with these weights only {num_used:,} tokens of {result.name} would be trained, because no source is "
+                    f"used more than {MAX_EPOCHS} times; raise its weight, or add text to the smallest source"
+                )
+        if sum(sizes) <= draft.inner.sequence_tokens:
+            raise UserError(_TOO_LITTLE)
+        piece_tokens = max(PIECE_SEQUENCES * draft.inner.sequence_tokens, LEAST_PIECE_TOKENS)
+        for number, each in enumerate(held):
+            self.num_trained_examples += add_training_pieces(
+                file, number, heldout=each.pieces, num_tokens=sizes[number], piece_tokens=piece_tokens
+            )
+        return sizes
+
+
+def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStore, private: Path | None) -> str:
+    """Store the public tokens as a blob, whose id is returned, and the others in the folder `private`."""
+    blob = store.put(b"".join(each.public for each in held))
+    secret = b"".join(each.private for each in held)
+    if private is not None and has_sequence(secret, draft):
+        try:
+            write_state(private_text_file(private, blob), secret)
+        except OSError as error:
+            raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
+    return blob
+
+
+def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore) -> dict[str, object]:
+    """Store the shards and their index; returns their fields of `DataSpec`.
+
+    A shard that does not give a sequence is left out, because a peer could not train on it.
+    """
+    width = token_dtype(draft.model.vocab_size).itemsize
+    shards = make_shards(file, num_tokens=num_tokens, shard_tokens=SHARD_TOKENS)
+    entries = [(str(store.put(shard)), len(shard) // width) for shard in shards if has_sequence(shard, draft)]
+    entries = [(blob, size) for blob, size in entries if size > draft.inner.sequence_tokens]
+    if not entries:
+        raise UserError(_TOO_LITTLE)
+    return {"index": store.put(ShardIndex(tuple(entries)).pack()), "num_shards": len(entries)}
+
+
+def private_text_file(folder: Path, heldout: str) -> Path:
+    """The file with the tokens on which checkpoints are checked, for the run whose public held-out set is the blob `heldout`.
+
+    An attacker could train on the public set, so that bad weights seem good.
+    """
+    return folder / f"{heldout}.tokens"

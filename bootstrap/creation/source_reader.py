@@ -1,0 +1,146 @@
+"""Reads one source of a new run: to check it, to measure it, and to tokenise all of it or a sample."""
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+
+from bootstrap.creation.run_sources import RunSource
+from model.data.documents import Document, plain_text
+from model.data.encoding import Encoded, Encoder
+from model.data.reading.report import ReadReport
+from model.data.reading.sources import read_source
+from model.data.reading.text import sample_texts
+from model.data.sampling import fair_sample
+from model.data.survey import Survey, survey
+from model.data.token_counts import TokenCounts
+from model.data.token_file import TokenFile
+from protocol.errors import UserError
+
+REMOTE_SURVEY_CHARS = 4 << 20
+"""Only this much of a download is measured. More data would not change the sequence length."""
+_MAX_SHARE = 0.9
+_PIECE_CHARS_PER_TOKEN = 8
+_LEAST_PIECE_CHARS = 8192
+"""Long texts are sampled in pieces of about two sequences or more."""
+
+Progress = Callable[[str, ReadReport], None]
+"""Is called for each document, with a label such as "Tokenising books" and the report of the source being read."""
+
+
+@dataclass(kw_only=True)
+class SourceResult:
+    """The counts and the sample that `init` reports for a source.
+
+    Attributes:
+        name: differs from the names of all other sources.
+        sample: the first conversation, or else the first text.
+        epochs: how often its training text is in the shards; less than 1 if a part is left out.
+        sampling: says which part was prepared; empty if all was.
+        num_heldout_copies: documents that were dropped because a held-out source has them too.
+    """
+
+    name: str
+    use: RunSource
+    read: ReadReport = field(default_factory=ReadReport)
+    counts: TokenCounts = field(default_factory=TokenCounts)
+    sample: Encoded | None = None
+    epochs: float = 1.0
+    sampling: str = ""
+    num_heldout_copies: int = 0
+
+
+class SourceReader:
+    """Reads the source of `result`, and fills in that result. `RunData` explains the other arguments."""
+
+    def __init__(self, result: SourceResult, *, text_field: str, max_chars: int, progress: Progress) -> None:
+        self.result = result
+        self.source = result.use.source
+        self._text_field = text_field
+        self._max_chars = max_chars or math.inf
+        self._progress = progress
+        self._survey: Survey | None = None
+
+    def check(self, encoder: Encoder) -> None:
+        """Raise DataError if no document can be used."""
+        report = ReadReport()
+        encoder.check(self._read(report, "Checking"), report, name=self.source.name)
+
+    def texts(self, num_chars: int) -> list[str]:
+        """About this much text. Of a source on the internet, only the beginning is read."""
+        if self.source.is_remote:
+            return list(self._texts(num_chars))
+        return sample_texts(partial(self._texts, math.inf), num_chars)
+
+    def survey(self, encoder: Encoder) -> Survey:
+        """The size of the source, or of its beginning if it is on the internet. It is measured only once."""
+        if self._survey is None:
+            max_chars = REMOTE_SURVEY_CHARS if self.source.is_remote else math.inf
+            self._survey = survey(self._read(ReadReport(), "Measuring", max_chars), encoder)
+        return self._survey
+
+    def tokenise(self, encoder: Encoder, *, file: TokenFile, number: int, wanted_tokens: float) -> None:
+        """Add the source to the file, or a sample of about `wanted_tokens`. Held-out sources must come first."""
+        result = self.result
+        documents = self._kept_apart(self._read(result.read, "Tokenising"), file)
+        if wanted_tokens < math.inf:
+            documents = self._sampled(documents, encoder, wanted_tokens)
+        for document in encoder.encode(documents, result.read, name=result.name):
+            result.counts.add(document, is_duplicate=not file.add(document, number))
+            if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
+                result.sample = document
+        if not result.counts.num_tokens:
+            raise UserError(f"all text of {result.name} is also in an earlier --data or held out; leave it out")
+
+    def _kept_apart(self, documents: Iterable[Document], file: TokenFile) -> Iterator[Document]:
+        """No document of a held-out source is trained, even if it is not in the sample of that source."""
+        is_empty = True
+        for document in documents:
+            if not self.result.use.is_trained:
+                file.reserve(document)
+            elif file.is_reserved(document):
+                self.result.num_heldout_copies += 1
+                continue
+            is_empty = False
+            yield document
+        if is_empty:
+            raise UserError(
+                f"all text of {self.result.name} is also in the held-out data; name other data with --heldout"
+            )
+
+    def _sampled(self, documents: Iterator[Document], encoder: Encoder, wanted_tokens: float) -> Iterator[Document]:
+        size = self.survey(encoder)
+        share = wanted_tokens / max(size.usable_tokens(encoder.sequence_tokens), 1)
+        purpose = "--tokens" if self.result.use.is_trained else "the held-out set"
+        if self.source.is_remote:
+            left_chars = share * size.num_chars
+            for document in documents:
+                if left_chars <= 0:
+                    self.result.sampling = (
+                        f"Only its beginning was read, which suffices for {purpose}; "
+                        "for a sample of all of it, download it first"
+                    )
+                    return
+                left_chars -= len(plain_text(document))
+                yield document
+        elif 0 < share < _MAX_SHARE:
+            self.result.sampling = (
+                f"Prepared a sample of {100 * share:.2g} %, spread over the whole source, which suffices for {purpose}"
+            )
+            piece_chars = max(_LEAST_PIECE_CHARS, _PIECE_CHARS_PER_TOKEN * int(encoder.sequence_tokens))
+            yield from fair_sample(documents, share=share, piece_chars=piece_chars)
+        else:
+            yield from documents
+
+    def _read(self, report: ReadReport, doing: str, max_chars: float = math.inf) -> Iterator[Document]:
+        left = min(self._max_chars, max_chars)
+        label = f"{doing} {self.source.name}"
+        for document in read_source(self.source, report, text_field=self._text_field):
+            self._progress(label, report)
+            yield document[: int(left)] if isinstance(document, str) and len(document) > left else document
+            if left < math.inf and (left := left - len(plain_text(document))) <= 0:
+                report.note(f"reading stopped after {self._max_chars:,} characters (--max-chars)", self.source.name)
+                return
+
+    def _texts(self, max_chars: float) -> Iterator[str]:
+        return map(plain_text, self._read(ReadReport(), "Sampling", max_chars))

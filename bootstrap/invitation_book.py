@@ -1,0 +1,61 @@
+"""The invitations that this home has issued, and the keys that it has revoked.
+
+Trusted invitations are also valid for the organiser's later runs. So the book belongs to the home and not to a run, and
+each run's control record gets its revocations.
+"""
+
+import contextlib
+import fcntl
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from protocol.errors import UserError
+from protocol.helpers.state_files import load_state, write_state
+from protocol.run.invitations import Ticket
+
+_FILE = "invitations.json"
+_IF_LOST = "earlier links are no longer listed, but stay valid; the revocations were taken from the runs in this home"
+
+
+class InvitationBook(BaseModel):
+    """The content of the file. It contains the secrets of all links."""
+
+    tickets: list[Ticket] = []
+    revoked: list[str] = []
+    """Keys of invitations, and ids of peers."""
+
+    def state_of(self, ticket: Ticket, *, now_s: float) -> str:
+        """`valid`, `revoked` or `expired`."""
+        if ticket.invitation.key in self.revoked:
+            return "revoked"
+        return "expired" if 0 < ticket.invitation.expires_at_s < now_s else "valid"
+
+    def for_run(self, run: str) -> list[Ticket]:
+        """The tickets that were issued for this run or for all runs, oldest first."""
+        return [ticket for ticket in self.tickets if ticket.invitation.run in (None, run)]
+
+
+@contextlib.contextmanager
+def opened_book(folder: Path, *, published_revocations: Callable[[], list[str]]) -> Iterator[InvitationBook]:
+    """The book in the organiser's folder. Other processes wait meanwhile, and changes are saved when the block ends.
+
+    Args:
+        published_revocations: gives the revoked keys for a new book, because an earlier one may have been lost.
+
+    Raises:
+        UserError: the file cannot be read or written.
+    """
+    path = folder / _FILE
+    try:
+        with path.with_suffix(".lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            book = load_state(path, InvitationBook.model_validate_json, consequence=_IF_LOST)
+            book = book or InvitationBook(revoked=published_revocations())
+            before = book.model_copy(deep=True)
+            yield book
+            if book != before:
+                write_state(path, book.model_dump_json(indent=1).encode())
+    except OSError as error:
+        raise UserError(f"cannot use {path}: {error.strerror}; check free space and permissions") from None

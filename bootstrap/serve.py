@@ -1,0 +1,381 @@
+"""`llm-node bootstrap`: the node that peers join a run through.
+
+It publishes the signed manifest and the control record, provides the tokenizer and the data shards, relays connections to
+peers behind firewalls, and serves the status page. It also approves and keeps checkpoints, so that the organiser gets the
+model and can roll the run back. It does not train, and the peers can continue without it.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+from dataclasses import dataclass
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from bootstrap.blob_repair import BlobRepair
+from bootstrap.checkpoints.approval import DEFAULT_BUDGET_BYTES, Approval
+from bootstrap.checkpoints.sampler import Sampler
+from bootstrap.controls import ADDRESSES_FILE, Controls
+from bootstrap.creation.new_run import with_initial_state
+from bootstrap.creation.run_data import private_text_file
+from bootstrap.join_offer import JoinOfferer
+from bootstrap.timekeeper import Timekeeper
+from model.data.shards import Tokens, decode_tokens
+from model.training.initial_model import model_shapes
+from node.checkpoints.disk_check import repair_small_files
+from node.data.initial_files import fetch_initial_files
+from node.data.shard_supply import listed_shards
+from node.events.control import KeyNeedsBackup, NoticeRaised
+from node.events.log import EventLog
+from node.events.network import NoPublicAddress, RunPublished, SwarmChanged
+from node.learners.pipeline.planning.plan_book import PlanBook
+from node.learners.script.custom_weights import fetch_custom_weights
+from node.runtime.compute import Compute, ThreadCompute
+from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, read_certificate, read_list
+from node.status.document import InvitationStatus
+from node.status.notices import divergence_notice, harm_notice
+from node.status.status_service import StatusService
+from node.swarm.announcement import Announcement
+from node.swarm.progress import Progress
+from node.swarm.service import Resources
+from protocol.blobs.store import BlobDamagedError, BlobStore
+from protocol.discovery.checkup import Checkups
+from protocol.discovery.directory import validate_entry
+from protocol.errors import UserError
+from protocol.helpers.state_files import load_state, write_state
+from protocol.identity import BlobId, Identity, PeerId, hold_identity
+from protocol.libp2p.addresses import is_loopback, is_public, is_relayed, one_per_ip_version
+from protocol.libp2p.process import DaemonConfig
+from protocol.libp2p.transport import Libp2pTransport
+from protocol.run.control import Control
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import MAX_ADDRESSES, Link
+from protocol.run.manifest import Manifest
+from protocol.run.signed_manifest import SignedManifest
+
+logger = logging.getLogger(__name__)
+
+CHECKED_PARAMETERS = 200_000_000
+"""Up to this model size, the hash of the initial weights is checked before publishing, which takes a few seconds."""
+NUM_OWN_ADDRESSES = 2
+"""Addresses of this node in a link."""
+ROUTER_S = 12
+"""p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServeOptions:
+    """Choices of the organiser.
+
+    Args:
+        http: host and port of the status page, or None.
+        name: shown on the status page.
+        budget_bytes: disk space for approved checkpoints.
+        tensorboard: the folder for the run's curves, or None.
+        allows_public_start: whether the first checkpoint may come from a public peer.
+    """
+
+    http: tuple[str, int] | None = None
+    name: str = ""
+    budget_bytes: int = DEFAULT_BUDGET_BYTES
+    tensorboard: Path | None = None
+    allows_public_start: bool = False
+
+
+async def serve_run(
+    home: Home, source: Path | SignedManifest, config: DaemonConfig, options: ServeOptions, *, events: EventLog
+) -> None:
+    """Run a bootstrap node until this is cancelled.
+
+    Args:
+        source: the organiser's manifest file, or the manifest of a run that this node takes over as its successor.
+
+    Raises:
+        UserError: the manifest is invalid, its data is missing, the port is taken, or another node leads the run.
+    """
+    with hold_identity(home.identity):
+        identity = Identity.load_or_create(home.identity)
+        repair_small_files(home)
+        if isinstance(source, Path):
+            manifest = read_manifest(source)
+            _check_model(manifest)
+            signed = SignedManifest.sign(manifest, identity)
+            _take_prepared_blobs(home, manifest)
+            _warn_of_new_weights(home, manifest)
+        else:
+            signed = source
+            Controls(home, signed.manifest, identity).take_over()
+        folder = home.run(signed.manifest.run_id)
+        keep_manifest(folder, signed)
+        store = blobs_of(folder)
+        store.remove_leftovers()
+        events.write_to(folder / "events.jsonl")
+        transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
+        Gate(transport)  # refuses all peers until the service has its own gate
+        # If this node has moved, its peers do not know the new address. The transport dials them in the background.
+        for peer, known in groupby(read_list(folder / "peers.json"), lambda address: address.rpartition("/")[2]):
+            await transport.learn(PeerId(peer), list(known))
+        async with transport:
+            for _ in range(ROUTER_S):
+                if config.announce or any(is_public(a) or is_loopback(a) for a in await transport.addresses()):
+                    break
+                await asyncio.sleep(1.0)
+            else:
+                events.emit(NoPublicAddress())
+            resources = Resources(
+                identity=identity,
+                certificate=read_certificate(folder),  # a successor is known by it until the peers have its record
+                transport=transport,
+                store=store,
+                events=events,
+                folder=folder,
+            )
+            with contextlib.closing(ThreadCompute()) as compute:
+                await serve(home, signed, resources, compute=compute, options=options)
+
+
+async def serve(
+    home: Home, signed: SignedManifest, resources: Resources, *, compute: Compute, options: ServeOptions
+) -> None:
+    """Run the services of a bootstrap node until this is cancelled. `compute` runs the checks of the checkpoints."""
+    manifest, transport, events = signed.manifest, resources.transport, resources.events
+    controls = Controls(home, manifest, resources.identity, unix_time=resources.unix_time)
+    controls.check_leads()
+    announcement = Announcement(
+        run=manifest.run_id,
+        peer=resources.identity.peer_id,
+        name=options.name,
+        progress=Progress(traffic=transport.traffic),
+        control_version=lambda: service.membership.control.version,
+        unix_time=resources.unix_time,
+        role="bootstrap",
+        state="serving",
+    )
+    service: StatusService = StatusService(signed, resources, record=announcement.record, http=options.http)
+    Checkups(transport, service.membership)
+    async with service.running():  # first, because the peers may have a newer control record than this home
+        try:
+            with controls.book() as book:
+                is_first = not book.tickets
+            ticket = controls.publish()
+            service.control_gossip.read_file()
+            repair = BlobRepair(service, controls.folder)
+            await repair.start()
+            service.on_heartbeat(repair.replace_checkpoints)
+            service.on_heartbeat(repair.check_others)
+            # A successor may have only the files of one stage.
+            await (
+                fetch_custom_weights(manifest, service)
+                if manifest.custom
+                else fetch_initial_files(manifest, service, None)
+            )
+            _start_watchers(home, service, controls, compute=compute, options=options)
+            addresses = await transport.addresses()
+            link = Link(run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket).encode()
+            await _store_link_addresses(service, controls)
+            events.emit(
+                RunPublished(
+                    run=manifest.run_id,
+                    name=manifest.name,
+                    addresses=addresses,
+                    link=link,
+                    is_open=service.membership.control.admits_strangers,
+                    is_custom=manifest.custom is not None,
+                )
+            )
+            if is_first:
+                events.emit(KeyNeedsBackup())
+            while True:
+                controls.check_leads(service.membership.control)
+                _announce_approved(announcement, service.membership.control, manifest)
+                await asyncio.sleep(1.0)
+        finally:
+            announcement.state = "leaving"
+
+
+def _start_watchers(
+    home: Home, service: StatusService, controls: Controls, *, compute: Compute, options: ServeOptions
+) -> None:
+    manifest = controls.manifest
+    tokens = _private_tokens(home, manifest, service.store)
+    approval = Approval(
+        service,
+        folder=controls.folder,
+        compute=compute,
+        tokens=tokens,
+        budget_bytes=options.budget_bytes,
+        allows_public_start=options.allows_public_start,
+    )
+    service.on_heartbeat(Timekeeper(service, controls.file).poll)
+    service.on_heartbeat(approval.poll)
+    if not manifest.custom and manifest.data.kind != "local":  # the model could recite the volunteers' private text
+        service.on_heartbeat(Sampler(service, folder=controls.folder, compute=compute).poll)
+    service.on_heartbeat(_SwarmWatch(service).poll)
+    service.on_heartbeat(lambda: _store_link_addresses(service, controls))
+    if manifest.is_open:
+        service.on_heartbeat(JoinOfferer(service, controls).poll)
+    if manifest.pipeline.stages > 1:
+        plans = PlanBook(manifest, payload_bytes=0, transport=service.transport, events=service.events)
+        service.on_heartbeat(lambda: plans.follow(service.directory.peers))
+    if options.tensorboard is not None:
+        from bootstrap.tensorboard_log import TensorBoardLog  # needs an optional package
+
+        curves = TensorBoardLog(options.tensorboard, manifest, events=service.events)
+
+        async def write_curves() -> None:
+            curves.write(service.status()["swarm"], service.membership.control.approved)
+
+        service.on_heartbeat(write_curves)
+
+
+def _private_tokens(home: Home, manifest: Manifest, store: BlobStore) -> Tokens:
+    """The text on which checkpoints are checked; empty for a custom model."""
+    if manifest.custom:
+        return np.zeros(0, dtype=np.uint16)
+
+    def decode(text: bytes) -> Tokens:
+        if not text:
+            raise ValueError("no tokens")
+        return decode_tokens(text, manifest.model.vocab_size)
+
+    path = private_text_file(home.organiser_folder(), manifest.data.heldout)
+    with contextlib.suppress(OSError):
+        if (tokens := load_state(path, decode, consequence="checkpoints are checked on public text")) is not None:
+            return tokens
+    return decode(store.read(BlobId(manifest.data.heldout)))  # this home has not run `init`, or had too little text
+
+
+def _announce_approved(announcement: Announcement, control: Control, manifest: Manifest) -> None:
+    """Show the round of the approved checkpoint in this node's record. If there is none yet, ask the peers for a snapshot."""
+    announcement.progress.round = 0 if control.approved is None else control.approved.round
+    announcement.wants_state = control.approved is None and manifest.pipeline.stages == 1
+
+
+def _for_links(own: list[str]) -> list[str]:
+    """This node's addresses for a link. A private one would make volunteers dial private addresses in records, too."""
+    direct = [address for address in own if not is_relayed(address)]
+    usable = [address for address in direct if is_public(address)] or direct
+    return list(dict.fromkeys([*one_per_ip_version(usable), *usable]))[:NUM_OWN_ADDRESSES]
+
+
+async def _store_link_addresses(service: StatusService, controls: Controls) -> None:
+    """Store addresses for new links: this node's, then those of trusted peers, which answer while this node is offline."""
+    addresses = _for_links(await service.transport.addresses())
+    is_on_internet = any(map(is_public, addresses))
+    for peer, record in sorted(service.directory.trusted_trainers.items()):
+        usable = await service.transport.learn(peer, record.addresses)
+        addresses += [a for a in usable if not is_relayed(a) and is_public(a) == is_on_internet][:1]
+    path = controls.folder / ADDRESSES_FILE
+    if addresses[:MAX_ADDRESSES] != read_list(path):
+        with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones
+            write_state(path, json.dumps(addresses[:MAX_ADDRESSES]).encode(), is_cache=True)
+
+
+class _SwarmWatch:
+    """Emits `SwarmChanged` whenever the number of peers or the round changes, and `NoticeRaised` for new problems."""
+
+    def __init__(self, service: StatusService) -> None:
+        self._service = service
+        self._last: tuple[int, ...] = ()
+        self._has_diverged = False
+        self._harmful: set[str] = set()
+        """Each invitation is named only once, because its shares may stay near the limit."""
+
+    async def poll(self) -> None:
+        """Compare the current status with the last one."""
+        status = self._service.status()
+        swarm = status["swarm"]
+        state = (swarm["peers"], swarm["training"], swarm["round"], swarm["has_diverged"])
+        if state != self._last:
+            self._last = state
+            self._service.events.emit(
+                SwarmChanged(
+                    peers=swarm["peers"],
+                    training=swarm["training"],
+                    round=swarm["round"],
+                    val_loss=swarm["val_loss"],
+                    tokens_per_s=swarm["tokens_per_s"],
+                    unit=status["run"]["unit"],
+                    has_diverged=swarm["has_diverged"],
+                )
+            )
+        self._warn(status)
+
+    def _warn(self, status: dict[str, Any]) -> None:
+        events = self._service.events
+        if status["swarm"]["has_diverged"] and not self._has_diverged:
+            events.emit(NoticeRaised(text=divergence_notice(is_custom=status["run"]["is_custom"])))
+        self._has_diverged = status["swarm"]["has_diverged"]
+        for invitation in status["invitations"]:
+            if invitation["is_harmful"] and invitation["key"] not in self._harmful:
+                self._harmful.add(invitation["key"])
+                events.emit(NoticeRaised(text=harm_notice(InvitationStatus(**invitation))))
+
+
+def read_manifest(path: Path) -> Manifest:
+    """Read and validate a manifest file.
+
+    Raises:
+        UserError: the file cannot be read, or is not a valid manifest.
+    """
+    try:
+        return Manifest.from_toml(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}; name a file that `llm-node init` wrote") from None
+    except UnicodeDecodeError:
+        raise UserError(f"{path} is not a text file; make a manifest with `llm-node init`") from None
+
+
+def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
+    """Warn if volunteers will leave the organiser's last run and train a new model from the beginning."""
+    runs = home.runs()
+    if not runs or manifest.is_fine_tuning or manifest.run_id in [folder.name for folder in runs]:
+        return
+    with contextlib.suppress(UserError):  # the last run may be of an older version
+        last = kept_manifest(runs[-1]).manifest
+        if (
+            last.organiser == manifest.organiser
+            and not last.custom
+            and "local" not in (last.data.kind, manifest.data.kind)
+        ):
+            logger.warning(
+                "volunteers with --follow will join this run, which starts from new weights; to go on with the old model, "
+                "use `llm-node export FOLDER --run %s`, then `llm-node init --model FOLDER`",
+                last.run_id[:12],
+            )
+
+
+def _take_prepared_blobs(home: Home, manifest: Manifest) -> None:
+    """Add the blobs that `init` has made for this home's own manifest to the store of its run."""
+    prepared = BlobStore(home.prepared)
+    store = blobs_of(home.run(manifest.run_id))
+
+    def take(blob: BlobId) -> None:
+        with contextlib.suppress(BlobDamagedError):  # see blob_repair.py
+            store.take_from(prepared, blob)
+
+    for blob in map(BlobId, manifest.blobs):
+        take(blob)
+        if not store.files({blob}):
+            raise UserError(
+                f"blob {blob[:12]}… of this run is not in {prepared.root}; use the same --home as for "
+                "`llm-node init`, or copy its folder `prepared` here"
+            )
+    if not manifest.custom and manifest.data.index is not None:
+        for shard in listed_shards(store, BlobId(manifest.data.index)):
+            take(BlobId(shard))
+
+
+def _check_model(manifest: Manifest) -> None:
+    if manifest.transformers:
+        model_shapes(manifest, None)  # this checks the manifest, and takes seconds only once
+    if manifest.initial_state.sha256 is not None and manifest.model.num_parameters <= CHECKED_PARAMETERS:
+        expected = with_initial_state(manifest).initial_state.sha256
+        if expected != manifest.initial_state.sha256:
+            raise UserError(
+                f'initial_state.sha256 does not fit the model and seed of the manifest; change it to "{expected}"'
+            )

@@ -1,0 +1,68 @@
+"""The organiser's node writes the time of the run into the control record (see averaging/clock.py).
+
+The run pauses while no peer trains, so its start time (when round 0 began) only ever moves later. If trusted peers train,
+this node signs the median of their start times. If only public peers train after a pause, it sets the start time so that
+the current round is that of the newest approved checkpoint. Public peers that only pretend to train also end a pause.
+
+When the data of the run is used up, this node also signs the last round that the trusted peers have proposed.
+"""
+
+import asyncio
+from collections.abc import Mapping
+
+from averaging.clock import claimed_start_s, median_per_invitation
+from node.swarm.control_file import ControlFile
+from node.swarm.service import Service
+from protocol.run.control import Control
+
+PAUSE_AFTER_S = 10.0
+"""The run counts as paused if no trainer has been listed for this long."""
+_MIN_CHANGE_S = 1.0
+
+
+class Timekeeper:
+    """Watches the trainers of a run."""
+
+    def __init__(self, service: Service, file: ControlFile) -> None:
+        self._service = service
+        self._file = file
+        self._round_s = service.membership.manifest.sync.round_s
+        self._trained_at_s = asyncio.get_running_loop().time()
+        self._was_offline = True
+        """Until this node has seen a trainer, it cannot know whether the run has paused in its absence."""
+
+    async def poll(self) -> None:
+        """Sign a new record if the run has paused, has gone on, or has another time or end."""
+        control, now_s = self._service.membership.control, asyncio.get_running_loop().time()
+        started_at_s, is_paused = control.started_at_s or 0.0, control.is_paused
+        if self._service.directory.trainers:
+            self._trained_at_s = now_s
+            if (observed_s := self._observed_start_s(control)) > started_at_s + _MIN_CHANGE_S:
+                started_at_s = observed_s
+            is_paused = self._was_offline = False
+        elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
+            is_paused = True
+        last_round = self._service.membership.ledger.last_round
+        changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round}
+        if control.model_copy(update=changes) != control:
+            await asyncio.to_thread(self._sign, control, changes)
+            self._service.control_gossip.read_file()
+
+    def _observed_start_s(self, control: Control) -> float:
+        records = self._service.directory.trainers.values()
+        claims = [(r, s) for r in records if (s := claimed_start_s(r, round_s=self._round_s)) is not None]
+        now_s, signed_s = self._service.resources.unix_time(), control.started_at_s or 0.0
+        if trusted := [(record.invitation, start_s) for record, start_s in claims if record.is_trusted]:
+            return min(median_per_invitation(trusted), now_s)
+        if any(record.is_trusted for record in records):
+            return signed_s  # they publish their time in a moment
+        is_confirmed = any(abs(start_s - signed_s) <= self._round_s for _, start_s in claims)
+        if control.is_paused or (self._was_offline and not is_confirmed):
+            return now_s - self._round_s * (0 if control.approved is None else control.approved.round)
+        return signed_s
+
+    def _sign(self, seen: Control, changes: Mapping[str, object]) -> None:
+        identity = self._service.resources.identity
+        with self._file.locked() as control:
+            if control.num_rollbacks == seen.num_rollbacks and control.leader == identity.peer_id:
+                self._file.sign(control.model_copy(update=changes), identity)

@@ -1,0 +1,73 @@
+"""`create_run`: prepares a run for a model, as `llm-node init --weights` does for a file."""
+
+import json
+import os
+import subprocess
+import tempfile
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from llm_node.api.command import command_line, failure
+from llm_node.api.errors import SwarmError
+from llm_node.api.peer_interface import shared_memory
+from llm_node.api.weights import named_tensors
+
+
+def create_run(
+    model: nn.Module,
+    path: str | os.PathLike[str] = "run.toml",
+    *,
+    name: str = "my-run",
+    days: float | None = None,
+    samples: int | None = None,
+    unit: str = "samples",
+    has_loss: bool = True,
+    buffers: Collection[str] = (),
+    settings: Mapping[str, object] | None = None,
+    home: str | os.PathLike[str] | None = None,
+) -> Path:
+    """Write the manifest of a run that starts from the model's present weights. Publish it with `llm-node bootstrap`.
+
+    The peers average the trained parameters and BatchNorm's statistics. Frozen parameters are not sent, so each script
+    must load the same ones. No code is ever sent.
+
+    Args:
+        path: the manifest file to write. It must not exist.
+        days, samples: the length of the run; at most one of them. Without a length, `llm-node finish` ends it.
+        unit: what `Swarm.step` counts, in the plural, for the status page.
+        has_loss: whether every script gives `Swarm` a `loss`. Without it, only trusted links are possible.
+        buffers: the names of further buffers to average.
+        settings: fields of the manifest's section `sync`, such as `{"sync.round_s": 30}`.
+        home: the folder for the organiser's key and for these weights. `llm-node bootstrap` needs the same.
+
+    Raises:
+        SwarmError: a setting is wrong, or the model has nothing to train.
+    """
+    given = {"name": name, "days": days, "samples": samples, "unit": unit, "home": home and os.fspath(home)}
+    options = [f"--{option}={value}" for option, value in given.items() if value is not None]
+    options += [f"--set={key}={json.dumps(value)}" for key, value in (settings or {}).items()]
+    with tempfile.TemporaryDirectory(prefix="llm-node-") as folder:
+        weights = Path(folder, "weights.safetensors")
+        save_file(_shared_tensors(model, buffers), weights)
+        arguments = os.fspath(path), f"--weights={weights}", "--loss" if has_loss else "--no-loss", *options
+        done = subprocess.run(command_line("init", *arguments), capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise failure(done.stderr, done.returncode)
+    return Path(path)
+
+
+def _shared_tensors(model: nn.Module, buffers: Collection[str]) -> dict[str, Tensor]:
+    tensors = named_tensors(model)
+    if unknown := [name for name in buffers if name not in tensors]:
+        raise SwarmError(f"the model has no buffer {unknown[0]}; see model.named_buffers()")
+    if not any(tensor.requires_grad for tensor in tensors.values()):
+        raise SwarmError("the model has no parameter that is trained; set requires_grad for some")
+    names: dict[int, str] = {}  # tied parameters once
+    for name, tensor in tensors.items():
+        if tensor.requires_grad or name in buffers or name.endswith(shared_memory.RUNNING_STATISTICS):
+            names.setdefault(id(tensor), name)
+    return {name: tensors[name].detach().to("cpu", torch.float32, copy=True).contiguous() for name in names.values()}

@@ -1,0 +1,87 @@
+"""The `llm-node` application, which registers the commands of llm_node/cli/commands/."""
+
+from __future__ import annotations
+
+import tempfile
+from typing import Annotated
+
+import typer
+
+from llm_node.cli.commands.controls import checkpoints, finish, invite, revoke, rollback, successor
+from llm_node.cli.commands.demo import demo
+from llm_node.cli.commands.doctor import doctor
+from llm_node.cli.commands.estimate import estimate
+from llm_node.cli.commands.evaluate import evaluate
+from llm_node.cli.commands.export import export
+from llm_node.cli.commands.identity import identity_backup, identity_restore, identity_show
+from llm_node.cli.commands.join import ENVIRONMENT_PREFIX, JoinCommand, join
+from llm_node.cli.commands.limits import limits, pause, resume
+from llm_node.cli.commands.organiser import bootstrap, init
+from llm_node.cli.commands.plan import plan
+from llm_node.cli.commands.runs import runs
+from llm_node.cli.commands.service import service_install, service_remove, service_status
+from llm_node.cli.commands.simulate import simulate
+from llm_node.cli.commands.status import status
+from llm_node.cli.commands.train import train
+from llm_node.cli.commands.trained_model import chat, generate
+from llm_node.cli.commands.upgrade import upgrade
+from llm_node.cli.output import say
+from llm_node.cli.pasting import learn_commands
+from protocol.errors import UserError
+from protocol.run.manifest import describe_fields
+from protocol.version import VERSION
+
+app = typer.Typer(
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    rich_markup_mode="markdown",
+    help="Train one language model together with other volunteers: peer to peer, no central trainer.",
+)
+# `--help` lists the commands in this order.
+app.command()(train)
+app.command(epilog=describe_fields())(init)
+app.command()(estimate)
+app.command()(bootstrap)
+app.command(cls=JoinCommand, context_settings={"auto_envvar_prefix": ENVIRONMENT_PREFIX})(join)
+for command in (doctor, status, generate, chat, evaluate, export, plan, demo, simulate):
+    app.command()(command)
+for owners in (limits, pause, resume, runs, upgrade):
+    app.command(rich_help_panel="For the owner of a peer")(owners)
+for control in (invite, revoke, finish, checkpoints, rollback, successor):
+    app.command(rich_help_panel="For the organiser of a published run")(control)
+
+identity_app = typer.Typer(no_args_is_help=True, help="Show this peer's id, and back up or restore its key.")
+identity_app.command("show")(identity_show)
+identity_app.command("backup")(identity_backup)
+identity_app.command("restore")(identity_restore)
+app.add_typer(identity_app, name="identity")
+
+service_app = typer.Typer(no_args_is_help=True, help="Keep a node running in the background, with systemd or launchd.")
+service_app.command("install", context_settings={"ignore_unknown_options": True})(service_install)
+service_app.command("status")(service_status)
+service_app.command("remove")(service_remove)
+app.add_typer(service_app, name="service")
+
+
+def _show_version(is_wanted: bool) -> None:
+    if is_wanted:
+        say(f"llm-node {VERSION}")
+        raise typer.Exit
+
+
+@app.callback()
+def options_of_all_commands(
+    context: typer.Context,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
+) -> None:
+    """Handle the options of the program itself, and check that temporary files can be written."""
+    learn_commands(context.command)
+    try:
+        tempfile.gettempdir()  # torch, py-libp2p and our sockets would fail later, each with another error
+    except FileNotFoundError:
+        raise UserError(
+            "cannot write temporary files in /tmp or elsewhere; free some space, or set TMPDIR to a writable folder"
+        ) from None

@@ -1,0 +1,136 @@
+"""Runs `llm-node bootstrap` and `llm-node join` as child processes, and reads their events.
+
+A child has a session of its own, so Ctrl-C reaches only this process, which can then end its nodes in order. On Linux a
+child also ends if this process is killed (protocol/libp2p/launch.py).
+"""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import NoReturn, TypeVar, cast
+
+import psutil
+
+from llm_node.api.command import command_line
+from node.events.event import NodeEvent
+from protocol.errors import UserError
+from protocol.libp2p import launch
+
+E = TypeVar("E", bound=NodeEvent)
+
+STOP_S = 10.0
+"""A child that has not ended this long after SIGTERM is killed."""
+
+
+class ChildNode:
+    """One running command. Create it inside `ending_all_children`.
+
+    Args:
+        arguments: the command and its options, without `--events`.
+        kinds: the events to read. Their fields must be plain JSON values.
+        listener: is called with each of them, on another thread.
+    """
+
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        *,
+        kinds: Sequence[type[NodeEvent]],
+        listener: Callable[[NodeEvent], None] = lambda event: None,
+    ) -> None:
+        self._command = arguments[0]
+        self._kinds = {kind.NAME: kind for kind in kinds}
+        self._listener = listener
+        self._latest: dict[type[NodeEvent], NodeEvent] = {}
+        self._error = "no error message"
+        self._has_ended = False
+        self._changed = threading.Condition()
+        self._process = subprocess.Popen(
+            [sys.executable, "-I", "-S", launch.__file__, str(os.getpid()), *command_line(*arguments, "--events")],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            env={name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")},
+            start_new_session=True,
+        )
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def wait_for(self, kind: type[E]) -> E:
+        """The latest event of this kind, as soon as there is one.
+
+        Raises:
+            UserError: the child has ended without one.
+        """
+        with self._changed:
+            self._changed.wait_for(lambda: kind in self._latest or self._has_ended)
+            if kind not in self._latest:
+                raise UserError(f"llm-node {self._command} failed: {self._error}")
+            return cast(E, self._latest[kind])
+
+    def on_failure(self, report: Callable[[str], None]) -> None:
+        """If the child fails or is killed, call `report` with its error message, on another thread."""
+
+        def watch() -> None:
+            with self._changed:
+                self._changed.wait_for(lambda: self._has_ended)
+            if self._process.returncode:
+                report(self._error)
+
+        threading.Thread(target=watch, daemon=True).start()
+
+    def _read(self) -> None:
+        try:
+            with self._process:
+                for line in self._process.stdout or ():
+                    self._read_line(line.strip())
+        finally:
+            with self._changed:
+                self._has_ended = True
+                self._changed.notify_all()
+
+    def _read_line(self, line: str) -> None:
+        try:
+            fields = json.loads(line)
+            kind = self._kinds.get(fields["event"])
+        except (ValueError, LookupError, TypeError):  # it is from standard error
+            self._error = line.removeprefix("llm-node: ") or self._error
+            return
+        if kind is not None:
+            event = kind(**{name: value for name, value in fields.items() if name not in ("t", "event")})
+            self._listener(event)
+            with self._changed:
+                self._latest[kind] = event
+                self._changed.notify_all()
+
+
+@contextlib.contextmanager
+def ending_all_children() -> Iterator[None]:
+    """At the end of the block, also after a signal, end every child of this process."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) == signal.SIG_DFL:  # under `nohup`, SIGHUP stays ignored
+            signal.signal(number, _interrupt)
+    try:
+        yield
+    finally:
+        processes = psutil.Process().children()  # also one that was just being started when a signal came
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.terminate()
+        _, left = psutil.wait_procs(processes, timeout=STOP_S)
+        for process in left:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(left)
+
+
+def _interrupt(_number: int, _frame: object) -> NoReturn:
+    """Do the same as Ctrl-C. Later signals are ignored, because a closing terminal sends SIGHUP twice."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt

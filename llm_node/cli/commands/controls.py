@@ -1,0 +1,213 @@
+"""The commands with which an organiser controls a published run. They use the home of the bootstrap node."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.console import Console
+
+from llm_node.cli.options import HomeOption, RunOption, link_and_addresses, seconds_in
+from llm_node.cli.output import say
+from llm_node.cli.pasting import join_command
+from node.units import duration
+from protocol.errors import UserError
+from protocol.run.invitations import MAX_NAME_CHARS
+
+if TYPE_CHECKING:
+    from bootstrap.controls import Controls
+
+
+def invite(
+    public: Annotated[
+        bool, typer.Option("--public", help="Make a link that can be posted anywhere. Its peers have fewer rights.")
+    ] = False,
+    name: Annotated[
+        str, typer.Option("--for", metavar="NAME", help="Name by which you can revoke it. All peers can read it.")
+    ] = "",
+    days: Annotated[
+        float,
+        typer.Option("--days", min=0.0, max=36_500.0, help="Its peers must leave after this time; 0 means never."),
+    ] = 0.0,
+    as_list: Annotated[
+        bool,
+        typer.Option("--list", help="Show all invitations instead, with their peers and what became of their updates."),
+    ] = False,
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Make a link with which volunteers join. Any number of them can use the same one."""
+    controls = _controls(home, run)
+    if as_list:
+        _list_invitations(controls)
+        return
+    if len(name) > MAX_NAME_CHARS or not name.isprintable():
+        raise UserError(f"--for needs a name of at most {MAX_NAME_CHARS} printable characters; choose another")
+    ticket = controls.invite(kind="public" if public else "trusted", name=name, days=days)
+    use = "Anyone may have this link. Its peers are checked, and vouch for nothing:"
+    if not public:
+        use = "Send this link only to people you trust. Its peers can change the model:"
+    say(
+        use,
+        f"  {join_command(controls.link(ticket), is_custom=controls.manifest.custom is not None)}",
+        f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
+        + (f" It expires in {duration(days * 86_400)}." if days else ""),
+    )
+    if public and controls.manifest.sync.total_tokens:
+        say(
+            f"Only the {controls.manifest.unit} of trusted peers count towards the run's length. Keep one training, or the "
+            "run does not end."
+        )
+
+
+def _list_invitations(controls: Controls) -> None:
+    from llm_node.cli.control_tables import invitation_table, invited_peer_table
+    from node.status.notices import harm_notice
+    from node.status.reports import invitation_statuses, trusted_reports
+
+    controls.check_leads()
+    run, peers, now_s = controls.manifest.run_id, controls.seen_peers(), time.time()
+    reports = trusted_reports(peers, controls.file.read())
+    with controls.book() as book:
+        valid = [each.invitation for each in book.for_run(run) if book.state_of(each, now_s=now_s) == "valid"]
+        statuses = invitation_statuses(valid, reports)
+        table = invitation_table(book, statuses, run=run, now_s=now_s)
+        peer_table = invited_peer_table(book, peers, run=run, now_s=now_s)
+    Console().print(table)
+    if statuses:
+        say("Shares of recent updates that trusted peers used, refused or did not receive.")
+    if peer_table.row_count:
+        Console().print("", peer_table)
+    for status in statuses:
+        if status.is_harmful:
+            say("", f"warning: {harm_notice(status)}")
+
+
+def revoke(
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="INVITATION_OR_PEER",
+            help="An invitation's name, key or link, or a peer's id, as in `invite --list`.",
+        ),
+    ],
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Exclude all peers of an invitation, or a single peer."""
+    link, _ = link_and_addresses([target])
+    controls = _controls(home, run)
+    found = controls.revoke(target.strip() if link is None else link.ticket.invitation.key)
+    if isinstance(found, str):
+        done = f"Excluded peer …{found[-8:]}. Its owner can come back with a new key, unless you also revoke the invitation."
+    else:
+        done = f"Revoked invitation {found.invitation.name or '…' + found.invitation.key[-8:]} and all its peers."
+    say(done, _when(home) + " If they have harmed the model, see `llm-node checkpoints` and `llm-node rollback`.")
+
+
+def finish(
+    after: Annotated[
+        str | None,
+        typer.Option(
+            "--in", metavar="2h", help="Time in which the learning rate falls [default: a tenth of the run so far]"
+        ),
+    ] = None,
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """End a run: lower its learning rate, and let the peers agree on one final model."""
+    in_s = None if after is None else seconds_in(after)
+    controls = _controls(home, run)
+    controls.check_leads()
+    if not _is_running(home):
+        raise UserError(
+            "the bootstrap node must be running, because it knows the round; start `llm-node bootstrap MANIFEST` first"
+        )
+    num_rounds = controls.finish(in_s=in_s)
+    say(
+        f"The run ends in {num_rounds} rounds, which take {duration(num_rounds * controls.manifest.sync.round_s)}.",
+        "Let the bootstrap node run until then. Afterwards, `llm-node export FOLDER` writes the model.",
+    )
+
+
+def rollback(
+    round: Annotated[
+        int | None,
+        typer.Option("--round", min=0, help="One of `llm-node checkpoints` [default: the one before the current one]"),
+    ] = None,
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Let all peers continue from an older checkpoint. Revoke an attacker's invitation first."""
+    controls = _controls(home, run)
+    was_finishing = controls.file.read().last_round > 0
+    target = controls.roll_back(round)
+    finishing = ["`llm-node finish` no longer holds; use it again to end the run."] if was_finishing else []
+    say(f"Rolled back to the model of round {target.approved.round}. {_when(home)}", *finishing)
+
+
+def checkpoints(run: RunOption = None, home: HomeOption = None) -> None:
+    """List the checkpoints that the bootstrap node has approved and kept."""
+    from llm_node.cli.control_tables import checkpoint_table
+    from node.checkpoints.approved import read_approved
+
+    controls = _controls(home, run)
+    if kept := read_approved(controls.folder):
+        Console().print(checkpoint_table(kept, now_s=time.time()))
+        return
+    controls.check_leads()
+    say("No checkpoint has been approved yet. The bootstrap node gets one after a few rounds of training.")
+
+
+def successor(
+    peer: Annotated[
+        str | None, typer.Argument(metavar="PEER_ID", help="What `llm-node identity show` prints on that machine.")
+    ] = None,
+    none: Annotated[bool, typer.Option("--none", help="Allow no node to take over, and take the run back.")] = False,
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Name a node that may take over the run, in case you lose this machine or stop."""
+    if (peer is None) != none:
+        raise UserError("name either a peer id, or --none")
+    _controls(home, run).name_successor(None if peer is None else peer.strip())
+    if peer is None:
+        say(f"Only this home can control the run. {_when(home)}")
+    else:
+        say(
+            "After that node has joined once more, it can take over with: llm-node bootstrap --take-over",
+            _when(home),
+        )
+
+
+def _controls(home: Path | None, run: str | None) -> Controls:
+    from bootstrap.controls import Controls
+    from node.runtime.home import Home, load_run
+    from protocol.identity import Identity
+
+    place = Home.at(home)
+    if not place.runs():
+        raise UserError(
+            f"no run is published in {place.root}; start `llm-node bootstrap MANIFEST` first, or name its --home"
+        )
+    return Controls(place, load_run(place, run)[0], Identity.load(place.identity))
+
+
+def _is_running(home: Path | None) -> bool:
+    """Whether a node uses this home now."""
+    from node.runtime.home import Home
+    from protocol.identity import hold_identity
+
+    try:
+        with hold_identity(Home.at(home).identity):
+            return False
+    except UserError:
+        return True
+
+
+def _when(home: Path | None) -> str:
+    if _is_running(home):
+        return "The peers learn this within seconds."
+    return "The peers learn this when you start `llm-node bootstrap MANIFEST` again."

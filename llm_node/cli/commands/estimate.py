@@ -1,0 +1,73 @@
+"""`llm-node estimate`: what a run would need and achieve, before it is made."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Annotated, Literal
+
+import typer
+
+from llm_node.cli.options import setting
+from llm_node.cli.output import say, say_json
+
+
+def estimate(
+    model: Annotated[
+        str, typer.Option("--model", help="A preset, a folder or a name on the Hugging Face Hub, as for `init`.")
+    ] = "10m",
+    from_scratch: Annotated[bool, typer.Option("--from-scratch", help="As for `init`.")] = False,
+    lora: Annotated[int, typer.Option("--lora", metavar="RANK", min=0, help="As for `init`.")] = 0,
+    stages: Annotated[int, typer.Option("--stages", min=1, help="As for `init`.")] = 1,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="As for `init`.")
+    ] = None,
+    peers: Annotated[int, typer.Option("--peers", min=1, max=100_000, help="Number of peers.")] = 8,
+    kind: Annotated[
+        Literal["cpu", "rtx3060", "rtx4090", "this"],
+        typer.Option("--kind", help="Their hardware, with an assumed speed; `this` measures this machine instead."),
+    ] = "cpu",
+    tflops: Annotated[
+        float | None,
+        typer.Option(
+            "--tflops", min=1e-4, max=1e5, help="Replaces the speed of --kind; `llm-node doctor` measures it."
+        ),
+    ] = None,
+    uplink_mbit: Annotated[
+        float, typer.Option("--uplink-mbit", min=0.01, max=1e6, help="Upload speed of a peer in Mbit/s.")
+    ] = 20.0,
+    days: Annotated[
+        float | None, typer.Option("--days", min=0.01, max=10_000, help="Days of training [default: 2]")
+    ] = None,
+    tokens: Annotated[
+        str | None, typer.Option("--tokens", metavar="NUMBER", help="Tokens of the run, such as 2B, instead of --days.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the estimate as JSON.")] = False,
+) -> None:
+    """Estimate what a run needs from each peer, what it achieves, and which model size suits your volunteers."""
+    overrides = {"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or [])
+    from bootstrap.creation.new_run import planned_run
+    from bootstrap.creation.run_length import RunLength, parse_tokens
+    from llm_node.cli.estimate_report import estimate_lines, estimate_warnings
+    from llm_node.estimate.forecast import Budget, outlook, peer_needs
+    from llm_node.estimate.length import whole_run
+    from llm_node.estimate.peer_kinds import PEER_KINDS, this_machine
+    from node.limits.settings import BYTES_PER_MBIT
+
+    length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
+    manifest = length.applied_to(planned_run(model, from_scratch=from_scratch, overrides=overrides))
+    machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
+    if tflops is not None:
+        machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")
+    budget = whole_run(manifest, Budget(num_peers=peers, kind=machine, uplink_bytes_per_s=uplink_mbit * BYTES_PER_MBIT))
+    result = outlook(manifest, budget)
+    needs = peer_needs(manifest, budget)
+    if not as_json:
+        say(*estimate_lines(manifest, budget, needs, result))
+        return
+    run = {
+        "num_parameters": manifest.model.num_parameters,
+        "round_s": manifest.sync.round_s,
+        "num_slices": manifest.num_slices,
+    }
+    parts = {"run": run, "budget": asdict(budget), "peer": asdict(needs), "swarm": asdict(result)}
+    say_json(parts | {"warnings": estimate_warnings(manifest, budget, needs, result)})

@@ -1,0 +1,78 @@
+"""`llm-node evaluate`: says whether the trained model is better than the one that the run started from."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import typer
+
+from llm_node.cli.commands.trained_model import DeviceOption
+from llm_node.cli.options import HomeOption, RunOption, TextFieldOption
+from llm_node.cli.output import say_json
+
+
+def evaluate(
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            metavar="SOURCE",
+            help="Also measure on this text or these conversations, in the formats of `llm-node init`; may be repeated. "
+            "Of a folder with splits, the test split is used, or else the validation split.",
+        ),
+    ] = None,
+    text_field: TextFieldOption = "",
+    max_tokens: Annotated[
+        int, typer.Option("--max-tokens", min=16, help="Use only this many tokens from the beginning of each --data.")
+    ] = 1 << 15,
+    tasks: Annotated[
+        str,
+        typer.Option(
+            "--tasks",
+            metavar="NAME,NAME",
+            show_default=False,
+            help="Also run these tasks of lm-evaluation-harness, such as hellaswag,arc_easy, or YAML files that define tasks.",
+        ),
+    ] = "",
+    limit: Annotated[
+        int | None, typer.Option("--limit", min=1, help="Use only this many examples of each task [default: all]")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
+    device: DeviceOption = "auto",
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Measure the loss and the bits per byte of the trained model, beside those of the starting model.
+
+    If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
+    """
+    from llm_node.cli.evaluation_tables import evaluation_document, print_evaluation
+    from llm_node.results.evaluation import compare, heldout_tokens, in_total, source_tokens, starting_model
+    from llm_node.results.tasks import HarnessTasks
+    from llm_node.results.trained_model import load_trained
+    from model.data.reading.report import ReadReport
+    from model.data.reading.sources import parse_sources
+    from node.runtime.home import Home, blobs_of
+
+    sources = [source.preferring("test", "validation") for source in parse_sources(data or [])]
+    names = [name.strip() for name in tasks.split(",") if name.strip()]
+    harness = HarnessTasks(names, limit=limit) if names else None
+    trained = load_trained(Home.at(home), run, device=device)
+    store = blobs_of(Home.at(home).run(trained.manifest.run_id))
+    start = starting_model(trained, store)
+    others = []
+    for source in sources:
+        report = ReadReport()
+        tokens = source_tokens(trained, source, report, text_field=text_field, max_tokens=max_tokens)
+        sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
+        others += compare(start, trained, {source.name: tokens})
+    heldout = compare(start, trained, heldout_tokens(trained, store))
+    scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
+    document = evaluation_document(
+        trained, in_total(heldout, "held-out"), sources=heldout, others=others, scores=scores
+    )
+    if as_json:
+        say_json(document)
+    else:
+        print_evaluation(document)

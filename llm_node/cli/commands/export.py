@@ -1,0 +1,104 @@
+"""`llm-node export`: writes the trained model in a format that other programs load."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from llm_node.cli.options import HomeOption, RunOption, folder_option
+from llm_node.cli.output import say
+from protocol.errors import UserError
+
+
+def export(
+    folder: Annotated[
+        Path, typer.Argument(parser=folder_option, metavar="FOLDER", help="Folder for the model; created if missing.")
+    ],
+    format: Annotated[
+        Literal["huggingface", "gguf"],
+        typer.Option("--format", help="huggingface for transformers; gguf for llama.cpp and Ollama."),
+    ] = "huggingface",
+    dtype: Annotated[
+        Literal["float32", "float16", "bfloat16"] | None,
+        typer.Option("--dtype", help="Precision of the weights [default: that of the published model, else float32]"),
+    ] = None,
+    quantize: Annotated[
+        Literal["q8_0", "q4_0"] | None, typer.Option("--quantize", help="Use 8 or 4 bits per weight in a GGUF file.")
+    ] = None,
+    adapter: Annotated[
+        bool, typer.Option("--adapter", help="Write only the trained adapters of a run with --lora, for peft.")
+    ] = False,
+    base: Annotated[
+        str,
+        typer.Option(
+            "--base",
+            metavar="NAME",
+            help="Name on the Hub, or folder, of the model that the run began with [default: as given to `init` in this home]",
+        ),
+    ] = "",
+    force: Annotated[bool, typer.Option("--force", help="Replace another model in the folder or on the Hub.")] = False,
+    push_to_hub: Annotated[
+        str | None,
+        typer.Option("--push-to-hub", metavar="NAME", help="Also upload it to a new, private repository on the Hub."),
+    ] = None,
+    round: Annotated[
+        int | None,
+        typer.Option(
+            "--round", min=0, help="Write this one of the organiser's `llm-node checkpoints` [default: the newest]"
+        ),
+    ] = None,
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Write the trained model to a folder, for Hugging Face transformers or for llama.cpp and Ollama. A custom model
+    becomes a state dict in a safetensors file.
+
+    If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
+    """
+    from llm_node.results.custom_export import WEIGHTS_FILE, export_custom
+    from llm_node.results.export import export_model, public_base
+    from llm_node.results.export_options import ExportOptions
+    from llm_node.results.trained_model import load_trained
+    from model.formats.hub_download import plain_name
+    from node.runtime.home import Home, blobs_of, load_run
+
+    base = plain_name(base)
+    options = ExportOptions(format=format, dtype=dtype, quantize=quantize, adapter=adapter, base=base, force=force)
+    place = Home.at(home)
+    manifest, run_folder = load_run(place, run)
+    if manifest.custom:
+        if push_to_hub is not None:
+            raise UserError(f"{manifest.name} is exported as a state dict; leave out --push-to-hub")
+        store = blobs_of(run_folder)
+        round, has_diverged = export_custom(manifest, run_folder, store, folder=folder, options=options, round=round)
+        say(f"Wrote {folder / WEIGHTS_FILE}: the state dict of run {manifest.name} after round {round}.")
+        if has_diverged:
+            _warn_of_divergence(is_custom=True)
+        return
+    trained = load_trained(place, run, round=round)
+    if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
+        raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")
+    names = export_model(trained, folder, options, warn=lambda line: say(f"warning: {line}"))
+    advice = "AutoPeftModelForCausalLM" if adapter else "AutoModelForCausalLM"
+    advice += ".from_pretrained can load this folder."
+    if format == "gguf":
+        advice = f"For Ollama, run: ollama create my-model -f {shlex.quote(str(folder / 'Modelfile'))}"
+    what = "adapters" if adapter else "model"
+    say(f"Wrote {folder}: the {what} of run {trained.manifest.name} after round {trained.round}. {advice}")
+    if trained.has_diverged:
+        _warn_of_divergence(is_custom=False)
+    if push_to_hub is not None:
+        from llm_node.results import hub_upload
+
+        address = hub_upload.push_to_hub(folder, names=names, repository=push_to_hub, force=force)
+        say(f"Uploaded it to {address}. A new repository is private until you change that in its settings.")
+
+
+def _warn_of_divergence(*, is_custom: bool) -> None:
+    from node.events.rounds import divergence_remedy
+
+    remedy = divergence_remedy(is_custom=is_custom)
+    say(f"warning: Training has diverged, so this model is either useless or an earlier checkpoint. {remedy}.")

@@ -1,0 +1,179 @@
+"""`llm-node join`: the volunteer's command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+from typer.core import TyperCommand
+
+from llm_node.cli.commands import limits
+from llm_node.cli.options import (
+    AnnounceOption,
+    CompileOption,
+    EventsOption,
+    HomeOption,
+    HttpOption,
+    ListenOption,
+    MemoryOption,
+    NameOption,
+    PortMappingOption,
+    TextFieldOption,
+    ThreadsOption,
+    TrainingDeviceOption,
+    folder_option,
+    host_port,
+    link_and_addresses,
+    network_options,
+)
+from node.learners.cluster.torchrun import torchrun_place
+from protocol.errors import UserError
+
+ENVIRONMENT_PREFIX = "LLM_NODE"
+"""Each option of `join` can also be an environment variable: `--upload-mbit` is LLM_NODE_UPLOAD_MBIT. Typer takes the
+name from the parameter, so parameters must be named like their options."""
+
+
+class JoinCommand(TyperCommand):
+    """Changes how typer reads and shows the options of `join`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Under torchrun, only rank 0 reads the options. They may name files and addresses that only its machine has."""
+        if (place := torchrun_place()) is not None and place.rank and "--help" not in args:
+            from node.learners.cluster.rank import follow
+
+            follow(place)
+            raise typer.Exit
+        return super().parse_args(ctx, args)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Leave the environment variables out of the help, where they would add two lines to each option."""
+        ctx.auto_envvar_prefix = None
+        super().format_help(ctx, formatter)
+
+
+def join(
+    context: typer.Context,
+    peer: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--peer",
+            help="The link that you were sent, or the address of any node of an open run. Further addresses may be added. "
+            "Not needed to continue the run joined last.",
+        ),
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data",
+            parser=folder_option,
+            metavar="PATH",
+            help="File or folder with text or conversations, if the run trains on local data. It stays on this machine. "
+            "The formats are those of `llm-node init`.",
+        ),
+    ] = None,
+    text_field: TextFieldOption = "",
+    noise: Annotated[
+        float,
+        typer.Option(
+            "--noise",
+            min=0.0,
+            help="Protect the text of --data with noise of this strength, such as 1 (docs/privacy.md); 0 means no noise. "
+            "The model learns less from noisy training.",
+        ),
+    ] = 0.0,
+    follow: Annotated[
+        bool,
+        typer.Option("--follow", help="If the organiser starts a new run, join it without asking. Not with --data."),
+    ] = False,
+    name: NameOption = "",
+    http: HttpOption = None,
+    listen: ListenOption = None,
+    announce: AnnounceOption = None,
+    port_mapping: PortMappingOption = True,
+    threads: ThreadsOption = 0,
+    memory: MemoryOption = 0.0,
+    rounds: Annotated[int, typer.Option("--rounds", min=0, help="Leave after this many rounds; 0 means no limit.")] = 0,
+    device: TrainingDeviceOption = "auto",
+    precision: Annotated[
+        Literal["auto", "fp32", "bf16", "fp16", "int8"],
+        typer.Option(
+            "--precision",
+            help="The precision of the matrix products; auto measures which one is fastest here. With int8 and adapters, "
+            "a single device also keeps the frozen weights in 8 bits.",
+        ),
+    ] = "auto",
+    micro_batch_size: Annotated[
+        int,
+        typer.Option(
+            "--micro-batch-size",
+            min=0,
+            help="Sequences per micro-batch; 0 chooses by free memory. Stages and --noise ignore it.",
+        ),
+    ] = 0,
+    save_memory: Annotated[
+        bool,
+        typer.Option(
+            "--save-memory",
+            help="Train more slowly with the least memory, even if more is free: 8-bit optimizer state, activation "
+            "checkpointing, 16-bit weights on a GPU or 4-bit frozen weights, and sharding in a cluster.",
+        ),
+    ] = False,
+    compile: CompileOption = True,
+    hours: limits.HoursOption = None,
+    days: limits.DaysOption = None,
+    duty: limits.DutyOption = None,
+    pause_on_battery: limits.BatteryOption = None,
+    pause_at_load: limits.LoadOption = None,
+    upload_mbit: limits.UploadOption = None,
+    download_mbit: limits.DownloadOption = None,
+    monthly_gb: limits.QuotaOption = None,
+    disk_gb: limits.DiskOption = None,
+    events: EventsOption = False,
+    script: Annotated[str, typer.Option("--script", hidden=True, help="The descriptors of `llm_node.Swarm`.")] = "",
+    home: HomeOption = None,
+) -> None:
+    """Take part in a run. Ctrl-C leaves the run; `llm-node join` continues it later.
+
+    If the model is split into stages, this peer trains the one that most needs another peer, and moves if that changes.
+
+    Started by torchrun, all processes together are one peer (docs/clusters.md).
+
+    Each option can also be an environment variable, such as LLM_NODE_PEER or LLM_NODE_UPLOAD_MBIT.
+    """
+    if follow and data is not None:
+        raise UserError(
+            "--follow cannot be used with --data, because only you decide which run sees your files; leave it out"
+        )
+    link, given = link_and_addresses(peer)
+    addresses = network_options(given, listen, announce, port=0)
+    page = host_port(http)
+    from node.runtime.home import Home
+
+    place = Home.at(home)
+    limits.save_limit_options(context, place)
+    from llm_node.cli import terminal  # takes seconds, so it comes after the checks
+    from node.learners.script.channel import ScriptChannel
+    from node.peer.options import PeerOptions
+    from protocol.libp2p.process import DaemonConfig
+
+    options = PeerOptions(
+        name=name,
+        http=page,
+        local_data=data,
+        text_field=text_field,
+        threads=threads,
+        max_rounds=rounds,
+        device=device,
+        memory_bytes=int(memory * 2**30),
+        precision=precision,
+        micro_batch_size=micro_batch_size,
+        saves_memory=save_memory,
+        compiles=compile,
+        noise=noise,
+        follows=follow,
+        script=ScriptChannel(*map(int, script.split(","))) if script else None,
+    )
+    config = DaemonConfig(runtime_dir=place.runtime, port_mapping=port_mapping, **addresses)
+    terminal.run_join(place, config, options, link=link, as_json=events)

@@ -1,0 +1,246 @@
+"""The organiser's commands: `llm-node init` prepares a run, `llm-node bootstrap` publishes it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from llm_node.cli.options import (
+    AnnounceOption,
+    DaysOption,
+    EpochsOption,
+    EventsOption,
+    FromScratchOption,
+    HeldoutOption,
+    HeldoutTokensOption,
+    HomeOption,
+    HttpOption,
+    ListenOption,
+    LoraOption,
+    ModelOption,
+    NameOption,
+    PortMappingOption,
+    SettingsOption,
+    TextFieldOption,
+    TokensOption,
+    TrainOnOption,
+    host_port,
+    network_options,
+    setting,
+)
+from llm_node.cli.output import say
+from protocol.errors import UserError
+from protocol.helpers.atomic_files import write_atomically
+from protocol.helpers.install_hints import require_package
+from protocol.run.manifest import Manifest
+
+_LANGUAGE_OPTIONS = (
+    "model",
+    "from_scratch",
+    "lora",
+    "data",
+    "text_field",
+    "train_on",
+    "heldout",
+    "seed",
+    "stages",
+    "max_chars",
+    "heldout_tokens",
+)
+
+
+def init(
+    context: typer.Context,
+    manifest: Annotated[Path, typer.Argument(help="Manifest file to write.")] = Path("run.toml"),
+    name: Annotated[str, typer.Option("--name", help="Name of the run.")] = "my-run",
+    model: ModelOption = "10m",
+    weights: Annotated[
+        Path | None,
+        typer.Option(
+            "--weights",
+            metavar="FILE",
+            help="Instead of --model: a safetensors file with the initial weights of your own model, which the peers train "
+            "in their own scripts (docs/library.md). They average all its float tensors.",
+        ),
+    ] = None,
+    unit: Annotated[
+        str, typer.Option("--unit", help="With --weights: what the scripts count, in the plural.")
+    ] = "samples",
+    loss: Annotated[
+        bool,
+        typer.Option(
+            "--loss/--no-loss",
+            help="With --weights: whether every script measures a held-out loss. Without it, only trusted links are possible.",
+        ),
+    ] = True,
+    from_scratch: FromScratchOption = False,
+    lora: LoraOption = 0,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            metavar="SOURCE[:WEIGHT]",
+            help="Text or conversations to train on: a file or folder (text, json, jsonl, csv or parquet, also compressed), "
+            "a dataset on the Hugging Face Hub, an https address, `stdlib` (the source code of Python's standard library) or "
+            "`local` (each volunteer trains on local data). May be repeated, with weights that hold in tokens: `--data "
+            "books:0.3 --data code:0.7` [default: stdlib]",
+        ),
+    ] = None,
+    epochs: EpochsOption = None,
+    tokens: TokensOption = None,
+    days: DaysOption = None,
+    text_field: TextFieldOption = "",
+    train_on: TrainOnOption = "answers",
+    heldout: HeldoutOption = "",
+    seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
+    stages: Annotated[
+        int,
+        typer.Option(
+            "--stages",
+            min=1,
+            help="Split the model into this many stages, so that each peer trains only one. For large models.",
+        ),
+    ] = 1,
+    settings: SettingsOption = None,
+    max_chars: Annotated[
+        int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
+    ] = 0,
+    heldout_tokens: HeldoutTokensOption = 0,
+    is_open: Annotated[
+        bool,
+        typer.Option("--open", help="Let anyone who knows an address join, with the rights of a public invitation."),
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
+    home: HomeOption = None,
+) -> None:
+    """Prepare a new run: train a tokenizer, split up the text, and write the manifest that describes the run.
+
+    Without a length, a run from scratch has no end.
+    """
+    from bootstrap.creation.custom_run import make_custom_run
+    from bootstrap.creation.new_run import RunRequest
+    from bootstrap.creation.run_length import RunLength, parse_tokens
+    from llm_node.cli.descriptions import run_lines
+    from llm_node.cli.estimate_report import short_estimate_lines
+    from llm_node.cli.preparing import prepare_run
+    from node.runtime.home import Home
+    from protocol.blobs.store import BlobStore
+    from protocol.identity import Identity
+
+    place = Home.at(home)
+    if manifest.exists() and not force:
+        raise UserError(f"{manifest} exists already; choose another file, or add --force to overwrite it")
+    if not manifest.absolute().parent.is_dir():
+        raise UserError(f"cannot write {manifest}: its folder does not exist; create the folder or choose another file")
+    request = RunRequest(
+        name=name,
+        organiser=Identity.load_or_create(place.identity).peer_id,
+        model=model,
+        from_scratch=from_scratch,
+        data=data or ["stdlib"],
+        heldout=heldout or None,
+        text_field=text_field,
+        train_on=train_on,
+        heldout_tokens=heldout_tokens,
+        seed=seed,
+        max_chars=max_chars,
+        is_open=is_open,
+        length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
+        overrides=({} if weights else {"pipeline.stages": stages, "inner.lora_rank": lora})
+        | dict(map(setting, settings or [])),
+    )
+    _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
+    if weights is not None:
+        made = make_custom_run(request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
+        _write_manifest(manifest, made, run_lines(made))
+        return
+    made, report = prepare_run(request, place)
+    _write_manifest(manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made)])
+
+
+def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -> None:
+    for name in names:
+        if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT":
+            raise UserError(f"--{name.replace('_', '-')} cannot be used {relation} --weights; leave it out")
+
+
+def _write_manifest(path: Path, manifest: Manifest, description: list[str]) -> None:
+    try:
+        write_atomically(path, [manifest.to_toml().encode()])
+    except OSError as error:
+        raise UserError(f"cannot write {path}: {error.strerror}; choose another file") from None
+    say(*description, "", f"Wrote {path}. Next: `llm-node bootstrap {shlex.quote(str(path))} --http 0.0.0.0:8080`")
+
+
+def bootstrap(
+    manifest: Annotated[Path | None, typer.Argument(help="Manifest made by `llm-node init`.")] = None,
+    listen: ListenOption = None,
+    announce: AnnounceOption = None,
+    port_mapping: PortMappingOption = True,
+    peer: Annotated[
+        list[str] | None, typer.Option("--peer", help="Address of a peer of this run, to find the others again.")
+    ] = None,
+    http: HttpOption = None,
+    tensorboard: Annotated[
+        Path | None,
+        typer.Option(
+            "--tensorboard",
+            metavar="FOLDER",
+            help="Write the run's curves to a subfolder of this one, for TensorBoard and `wandb sync`.",
+        ),
+    ] = None,
+    name: NameOption = "bootstrap",
+    keep_gb: Annotated[
+        float,
+        typer.Option(
+            "--keep-gb", min=0.0, max=1e6, help="Disk space for older checkpoints. The last good ones are always kept."
+        ),
+    ] = 20.0,
+    allow_public_start: Annotated[
+        bool,
+        typer.Option(
+            "--allow-public-start",
+            help="Keep checkpoints of public peers before any trusted peer has trained. One of them can then supply the "
+            "whole model, and trusted peers that join later adopt it.",
+        ),
+    ] = False,
+    take_over: Annotated[
+        bool,
+        typer.Option(
+            "--take-over", help="Lead the run that this home has joined last, as the organiser's named successor."
+        ),
+    ] = False,
+    events: EventsOption = False,
+    home: HomeOption = None,
+) -> None:
+    """Publish a run: give volunteers a link to join, provide the data, and serve the status page.
+
+    This node also checks and keeps checkpoints, so `llm-node export` with the same --home writes the trained model. Let it run
+    until the run has ended.
+    """
+    if (manifest is None) != take_over:
+        raise UserError("name either the manifest that `llm-node init` wrote, or --take-over")
+    addresses = network_options(peer, listen, announce, port=4001)
+    page = host_port(http)
+    if tensorboard is not None:
+        require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
+    from bootstrap.serve import ServeOptions
+    from llm_node.cli import terminal
+    from node.runtime.home import Home, kept_manifest, load_run
+    from protocol.libp2p.process import DaemonConfig
+
+    place = Home.at(home)
+    config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, port_mapping=port_mapping, **addresses)
+    source = manifest or kept_manifest(load_run(place, None)[1])
+    options = ServeOptions(
+        http=page,
+        name=name,
+        budget_bytes=int(keep_gb * 1e9),
+        tensorboard=tensorboard,
+        allows_public_start=allow_public_start,
+    )
+    terminal.run_bootstrap(place, source, config, options, as_json=events)

@@ -1,0 +1,173 @@
+"""`llm-node train`: the options of a whole run in one terminal, which llm_node/cli/train.py runs."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from llm_node.cli.options import (
+    AnnounceOption,
+    CompileOption,
+    DaysOption,
+    EpochsOption,
+    FromScratchOption,
+    HeldoutOption,
+    HeldoutTokensOption,
+    HomeOption,
+    LoraOption,
+    MemoryOption,
+    ModelOption,
+    PortMappingOption,
+    SettingsOption,
+    TextFieldOption,
+    ThreadsOption,
+    TokensOption,
+    TrainingDeviceOption,
+    TrainOnOption,
+    folder_option,
+    host_port,
+    network_options,
+    setting,
+)
+from protocol.errors import UserError
+from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
+
+NODE_PORT = 4001
+PAGE_PORT = 8080
+_NUM_PORTS = 20
+
+
+def train(
+    model: ModelOption,
+    data: Annotated[
+        list[str],
+        typer.Option(
+            "--data",
+            metavar="SOURCE[:WEIGHT]",
+            help="Text or conversations: a file, a folder, a dataset on the Hugging Face Hub, or an https address. May be "
+            "repeated (docs/data.md).",
+        ),
+    ],
+    lora: LoraOption = 0,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output", parser=folder_option, metavar="FOLDER", help="Where to export the model [default: NAME-model]"
+        ),
+    ] = None,
+    name: Annotated[
+        str, typer.Option("--name", show_default=False, help="Name of the run [default: that of the data]")
+    ] = "",
+    epochs: EpochsOption = None,
+    tokens: TokensOption = None,
+    days: DaysOption = None,
+    from_scratch: FromScratchOption = False,
+    text_field: TextFieldOption = "",
+    train_on: TrainOnOption = "answers",
+    heldout: HeldoutOption = "",
+    heldout_tokens: HeldoutTokensOption = 0,
+    settings: SettingsOption = None,
+    if_changed: Annotated[
+        Literal["stop", "resume", "new"],
+        typer.Option(
+            "--if-changed",
+            help="If the options or files of an unfinished run have changed: stop with an error, resume it with the old "
+            "ones, or begin a new run.",
+        ),
+    ] = "stop",
+    device: TrainingDeviceOption = "auto",
+    threads: ThreadsOption = 0,
+    memory: MemoryOption = 0.0,
+    compile: CompileOption = True,
+    http: Annotated[
+        str | None,
+        typer.Option(
+            "--http",
+            metavar="HOST:PORT",
+            help="Address of the status page [default: 127.0.0.1:8080, or the next free port]",
+        ),
+    ] = None,
+    listen: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--listen",
+            envvar="LLM_NODE_LISTEN",
+            help="Address at which friends connect; /ip4/127.0.0.1/tcp/0 keeps other machines out [default: port 4001 or "
+            "the next free one, on all interfaces]",
+        ),
+    ] = None,
+    announce: AnnounceOption = None,
+    port_mapping: PortMappingOption = True,
+    home: HomeOption = None,
+) -> None:
+    """Train a model on your data, and export it. Friends can join with the link that this prints.
+
+    This does the work of `init`, `bootstrap`, `join` and `export`. After Ctrl-C, the same command continues.
+    Without a length, a new model trains on as many tokens as suit its size, but for at most 4 epochs.
+    """
+    overrides = {"inner.lora_rank": lora} | dict(map(setting, settings or []))
+    if "local" in data or overrides.get("pipeline.stages", 1) != 1:
+        raise UserError("runs with --data local or with stages need other peers; use `llm-node init` for them")
+    addresses = network_options(None, listen, announce, port=0 if listen else _free_port(NODE_PORT, on_all_interfaces))
+    http = http or f"127.0.0.1:{_free_port(PAGE_PORT, lambda port: [f'/ip4/127.0.0.1/tcp/{port}'])}"
+    host_port(http)
+    from bootstrap.creation.new_run import RunRequest
+    from bootstrap.creation.run_length import RunLength, parse_tokens
+    from llm_node.cli.train import Hosting, run_training  # takes seconds, so it comes after the checks
+    from node.peer.options import PeerOptions
+    from node.runtime.home import Home
+    from protocol.identity import Identity
+
+    place = Home.at(home)
+    request = RunRequest(
+        name=_run_name(name or _short_name(data[0])),
+        organiser=Identity.load_or_create(place.identity).peer_id,
+        model=model,
+        from_scratch=from_scratch,
+        data=data,
+        heldout=heldout or None,
+        heldout_tokens=heldout_tokens,
+        text_field=text_field,
+        train_on=train_on,
+        length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
+        must_end=True,
+        overrides=overrides,
+    )
+    hosting = Hosting(listen=addresses["listen"], announce=addresses["announce"], port_mapping=port_mapping, http=http)
+    peer = PeerOptions(
+        name="organiser",
+        device=device,
+        threads=threads,
+        memory_bytes=int(memory * 2**30),
+        precision="auto",
+        compiles=compile,
+    )
+    run_training(place, request, hosting=hosting, peer=peer, output=output, if_changed=if_changed)
+
+
+def _short_name(source: str) -> str:
+    """A run's name is public, so it must not contain the query or the password of an address."""
+    from model.data.reading.sources import Source
+
+    return re.split("[.:,]", Source(source).name)[0]
+
+
+def _run_name(text: str) -> str:
+    """Keep the characters that a run's name may have."""
+    return re.sub(r"[^a-z0-9_]+", "-", text.lower()).strip("-")[:64] or "my-run"
+
+
+def _free_port(first: int, addresses: Callable[[int], list[str]]) -> int:
+    """The first port from `first` on whose addresses are free, or else 0. Unlike a random port, it keeps the link valid when
+    the command is started again."""
+    for port in range(first, first + _NUM_PORTS):
+        with contextlib.suppress(UserError):
+            for address in addresses(port):
+                check_port_is_free(address)
+            return port
+    return 0

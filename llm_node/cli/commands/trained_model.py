@@ -1,0 +1,142 @@
+"""`llm-node generate` and `llm-node chat`: let the trained model continue a text or answer messages."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from typing import Annotated
+from unicodedata import category
+
+import typer
+
+from llm_node.cli.options import HomeOption, RunOption
+from llm_node.cli.output import say
+from protocol.errors import UserError
+
+MaxTokensOption = Annotated[int, typer.Option("--max-tokens", min=1, help="Maximum number of tokens to write.")]
+TemperatureOption = Annotated[
+    float, typer.Option("--temperature", min=0.0, help="Randomness; 0 always takes the most likely token.")
+]
+TopPOption = Annotated[
+    float,
+    typer.Option(
+        "--top-p",
+        min=0.01,
+        max=1.0,
+        help="Choose only among the most likely tokens that together have this probability.",
+    ),
+]
+DeviceOption = Annotated[
+    str,
+    typer.Option(
+        "--device",
+        help="PyTorch device, such as cpu or cuda:1; auto takes a GPU if it has enough free memory, and else the CPU.",
+    ),
+]
+SeedOption = Annotated[int, typer.Option("--seed", min=0, max=2**63 - 1, help="Seed of the random choices.")]
+
+
+def stage_numbers(text: str) -> list[int]:
+    """`2,3` → [2, 3]."""
+    try:
+        return [int(part) for part in text.split(",") if part.strip()]
+    except ValueError:
+        raise UserError(f"--skip-stages {text!r} is not a list of numbers, such as 2,3") from None
+
+
+def generate(
+    prompt: Annotated[str, typer.Argument(help="Text to continue.")] = "",
+    run: RunOption = None,
+    max_tokens: MaxTokensOption = 200,
+    temperature: TemperatureOption = 0.8,
+    top_p: TopPOption = 0.95,
+    seed: SeedOption = 0,
+    skip_stages: Annotated[
+        str,
+        typer.Option(
+            "--skip-stages",
+            metavar="2,3",
+            help="Compute without these stages of a split model. Stage 0 is always needed.",
+        ),
+    ] = "",
+    device: DeviceOption = "auto",
+    home: HomeOption = None,
+) -> None:
+    """Continue a text with the model trained so far.
+
+    If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
+    """
+    from llm_node.results.trained_model import Sampling, load_trained
+    from node.runtime.home import Home
+
+    skipped = stage_numbers(skip_stages)
+    trained = load_trained(Home.at(home), run, device=device)
+    trained.omit_stages(skipped)
+    prompt = _valid(prompt)
+    sys.stdout.write(prompt)
+    _stream(trained.sample(prompt, Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)))
+
+
+def chat(
+    message: Annotated[
+        str, typer.Argument(show_default=False, help="Answer only this message [default: read messages line by line]")
+    ] = "",
+    system: Annotated[str, typer.Option("--system", show_default=False, help="System prompt.")] = "",
+    run: RunOption = None,
+    max_tokens: MaxTokensOption = 512,
+    temperature: TemperatureOption = 0.6,
+    top_p: TopPOption = 0.95,
+    seed: SeedOption = 0,
+    device: DeviceOption = "auto",
+    home: HomeOption = None,
+) -> None:
+    """Talk to the model trained so far, through its chat template. Ctrl-C stops an answer, and Ctrl-D ends the chat.
+
+    If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
+    """
+    from llm_node.results.chat import Chat
+    from llm_node.results.trained_model import Sampling, load_trained
+    from node.runtime.home import Home
+
+    trained = load_trained(Home.at(home), run, device=device)
+    sampling = Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)
+    with closing(Chat(trained, sampling, system=_valid(system))) as conversation:
+        if message or not sys.stdin.isatty():
+            for line in [message] if message else filter(str.strip, sys.stdin):
+                _stream(conversation.ask(_valid(line.strip())))
+            return
+        say(f"Run {trained.manifest.name} after round {trained.round}. Ctrl-C stops an answer, Ctrl-D ends the chat.")
+        for line in _typed_lines():
+            try:
+                _stream(conversation.ask(_valid(line)))
+            except KeyboardInterrupt:
+                say("")
+            except UserError as error:  # the conversation so far is kept
+                say(f"Not sent: {error}")
+
+
+def _typed_lines() -> Iterator[str]:
+    with suppress(ImportError):
+        import readline  # noqa: F401  # gives `input` a history and the arrow keys
+    try:
+        while True:
+            if line := input("\n> ").strip():
+                yield line
+    except EOFError:
+        say("")
+
+
+def _valid(text: str) -> str:
+    """Replace bytes that are not UTF-8, which can be neither printed nor tokenised."""
+    return text.encode(errors="replace").decode()
+
+
+def _stream(pieces: Iterable[str]) -> None:
+    """Print each piece of a model's text at once, and then end the line."""
+    for piece in pieces:
+        if sys.stdout.isatty():  # a tokenizer from the internet may contain sequences that control the terminal
+            piece = "".join("·" if category(char) == "Cc" and char not in "\n\t" else char for char in piece)
+        sys.stdout.write(piece)
+        sys.stdout.flush()
+    sys.stdout.write("\n")

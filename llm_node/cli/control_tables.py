@@ -1,0 +1,83 @@
+"""The tables of `llm-node invite --list` and `llm-node checkpoints`. Names are `Text` objects, so rich ignores markup in them."""
+
+from collections.abc import Sequence
+
+from rich.table import Table
+from rich.text import Text
+
+from bootstrap.invitation_book import InvitationBook
+from node.checkpoints.approved import KeptCheckpoint, current
+from node.status.document import InvitationStatus
+from node.status.store import SeenRecord
+from node.units import duration, loss_text, size
+from protocol.discovery.directory import GONE_AFTER_S
+from protocol.helpers.safe_text import printable
+
+_MAX_PEERS = 10
+"""Peers that are listed per invitation."""
+
+
+def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus], *, run: str, now_s: float) -> Table:
+    """Each invitation of the run, with what became of its updates."""
+    table = _table("key", "for", "kind", "state", "updates", "used", "refused", "missing")
+    for column in table.columns:
+        column.no_wrap = column.header != "for"
+    for column in table.columns[4:]:
+        column.justify = "right"
+    by_key = {each.key: each for each in statuses}
+    for ticket in book.for_run(run):
+        invitation, state = ticket.invitation, book.state_of(ticket, now_s=now_s)
+        if state == "valid" and invitation.expires_at_s:
+            state = f"{duration(invitation.expires_at_s - now_s)} left"
+        key = invitation.key[-8:]
+        table.add_row(*map(Text, [key, invitation.name, invitation.kind, state, *_counts(by_key.get(key))]))
+    return table
+
+
+def invited_peer_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: str, now_s: float) -> Table:
+    """The peers that have used each invitation. One table with the invitations would not fit into 80 columns."""
+    table = _table("invitation", "peers")
+    for invitation in (ticket.invitation for ticket in book.for_run(run)):
+        own = [seen for seen in peers if seen.record.invitation == invitation.key]
+        lines = [_peer_line(seen, book, now_s) for seen in own[:_MAX_PEERS]]
+        lines += [f"and {len(own) - _MAX_PEERS} more"] * (len(own) > _MAX_PEERS)
+        if lines:
+            table.add_row(Text(invitation.name or invitation.key[-8:]), Text("\n".join(lines)))
+    return table
+
+
+def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> Table:
+    """The kept checkpoints, oldest first. Those of a custom model have no loss, so the column is left out."""
+    has_loss = any(each.approved.loss is not None for each in checkpoints)
+    table = _table("round", *["loss"] * has_loss, "approved", "size", "from", "")
+    for each in checkpoints:
+        note = "current" if each is current(checkpoints) else "rolled back" if each.is_discarded else ""
+        note = "damaged" if each.is_damaged else note
+        source = printable(each.source) + ("" if each.is_from_trusted else " (public)")
+        age = f"{duration(now_s - each.approved_at_s)} ago"
+        loss = [loss_text(each.approved.loss)] * has_loss
+        cells = [str(each.approved.round), *loss, age, size(each.size_bytes), source, note]
+        table.add_row(*map(Text, cells))
+    return table
+
+
+def _counts(status: InvitationStatus | None) -> list[str]:
+    if status is None:
+        return ["–"] * 4
+    shares = (count / status.num_updates for count in (status.used, status.refused, status.waited))
+    return [f"{status.num_updates:,}", *(f"{100 * share:.0f} %" for share in shares)]
+
+
+def _peer_line(seen: SeenRecord, book: InvitationBook, now_s: float) -> str:
+    record = seen.record
+    if record.peer in book.revoked or record.invitation in book.revoked:
+        state = "excluded"
+    elif record.state == "leaving" or now_s - seen.seen_at_s > GONE_AFTER_S:
+        state = f"seen {duration(now_s - seen.seen_at_s)} ago"
+    else:
+        state = record.state
+    return " ".join(filter(None, [record.peer[-8:], printable(record.name).strip(), f"({state})"]))
+
+
+def _table(*columns: str) -> Table:
+    return Table(*columns, box=None, pad_edge=False, header_style="dim")

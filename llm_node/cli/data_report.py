@@ -1,0 +1,98 @@
+"""What `llm-node init` shows about the data: a progress bar while it reads, and then what it has read."""
+
+import itertools
+import textwrap
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import numpy as np
+from rich import progress as bars
+from rich.console import Console
+
+from bootstrap.creation.source_reader import Progress, SourceResult
+from model.data.reading.report import ReadReport
+from model.data.shards import Tokens, boundary
+from model.data.tokenizer import Tokenizer
+from protocol.blobs.store import BlobStore
+from protocol.helpers.safe_text import escaped
+from protocol.run.manifest import Manifest
+
+_UPDATE_S = 0.1
+_MAX_PARTS = 6
+_MAX_PART_CHARS = 240
+"""A sample shows this many parts that are trained or not. The middle of a long part is left out."""
+
+
+@contextmanager
+def progress_bar() -> Iterator[Progress]:
+    """A bar with rate and time left on standard error, if that is a terminal. It disappears after the block."""
+    console = Console(stderr=True)
+    columns = (
+        bars.TextColumn("{task.description:.32}", markup=False),
+        bars.BarColumn(bar_width=None),
+        bars.DownloadColumn(),
+        bars.TransferSpeedColumn(),
+        bars.TimeRemainingColumn(),
+    )
+    with bars.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+        shown: ReadReport | None = None
+        updated_s = 0.0
+
+        def update(doing: str, report: ReadReport) -> None:
+            nonlocal shown, updated_s
+            if report is not shown:
+                shown = report
+                for task in bar.task_ids:
+                    bar.remove_task(task)
+                bar.add_task(doing, total=report.total_bytes)
+            if time.monotonic() > updated_s + _UPDATE_S:
+                updated_s = time.monotonic()
+                bar.update(bar.task_ids[0], completed=report.done_bytes, total=report.total_bytes)
+
+        yield update
+
+
+def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobStore) -> list[str]:
+    """For each source what was read, repaired and skipped, and a sample. An empty line follows each source."""
+    tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
+    num_trained = sum(result.use.is_trained for result in results)
+    lines = []
+    for result, source in zip(results, manifest.data.sources, strict=True):
+        details = [
+            *result.read.lines(),
+            *filter(None, [result.sampling]),
+            *result.counts.lines(is_trained=result.use.is_trained),
+        ]
+        if result.use.is_trained and num_trained > 1:
+            share = 100 * source.train_tokens / manifest.data.train_tokens
+            details.append(f"{share:.0f} % of the run's tokens{_repetition(result.epochs)}")
+        if result.use.is_tested and not source.heldout_tokens:
+            details.append("No held-out loss of its own: it is too small, or its conversations are too long")
+        if result.sample is not None and (result.use.is_trained or not num_trained):
+            sample = textwrap.indent(marked_sample(result.sample.tokens, tokenizer), "| ", lambda line: True)
+            details += ["A sample as the model sees it, with the trained part in [[ ]]:", *sample.split("\n")]
+        heading = "Data" if result.use.is_trained else "Held-out data"
+        lines += [f"{heading} {result.name}", *(f"  {line}".rstrip() for line in details), ""]
+    return lines
+
+
+def _repetition(epochs: float) -> str:
+    if abs(epochs - 1) < 0.005:
+        return ""
+    use = f"its text is used {epochs:.2f} times" if epochs > 1 else f"only {100 * epochs:.2g} % of its text is used"
+    return f"; for this weight, {use}"
+
+
+def marked_sample(tokens: Tokens, tokenizer: Tokenizer) -> str:
+    """A stored text or the first sample of a conversation, with trained parts in `[[ ]]`. It is short and safe to print."""
+    parts = []
+    samples = np.split(tokens, np.flatnonzero(tokens == boundary(tokens.dtype)))
+    first = samples[1][1:] if len(samples) > 1 else tokens
+    for is_trained, run in itertools.groupby(first.tolist(), lambda each: each >= 0):
+        text = tokenizer.decode([max(each, ~each) for each in run], with_special=True)
+        if len(text) > _MAX_PART_CHARS:
+            text = f"{text[: _MAX_PART_CHARS * 3 // 4]} … {text[-_MAX_PART_CHARS // 4 :]}"
+        parts.append(f"[[{text}]]" if is_trained else text)
+    shown = "".join(parts[:_MAX_PARTS]).rstrip() + " …" * any(part.strip() for part in parts[_MAX_PARTS:])
+    return "\n".join(map(escaped, shown.expandtabs(4).split("\n")))

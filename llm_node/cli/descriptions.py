@@ -1,0 +1,99 @@
+"""Describes a run before a peer starts, and the peer's contribution when it ends."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from node.data.disk_estimate import first_download_bytes, max_disk_bytes
+from node.data.traffic_estimate import daily_traffic
+from node.limits.settings import Limits
+from node.units import count, duration, epochs_text, length_text, size
+from protocol.run.manifest import Manifest
+
+if TYPE_CHECKING:
+    from node.peer.summary import Summary
+
+
+def run_lines(manifest: Manifest) -> list[str]:
+    """A description of the run, one sentence per line."""
+    sync, pipeline = manifest.sync, manifest.pipeline
+    averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
+    partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
+    stages = f"Split into {pipeline.stages} stages; a peer trains one, a micro-batch visits {pipeline.path_length}"
+    download = size(first_download_bytes(manifest))
+    return [
+        f"Run {manifest.name}, signed by {manifest.organiser}",
+        _model_line(manifest),
+        *([stages] if pipeline.stages > 1 else []),
+        f"Length: {_length(manifest)}",
+        f"Rounds of {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
+        *_traffic_lines(manifest),
+        f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
+    ]
+
+
+def _model_line(manifest: Manifest) -> str:
+    if manifest.custom:
+        return f"Model: {count(manifest.num_trained)} values of the organiser's own model; data: each script's own"
+    model, data = manifest.model, manifest.data
+    text = f"{count(data.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
+    layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
+    return f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}"
+
+
+def _length(manifest: Manifest) -> str:
+    sync = manifest.sync
+    if sync.total_rounds:
+        return f"{length_text(sync.total_rounds * sync.round_s)} of training ({sync.total_rounds:,} rounds)"
+    if not sync.total_tokens:
+        return "no fixed end"
+    tokens = f"{count(sync.total_tokens)} {manifest.unit}"
+    if manifest.num_epochs is None:
+        return tokens
+    epochs = epochs_text(manifest.num_epochs)
+    return f"{epochs} epoch{'s' * (epochs != '1')} ({tokens})"
+
+
+def _traffic_lines(manifest: Manifest) -> list[str]:
+    """What a peer sends and receives in a day."""
+    sync, num_stages = manifest.sync, manifest.pipeline.stages
+    traffic = daily_traffic(manifest)
+    part = f", of which {size(traffic.per_partner_bytes)} per partner" if sync.partners else ""
+    lines = [f"Traffic: up to {size(traffic.total_bytes)} a day each way{part}"]
+    if traffic.text_bytes > 0.01 * traffic.total_bytes:
+        lines.append(f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer downloads less")
+    return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole link"]
+
+
+def limits_line(limits: Limits) -> str:
+    """The owner's limits, and how to change them."""
+    return f"Your limits: {'; '.join(limits.lines()) or 'none'} (see `llm-node limits --help` and `llm-node pause`)"
+
+
+def summary_lines(summary: Summary) -> list[str]:
+    """What this peer contributed, and what its owner can do next."""
+    rounds = f"{summary.rounds} round{'s' * (summary.rounds != 1)}"
+    lines = [
+        f"Trained on {summary.tokens:,} {summary.unit} in {rounds}. Exchanges with other peers: {summary.exchanges_ok}, "
+        f"failed: {summary.exchanges_failed}. Sent {size(summary.sent_bytes)}, received {size(summary.received_bytes)}."
+    ]
+    if summary.val_loss_start is not None and summary.val_loss_end is not None:
+        lines.append(f"Held-out loss {summary.val_loss_start:.3f} → {summary.val_loss_end:.3f} nats per token.")
+    if summary.privacy:
+        lines.append(summary.privacy)
+    if summary.divergence:
+        ended = "The run has ended, but it diverged" if summary.finished else "Training has diverged"
+        lines.append(f"{ended}, so the model is either useless or an earlier checkpoint. {summary.divergence}.")
+    elif summary.little_change:
+        lines.append(summary.little_change)
+    elif summary.finished and summary.stage is not None:
+        lines.append(f"The run is complete. This peer has stage {summary.stage}; the bootstrap node has all stages.")
+    elif summary.finished:
+        lines.append(
+            "The run is complete. `llm-node generate` continues a text with the model, `llm-node export FOLDER` saves it."
+        )
+    elif summary.has_missed_end:
+        lines.append("Thank you. The run has ended during the pause; its organiser has the final model.")
+    elif not (summary.is_replaced or summary.is_out_of_quota):
+        lines.append("Thank you. The same command continues later.")
+    return lines

@@ -1,0 +1,83 @@
+"""The output of `llm-node evaluate`, as JSON and as tables."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rich import box
+from rich.console import Console
+from rich.table import Column, Table
+
+from llm_node.results.evaluation import Comparison
+from llm_node.results.trained_model import TrainedModel
+
+Scores = Mapping[tuple[str, str], tuple[float, float | None]]
+"""See `HarnessTasks.scores`."""
+
+
+def evaluation_document(
+    trained: TrainedModel,
+    heldout: Comparison,
+    *,
+    sources: Sequence[Comparison],
+    others: Sequence[Comparison],
+    scores: tuple[Scores, Scores],
+) -> dict[str, Any]:
+    """What `--json` prints.
+
+    Args:
+        sources: the parts of the held-out set.
+        others: the results on `--data`.
+        scores: those of the starting model, and those of the trained one.
+    """
+    before, after = scores
+    tasks = [
+        {
+            "task": task,
+            "metric": metric,
+            "start": score,
+            "trained": after[task, metric][0],
+            "stderr": after[task, metric][1],
+        }
+        for (task, metric), (score, _) in before.items()
+    ]
+    return {
+        "run": trained.manifest.name,
+        "round": trained.round,
+        "heldout": _entry(heldout) | {"sources": [_entry(source) for source in sources]},
+        "data": [_entry(other) for other in others],
+        "tasks": tasks,
+    }
+
+
+def _entry(comparison: Comparison) -> dict[str, Any]:
+    losses = {"start": comparison.start, "trained": comparison.trained}
+    return {
+        "name": comparison.name,
+        "tokens": comparison.trained.num_tokens,
+        "loss": {model: loss.mean for model, loss in losses.items()},
+        "bits_per_byte": {model: loss.bits_per_byte(comparison.num_bytes) for model, loss in losses.items()},
+    }
+
+
+def print_evaluation(document: Mapping[str, Any]) -> None:
+    """Print the result of `evaluation_document` for people."""
+    console = Console(markup=False, highlight=False, emoji=False)
+    console.print(f"Run {document['run']} after round {document['round']}, beside its starting model. Lower is better.")
+    heldout = document["heldout"]
+    parts = [source | {"name": f"  {source['name']}"} for source in heldout["sources"] if len(heldout["sources"]) > 1]
+    table = _table("text", "tokens", "loss\nstart", "loss\nnow", "bits/byte\nstart", "bits/byte\nnow")
+    for entry in (heldout, *parts, *document["data"]):
+        numbers = [f"{entry[kind][model]:.3f}" for kind in ("loss", "bits_per_byte") for model in ("start", "trained")]
+        table.add_row(entry["name"], f"{entry['tokens']:,}", *numbers)
+    console.print(table)
+    if document["tasks"]:
+        table = _table("task", "metric", "start", "now", "standard error")
+        for task in document["tasks"]:
+            error = "–" if task["stderr"] is None else f"{task['stderr']:.3f}"
+            table.add_row(task["task"], task["metric"], f"{task['start']:.3f}", f"{task['trained']:.3f}", error)
+        console.print("", table, sep="\n")
+
+
+def _table(first: str, *others: str) -> Table:
+    columns = [Column(name, justify="right") for name in others]
+    return Table(Column(first, overflow="fold"), *columns, box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)

@@ -1,0 +1,178 @@
+"""The live panel that `llm-node join` shows in a terminal.
+
+Messages scroll by above the panel, which is redrawn in place. Long messages are wrapped; only the panel cuts off long
+lines. The names of other peers are always `Text` objects, because rich would interpret square brackets in a string as
+formatting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from node.events.disk import CheckpointSaved
+from node.events.event import EventText, NodeEvent, peer_name
+from node.units import count, duration, epochs_done_text, size
+from protocol.run.records import ExchangeNote
+
+if TYPE_CHECKING:
+    from node.peer.peer import Peer
+from llm_node.cli.pasting import pasteable
+from llm_node.cli.printing import OUTCOME_STYLE, print_message
+from node.units import loss_text, speed_text
+
+REFRESH_S = 0.5
+NUM_EXCHANGES = 4
+
+
+class LiveView:
+    """Messages that scroll by, and below them a panel that is redrawn twice a second."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._warnings: dict[tuple[type[NodeEvent], str], EventText] = {}
+        self._saved_at_s: float | None = None
+
+    def __call__(self, event: NodeEvent) -> None:
+        if event.ENDS is not None:
+            self._warnings.pop((event.ENDS, event.subject), None)
+        if isinstance(event, CheckpointSaved):
+            self._saved_at_s = time.monotonic()
+        message = event.describe()
+        if message is None or message.level == "detail":
+            return
+        if event.IS_LASTING:
+            is_new = (type(event), event.subject) not in self._warnings
+            self._warnings[type(event), event.subject] = message
+            if not is_new:
+                return
+        print_message(self._console, message)
+
+    @contextlib.asynccontextmanager
+    async def showing(self, peer: Peer) -> AsyncIterator[None]:
+        """Draw the panel until the block is left. Its last state stays on the screen."""
+        with Live(self.draw(peer), console=self._console, auto_refresh=False) as live:
+            async with asyncio.TaskGroup() as tasks:
+                drawing = tasks.create_task(self._redraw(live, peer))
+                try:
+                    yield
+                finally:
+                    drawing.cancel()
+            live.update(self.draw(peer, hint=""), refresh=True)
+
+    async def _redraw(self, live: Live, peer: Peer) -> None:
+        while True:
+            live.update(self.draw(peer), refresh=True)
+            await asyncio.sleep(REFRESH_S)
+
+    def draw(
+        self, peer: Peer, hint: str = "Ctrl-C leaves the run; the same command continues it later"
+    ) -> RenderableType:
+        """The current panel."""
+        parts: list[RenderableType] = [Text(), self._figures(peer)]
+        parts += [Text(f"! {pasteable(message.text)}", style="yellow") for message in self._warnings.values()]
+        if hint:
+            parts.append(Text("Leaving" if peer.session.announcement.state == "leaving" else hint, style="dim"))
+        return Group(*parts)
+
+    def _figures(self, peer: Peer) -> RenderableType:
+        progress, traffic = peer.progress, peer.progress.traffic
+        amount = f"↑ {size(traffic.sent_bytes)}  ↓ {size(traffic.received_bytes)}"
+        if peer.session.announcement.state == "joining":
+            return _rows([("joining", f"downloading data and weights   {amount}")])
+        if peer.session.announcement.state == "paused":
+            pause = None if peer.monitor is None else peer.monitor.pause
+            return Text.assemble(("paused     ", "dim"), "" if pause is None else pasteable(pause.sentence))
+        records = peer.service.directory.peers.values()
+        others = sum(record.role == "trainer" and record.state != "paused" for record in records)
+        others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"
+        held_out = loss_text(progress.val_loss)
+        if progress.first_val_loss is not None and progress.val_loss != progress.first_val_loss:
+            held_out += f" (first {loss_text(progress.first_val_loss)})"
+        unit = peer.manifest.unit
+        speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"
+        if progress.time_to_first_step_s is None:
+            speed = "working on the first step, which can take minutes"
+        rows: list[tuple[str, RenderableType]] = [
+            ("round", _round(peer, self._console.width)),
+            ("run", _run(peer)),
+            ("loss", f"{loss_text(progress.train_loss)} training · {held_out} held-out"),
+            ("speed", speed),
+            ("swarm", f"{others_text} · {amount}"),
+            ("saved", f"{duration(time.monotonic() - self._saved_at_s)} ago" if self._saved_at_s else "not yet"),
+            ("exchanges", f"{progress.exchanges_ok} averaged, {progress.exchanges_failed} failed"),
+        ]
+        if (number := peer.session.announcement.stage) is not None:
+            stage = f"{number} of {peer.manifest.pipeline.stages} stages, numbered from 0"
+            rows.insert(0, ("stage", f"{stage} · iteration {progress.iteration}"))
+        return Group(_rows(rows), _exchanges(peer))
+
+
+def _rows(rows: list[tuple[str, RenderableType]]) -> Table:
+    table = Table.grid(padding=(0, 2), expand=True)
+    table.add_column(style="dim", width=9, no_wrap=True)
+    table.add_column(ratio=1, no_wrap=True, overflow="ellipsis")
+    for label, value in rows:
+        table.add_row(label, value)
+    return table
+
+
+def _round(peer: Peer, width: int) -> RenderableType:
+    sync, progress, clock = peer.manifest.sync, peer.progress, peer.session.clock
+    total = peer.session.total_rounds
+    if 0 < total <= progress.round:
+        return f"{total} of {total}"
+    number = f"{progress.round} of {total}" if total else str(progress.round)
+    left_s = sync.round_s if clock.started_at_s is None else max(0.0, clock.left_s(progress.round))
+    bar = ProgressBar(total=sync.round_s, completed=sync.round_s - left_s, width=max(8, min(40, width - 52)))
+    line = Table.grid(padding=(0, 2))
+    line.add_row(number, bar, Text(f"{progress.step} steps · exchange in {duration(left_s)}", no_wrap=True))
+    return line
+
+
+def _run(peer: Peer) -> str:
+    """The epochs that the swarm has done, and the time left."""
+    manifest, session = peer.manifest, peer.session
+    left = "time left not known yet" if manifest.has_end else "no fixed end"
+    if 0 < session.total_rounds <= peer.progress.round:
+        left = "training is done"
+    elif (rounds := session.expected_rounds) < math.inf:
+        position = peer.progress.round if session.clock.started_at_s is None else session.clock.position
+        left = (
+            f"{'about ' * (rounds != session.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"
+        )
+    if not manifest.train_tokens:
+        return left
+    return f"{epochs_done_text(session.ledger.epochs, manifest.num_epochs)} · {left}"
+
+
+def _exchanges(peer: Peer) -> RenderableType:
+    """The last exchanges, newest first. Empty rows keep the height of the panel constant."""
+    table = Table.grid(padding=(0, 2))
+    table.add_column(width=9)
+    for _ in range(4):
+        table.add_column(no_wrap=True, overflow="ellipsis")
+    notes = list(peer.progress.recent)[-NUM_EXCHANGES:]
+    for note in reversed(notes):
+        took = "" if note.partner is None else f"{note.seconds:.1f} s"
+        outcome = Text(note.outcome, style=OUTCOME_STYLE[note.outcome])
+        table.add_row("", Text(f"round {note.round}", style="dim"), outcome, _partner(peer, note), took)
+    for _ in range(NUM_EXCHANGES - len(notes)):
+        table.add_row("")
+    return table
+
+
+def _partner(peer: Peer, note: ExchangeNote) -> Text:
+    if note.partner is None:
+        return Text("no partner was free" if note.outcome == "alone" else "", style="dim")
+    return Text(f"with {peer_name(note.partner, peer.service.directory.all_records)}")

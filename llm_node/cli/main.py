@@ -1,0 +1,98 @@
+"""Entry point of the `llm-node` command. Errors that the user can fix are printed as one line, without a traceback.
+
+Exit codes: 0 success, 1 error, 2 wrong options, 130 interrupted with Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import os
+import sys
+from typing import TextIO
+
+
+def main() -> None:
+    """Run the command line."""
+    if sys.version_info < (3, 11):  # noqa: UP036  # reached when the source tree is run without being installed
+        sys.exit(f"llm-node: Python 3.11 or newer is needed, but this is {sys.version.split()[0]}; use a newer Python")
+    # By default torch's threads use the CPU while they wait for each other, which makes training much slower
+    # when other programs are busy. GNU's OpenMP can also wait actively for some microseconds, which is a little faster.
+    # OpenMP and torch read these variables once, when torch is imported.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    os.environ.setdefault("GOMP_SPINCOUNT", "1000")
+    # Each of our threads multiplies its own matrices with numpy (model/training/optimizer.py).
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    # NVIDIA's GPUs compute fp32 products several times as fast if they may round their inputs to TF32.
+    os.environ.setdefault("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
+    # Without this, several AMD GPUs have no fused attention, and need much more memory.
+    os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
+    _prepare_streams()
+    try:
+        from llm_node.cli.app import app
+        from llm_node.cli.pasting import pasteable
+        from protocol.errors import LlmNodeError
+    except ImportError as error:
+        sys.exit(_missing(error))
+    except KeyboardInterrupt:  # later ones are caught by typer
+        sys.exit(130)
+    warnings = _Warnings()
+    logging.lastResort = warnings  # for commands that install no handler of their own
+    try:
+        app()
+    except LlmNodeError as error:
+        warnings.lines.clear()  # the error alone is enough
+        sys.exit(f"llm-node: {pasteable(_one_line(error))}")
+    except ImportError as error:
+        sys.exit(_missing(error))
+    except KeyboardInterrupt:
+        sys.exit(130)
+    finally:
+        warnings.flush()
+
+
+def _prepare_streams() -> None:
+    """Replace closed streams by empty ones, and replace characters that a terminal or pipe does not have."""
+    sys.stdin = sys.stdin or io.StringIO()
+    sys.stdout = sys.stdout or io.StringIO()
+    for stream in (sys.stdin, sys.stdout):
+        if isinstance(stream, io.TextIOWrapper):
+            with contextlib.suppress(OSError):  # the file behind the stream has been replaced
+                stream.reconfigure(errors="replace")
+
+
+class _Warnings(logging.StreamHandler[TextIO]):
+    """Collects logged warnings until the command has ended, so that they do not interrupt its output."""
+
+    def __init__(self) -> None:
+        super().__init__(sys.stderr)
+        self.setLevel(logging.WARNING)
+        self.lines: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        from node.events.logged import describe_record
+
+        self.lines.append(describe_record(record))
+
+    def flush(self) -> None:
+        """Print the warnings so far."""
+        from llm_node.cli.pasting import pasteable
+
+        while self.lines:
+            sys.stderr.write(f"llm-node: warning: {pasteable(self.lines.pop(0))}\n")
+
+
+def _missing(error: ImportError) -> str:
+    """The error message for a package that is missing or was not built for this machine."""
+    from protocol.helpers.install_hints import repair_remedy
+
+    what = f"the package {error.name.partition('.')[0]}" if error.name else "a package"
+    problem = f"cannot be loaded on this machine ({_one_line(error)})"
+    if isinstance(error, ModuleNotFoundError):
+        problem = "is missing"
+    return f"llm-node: {what} {problem}; {repair_remedy()}"
+
+
+def _one_line(error: Exception) -> str:
+    return "".join(char if char.isprintable() else "·" for char in " ".join(str(error).split()))

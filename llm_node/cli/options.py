@@ -1,0 +1,250 @@
+"""The options that several commands share, with their parsers."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+
+from llm_node.cli.pasting import repeat_option
+from protocol.errors import ProtocolError, UserError
+from protocol.libp2p.addresses import check_announced, check_port_is_free, on_all_interfaces, split_address
+from protocol.run.invitation_link import PREFIX, Link
+
+
+def folder_option(text: str) -> Path | None:
+    """The path in a folder option. An empty value, such as `--home "$UNSET"`, counts as not given, because `Path("")`
+    is the current folder."""
+    return Path(text) if text else None
+
+
+def _repeat_home(home: Path | None) -> Path | None:
+    if home is not None:
+        repeat_option("--home", os.path.abspath(os.path.expanduser(home)))
+    return home
+
+
+def _repeat_run(run: str | None) -> str | None:
+    if run is not None:
+        repeat_option("--run", run)
+    return run
+
+
+HomeOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--home",
+        parser=folder_option,
+        callback=_repeat_home,
+        metavar="PATH",
+        help="Folder for this node's key, data and checkpoints [default: ~/.llm-node]",
+    ),
+]
+ListenOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--listen",
+        help="Address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated [default: IPv4 and IPv6]",
+    ),
+]
+AnnounceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--announce",
+        help="Address at which other peers can reach this node, such as /ip4/203.0.113.7/tcp/4001, if the detected "
+        "addresses are wrong; may be repeated.",
+    ),
+]
+PortMappingOption = Annotated[
+    bool,
+    typer.Option(
+        "--port-mapping/--no-port-mapping", help="Ask the router to forward a port to this node (UPnP, NAT-PMP)."
+    ),
+]
+HttpOption = Annotated[
+    str | None,
+    typer.Option(
+        "--http",
+        metavar="HOST:PORT",
+        help="Serve the status page at this address, such as 0.0.0.0:8080 for everybody, or 127.0.0.1:8080.",
+    ),
+]
+NameOption = Annotated[str, typer.Option("--name", help="Name shown on the status page, at most 32 characters.")]
+EventsOption = Annotated[
+    bool, typer.Option("--events", help="Print every event as a line of JSON, for other programs to read.")
+]
+EpochsOption = Annotated[
+    float | None,
+    typer.Option(
+        "--epochs",
+        help="End the run when the swarm has used the data this many times. Fine-tuning takes 3 epochs by default, more for "
+        "tiny data and fewer for large data. Only the work of trusted peers counts.",
+    ),
+]
+TokensOption = Annotated[
+    str | None,
+    typer.Option(
+        "--tokens",
+        "--samples",
+        metavar="NUMBER",
+        help="End the run after this many tokens, such as 2B or 500M. Only the work of trusted peers counts.",
+    ),
+]
+DaysOption = Annotated[
+    float | None,
+    typer.Option("--days", help="End the run after this many days. Time in which no peer trains does not count."),
+]
+TextFieldOption = Annotated[
+    str,
+    typer.Option(
+        "--text-field", metavar="NAME", show_default=False, help="Column of --data with the text [default: detected]"
+    ),
+]
+ModelOption = Annotated[
+    str,
+    typer.Option(
+        "--model",
+        help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published causal "
+        "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub.",
+    ),
+]
+FromScratchOption = Annotated[
+    bool,
+    typer.Option(
+        "--from-scratch",
+        help="Take only the shape and tokenizer of a published model, and start from random weights.",
+    ),
+]
+LoraOption = Annotated[
+    int,
+    typer.Option(
+        "--lora",
+        metavar="RANK",
+        min=0,
+        help="Train only small adapters of this rank on top of a published model, such as 16. This needs much less "
+        "memory and traffic.",
+    ),
+]
+TrainOnOption = Annotated[
+    Literal["answers", "all"],
+    typer.Option("--train-on", help="Which tokens of a conversation count in the loss: the assistant's, or all."),
+]
+HeldoutOption = Annotated[
+    str,
+    typer.Option(
+        "--heldout",
+        metavar="SOURCE",
+        show_default=False,
+        help="Data for testing the model, which is never trained: a source as for --data, or a split of --data such as "
+        "`validation`. It is sent to all volunteers. --data local needs it, with conversations if volunteers have some "
+        "[default: a folder's validation split, or else a part of --data]",
+    ),
+]
+SettingsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="SECTION.FIELD=VALUE",
+        help="Set a field of model, inner, sync or pipeline, which `llm-node init --help` lists; may be repeated.",
+    ),
+]
+HeldoutTokensOption = Annotated[
+    int,
+    typer.Option(
+        "--heldout-tokens",
+        min=0,
+        show_default=False,
+        help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
+    ),
+]
+ThreadsOption = Annotated[int, typer.Option("--threads", min=0, help="CPU threads for training; 0 for one per core.")]
+MemoryOption = Annotated[
+    float,
+    typer.Option(
+        "--memory", min=0.0, max=1e6, help="GiB of main memory that training may use; 0 means all free memory."
+    ),
+]
+TrainingDeviceOption = Annotated[
+    str,
+    typer.Option(
+        "--device",
+        help="PyTorch device, such as cpu or cuda:1; auto takes the GPUs if there are any and the model fits. "
+        "Only cpu has been tested so far.",
+    ),
+]
+CompileOption = Annotated[
+    bool,
+    typer.Option(
+        "--compile/--no-compile",
+        help="Compile the layers for a GPU. A CPU compiles small parts in the background, with g++.",
+    ),
+]
+RunOption = Annotated[
+    str | None, typer.Option("--run", callback=_repeat_run, help="Name or id of the run [default: the run used last]")
+]
+
+
+def setting(text: str) -> tuple[str, Any]:
+    """`inner.lr=0.01` → ("inner.lr", 0.01); a value that is not valid JSON is taken as text."""
+    key, separator, value = text.partition("=")
+    if not separator or "." not in key:
+        raise UserError(f"--set {text!r} is not of the form section.field=value, such as sync.round_s=30")
+    try:
+        return key, json.loads(value)
+    except ValueError:
+        return key, value
+
+
+def link_and_addresses(peers: list[str] | None) -> tuple[Link | None, list[str]]:
+    """The link among the values of `--peer`, if there is one, and all addresses, including those in the link."""
+    texts = [text.strip() for text in peers or []]
+    addresses = [text for text in texts if not _looks_like_link(text)]
+    try:
+        links = [Link.decode(text) for text in texts if _looks_like_link(text)]
+    except ProtocolError as error:
+        raise UserError(error.reason) from None
+    if len(links) > 1:
+        raise UserError("--peer has several links; use only one")
+    return (links[0], [*addresses, *links[0].addresses]) if links else (None, addresses)
+
+
+def _looks_like_link(text: str) -> bool:
+    """Also true for a link whose beginning is wrong or missing."""
+    return text.startswith(PREFIX[:4]) or (len(text) > 100 and "/" not in text)
+
+
+def seconds_in(text: str) -> float:
+    """`2h` → 7200.0."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(s|m|min|h|d)", text.strip())
+    if match is None:
+        raise UserError(f"{text[:40]!a} is not a duration; use one like 90s, 30m, 2h or 3d")
+    return float(match[1]) * {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}[match[2]]
+
+
+def network_options(
+    peer: list[str] | None, listen: list[str] | None, announce: list[str] | None, *, port: int
+) -> dict[str, Any]:
+    """The addresses for a `DaemonConfig`, checked before the slow imports. `port` is the default port to listen on."""
+    peers = peer or []
+    listen = listen or on_all_interfaces(port)
+    for address in peers:
+        split_address(address)
+    for address in listen:
+        check_port_is_free(address)
+    for address in announce or []:
+        check_announced(address)
+    return {"initial_peers": peers, "listen": listen, "announce": announce or []}
+
+
+def host_port(text: str | None) -> tuple[str, int] | None:
+    """`127.0.0.1:8080` → ("127.0.0.1", 8080)."""
+    if text is None:
+        return None
+    host, _, port = text.rpartition(":")
+    if not host or not port.isdecimal() or not 0 <= int(port) < 65536:
+        raise UserError(f"--http {text!r} is not HOST:PORT, such as 127.0.0.1:8080")
+    return host.strip("[]"), int(port)

@@ -1,0 +1,18 @@
+"""Prints the results of commands."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from llm_node.cli.pasting import pasteable
+
+
+def say(*lines: str) -> None:
+    """Print lines for people on standard output. Commands in them are completed (see pasting.py)."""
+    sys.stdout.write(pasteable("\n".join(lines)) + "\n")
+
+
+def say_json(document: object) -> None:
+    """Print a document for programs, as one line of JSON."""
+    sys.stdout.write(json.dumps(document) + "\n")

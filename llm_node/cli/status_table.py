@@ -1,0 +1,131 @@
+"""The table that `llm-node status` prints. Like that command, it must not import torch or hivemind.
+
+The names of peers are always `Text` objects, because rich would interpret square brackets in a string as formatting.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from llm_node.cli.printing import OUTCOME_STYLE
+from node.status.document import display_name
+from node.units import count, duration, epochs_done_text, loss_text, size, speed_text
+
+_MAX_ROWS = 20
+_NAME_CHARS = 18
+_MAX_REASONS = 5
+_MAX_VERSIONS = 4
+_STATE_STYLES = {
+    "training": "green",
+    "paused": "yellow",
+    "joining": "yellow",
+    "serving": "cyan",
+    "leaving": "dim",
+    "silent": "red",
+}
+
+
+def render_status(document: Mapping[str, Any]) -> RenderableType:
+    """Lay out a checked status document (see `bootstrap.document.StatusDocument`) for a terminal.
+
+    Returns:
+        The run in one line, the swarm in another, warnings, a table of peers, and the last exchanges.
+    """
+    swarm, peers, exchanges = document["swarm"], document["peers"], document["exchanges"]
+    run = document["run"]
+    about = f"  {count(run['parameters'])} parameters · rounds of {duration(run['round_s'])}"
+    title = Text.assemble((run["name"], "bold"), about, (f"  run {run['id'][:12]}…", "dim"))
+    parts: list[RenderableType] = [title, _swarm_line(swarm, run)]
+    if document["stages"]:
+        parts.append(_stage_line(document["stages"]))
+    parts += [Text(f"! {warning}", style="yellow") for warning in [*document["notices"], *document["warnings"]]]
+    has_peers = any(peer["role"] == "trainer" for peer in peers)
+    parts += [Text(), _peer_table(peers, run["unit"]) if has_peers else Text("no peers yet", style="dim")]
+    if len(peers) > _MAX_ROWS:
+        parts.append(Text(f"and {len(peers) - _MAX_ROWS} more peers", style="dim"))
+    parts += [_version_line(peers)] if peers else []
+    parts += [_reason_line(peer) for peer in peers if peer["why"]][:_MAX_REASONS]
+    parts += [Text(), Text("last exchanges", style="bold")]
+    parts.append(_exchange_table(exchanges[:5]) if exchanges else Text("none yet", style="dim"))
+    return Group(*parts)
+
+
+def _swarm_line(swarm: Mapping[str, Any], run: Mapping[str, Any]) -> Text:
+    rounds = f"round {swarm['round']}" + (f" of {run['total_rounds']}" if run["total_rounds"] else "")
+    val = "held-out loss not measured yet"
+    if swarm["val_loss"] is not None:
+        val = f"held-out loss {loss_text(swarm['val_loss'])} (round {swarm['val_round']})"
+    parts = [
+        *([val] if run["has_loss"] else []),
+        rounds + (f", {duration(swarm['run_left_s'])} left" if swarm["run_left_s"] else ""),
+        *([] if swarm["epochs"] is None else [epochs_done_text(swarm["epochs"], run["epochs"])]),
+        f"{swarm['training']} of {swarm['peers']} peers training",
+        f"{speed_text(swarm['tokens_per_s'])} {run['unit']}/s",
+        f"{count(swarm['tokens'])} {run['unit']}",
+        f"{count(swarm['exchanges_ok'])} exchanges, {count(swarm['exchanges_failed'])} failed",
+    ]
+    return Text(" · ".join(parts))
+
+
+def _reason_line(peer: Mapping[str, Any]) -> Text:
+    return Text.assemble(display_name(peer["name"], peer["peer"]), (f": {peer['why']}", "dim"))
+
+
+def _version_line(peers: list[Mapping[str, Any]]) -> Text:
+    """The most common versions. The table has no room for another column."""
+    counts = Counter(peer["version"] or "unknown" for peer in peers).most_common(_MAX_VERSIONS)
+    return Text("versions: " + ", ".join(f"{version} ({number})" for version, number in counts), style="dim")
+
+
+def _stage_line(stages: list[Mapping[str, Any]]) -> Text:
+    """How many peers hold each stage of the pipeline."""
+    line = Text("peers per stage  ")
+    for stage in stages:
+        line.append(f"{stage['stage']}: ", style="dim")
+        line.append(f"{stage['peers']}  ", style="" if stage["peers"] else "red")
+    return line
+
+
+def _peer_table(peers: list[Mapping[str, Any]], unit: str) -> Table:
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="dim")
+    table.add_column("peer", no_wrap=True)
+    table.add_column("state", no_wrap=True)
+    table.add_column("link", no_wrap=True)
+    for name in ("round", f"{unit}/s", "train", "val", "sent", "received"):
+        table.add_column(name, justify="right", no_wrap=True)
+    for peer in peers[:_MAX_ROWS]:
+        table.add_row(*_peer_row(peer))
+    return table
+
+
+def _peer_row(peer: Mapping[str, Any]) -> list[Text]:
+    name = Text(display_name(peer["name"], peer["peer"]))
+    name.truncate(_NAME_CHARS, overflow="ellipsis")
+    if peer["stage"] is not None:
+        name.append(f" stage {peer['stage']}", style="dim")
+    state = Text(peer["state"], style=_STATE_STYLES[peer["state"]])
+    if peer["state"] == "silent":
+        state.append(f" {peer['age_s']:.0f} s")
+    numbers = ["–", "–"]
+    if peer["role"] == "trainer":
+        numbers = [str(peer["round"]), speed_text(peer["tokens_per_s"])]
+    numbers += [loss_text(peer["train_loss"]), loss_text(peer["val_loss"])]
+    numbers += [size(peer["sent_bytes"]), size(peer["received_bytes"])]
+    link = Text("relayed", style="yellow") if peer["num_relayed"] else Text("direct")
+    return [name, state, link, *map(Text, numbers)]
+
+
+def _exchange_table(exchanges: list[Mapping[str, Any]]) -> Table:
+    table = Table(box=None, pad_edge=False, show_header=False)
+    for item in exchanges:
+        pair = item["name"] if item["partner"] is None else f"{item['name']} with {item['partner_name']}"
+        outcome = Text(item["outcome"], style=OUTCOME_STYLE.get(item["outcome"], ""))
+        took = "" if item["partner"] is None else f"{item['seconds']:.1f} s"
+        table.add_row(Text(f"round {item['round']}", style="dim"), Text(pair), outcome, Text(took, style="dim"))
+    return table

@@ -1,0 +1,189 @@
+"""Runs `llm-node bootstrap` and `llm-node join` in a terminal: event loop, signals and output.
+
+After Ctrl-C, SIGTERM or a closed terminal (SIGHUP) a peer drops the step in progress, saves its state, and announces in
+the directory that it leaves. Before training has begun, the command ends at once. A second Ctrl-C also ends it at once.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import uvloop
+from rich.console import Console
+
+from bootstrap.serve import ServeOptions, serve_run
+from llm_node.cli.bootstrap_view import BootstrapView
+from llm_node.cli.commands.limits import IS_RESTART
+from llm_node.cli.descriptions import limits_line, run_lines, summary_lines
+from llm_node.cli.live import LiveView
+from llm_node.cli.pasting import has_command, pasteable
+from llm_node.cli.printing import print_event, print_for_script, print_json
+from llm_node.cli.safe_stream import safe_stream
+from node.events.log import EventLog
+from node.events.logged import LogToEvents
+from node.events.rounds import StopRequested
+from node.limits.monitor import LimitsMonitor
+from node.peer.choose_devices import open_cluster
+from node.peer.join import join
+from node.peer.lifecycle import PeerState
+from node.peer.options import PeerOptions
+from node.peer.peer import Peer
+from node.peer.summary import Summary
+from node.runtime.home import Home
+from protocol.errors import LlmNodeError, first_leaf
+from protocol.libp2p.process import DaemonConfig
+from protocol.run.invitation_link import Link
+from protocol.run.signed_manifest import SignedManifest
+
+T = TypeVar("T")
+
+
+def run_bootstrap(
+    home: Home, source: Path | SignedManifest, config: DaemonConfig, options: ServeOptions, *, as_json: bool
+) -> None:
+    """Run a bootstrap node until a signal arrives."""
+    console = Console(file=safe_stream(sys.stdout))
+    view = BootstrapView(console)
+
+    async def main(log: EventLog) -> None:
+        this = asyncio.current_task()
+        assert this is not None
+        _on_signals(this.cancel)
+        with contextlib.suppress(asyncio.CancelledError), contextlib.nullcontext() if as_json else view:
+            await serve_run(home, source, config, options, events=log)
+
+    with _event_log() as log:
+        log.listen(partial(print_json, console) if as_json else view)
+        _run(main(log))
+
+
+def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Link | None, as_json: bool) -> None:
+    """Take part in a run until it ends or a signal arrives, and print a summary."""
+    console = Console(file=safe_stream(sys.stdout))
+    if options.script is not None:
+        options.script.leave_with_script()
+    summary = run_peer(home, config, options, link=link, console=console, as_json=as_json)
+    if not as_json and options.script is None:
+        _print_lines(console, summary_lines(summary))
+    if summary.is_replaced:
+        os.environ[IS_RESTART] = "1"
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # the same command joins the new run
+
+
+def run_peer(
+    home: Home,
+    config: DaemonConfig,
+    options: PeerOptions,
+    *,
+    link: Link | None,
+    console: Console,
+    as_json: bool = False,
+) -> Summary:
+    """Take part in a run until it ends or a signal arrives, and show the progress."""
+    has_lines = not as_json and options.script is None
+    live = LiveView(console) if console.is_terminal and not as_json else None
+
+    async def main(log: EventLog) -> Summary:
+        monitor = LimitsMonitor(options.limits_home or home, log)
+        async with monitor.running():
+            while (summary := await take_part(log, monitor)).is_out_of_quota:
+                if as_json:
+                    log.emit(summary)
+                elif has_lines:
+                    _print_lines(console, summary_lines(summary))
+        return summary
+
+    async def take_part(log: EventLog, monitor: LimitsMonitor) -> Summary:
+        this = asyncio.current_task()
+        assert this is not None
+        _on_signals(this.cancel)  # until `on_start` has a peer that can leave properly
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def on_start(peer: Peer) -> None:
+                _on_signals(lambda: _leave(peer, this, log))
+                if has_lines:
+                    _print_lines(console, [*run_lines(peer.manifest), limits_line(monitor.limits)])
+                if live is not None:
+                    await stack.enter_async_context(live.showing(peer))
+
+            return await join(home, config, options, link=link, events=log, monitor=monitor, on_start=on_start)
+
+    with _event_log() as log, open_cluster(options) as cluster:
+        options = replace(options, cluster=cluster)
+        printer = print_json if as_json else print_event if has_lines else print_for_script
+        log.listen(live or partial(printer, console))
+        summary = _run(main(log))
+        if as_json:
+            log.emit(summary)
+    return summary
+
+
+def _print_lines(console: Console, lines: list[str]) -> None:
+    """Print lines, which are wrapped between words only in a terminal, and only if they have no command."""
+    for line in lines:
+        is_unbroken = has_command(line) or not console.is_terminal
+        console.print(pasteable(line), markup=False, highlight=False, soft_wrap=is_unbroken)
+
+
+@contextlib.contextmanager
+def _event_log() -> Iterator[EventLog]:
+    """An event log that also receives the messages of `logging`, which would otherwise appear on standard error."""
+    if logging.lastResort is not None:
+        logging.lastResort.flush()  # the warnings so far must not wait until the node ends
+    log = EventLog()
+    handler = LogToEvents(log)
+    logging.getLogger().addHandler(handler)
+    try:
+        yield log
+    finally:
+        logging.getLogger().removeHandler(handler)
+
+
+def _leave(peer: Peer, joining: asyncio.Task[Any], log: EventLog) -> None:
+    """Save the state and leave the run."""
+    if peer.lifecycle.state is PeerState.JOINING:
+        joining.cancel()
+    else:
+        log.emit(StopRequested())
+        peer.stop()
+
+
+def _on_signals(leave: Callable[[], object]) -> None:
+    """Call `leave` at the first signal. After that, Ctrl-C ends the process at once, and the other signals are ignored,
+    because a closing terminal sends SIGHUP twice."""
+    is_leaving = False
+
+    def on_signal(number: signal.Signals) -> None:
+        nonlocal is_leaving
+        if not is_leaving:
+            is_leaving = True
+            leave()
+        elif number == signal.SIGINT:
+            Console(file=safe_stream(sys.stdout)).show_cursor()  # the live panel has hidden the cursor
+            os._exit(130)
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # it is ignored under `nohup`
+            asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
+
+
+def _run(main: Coroutine[Any, Any, T]) -> T:
+    """Run `main` on uvloop. An error for the user is raised by itself, not inside an exception group."""
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            return runner.run(main)
+    except BaseExceptionGroup as group:
+        expected, bugs = group.split(LlmNodeError)
+        if expected is None or bugs is not None:
+            raise
+        raise first_leaf(expected) from None
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None

@@ -1,0 +1,108 @@
+"""Checks, with the bootstrap node's help, whether others can reach this machine and how fast its link is."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Literal
+
+from llm_node.doctor.finding import Finding
+from llm_node.doctor.run_access import RunNode
+from node.limits.monitor import WIRE_OVERHEAD
+from node.peer.pausing import run_needs
+from node.units import rate
+from protocol.discovery.checkup import CHECKUP_PROTOCOL, WINDOW_S, CheckupReply, begin_checkup, measure_bytes_per_s
+from protocol.errors import LlmNodeError, PeerUnreachableError
+from protocol.identity import Identity
+from protocol.run.invitations import Certificate
+from protocol.run.manifest import Manifest
+from protocol.wire.transport import Transport
+
+CHECKUP_S = 25.0
+_NEAR_LIMIT = 0.8
+"""A speed above this share of the owner's limit says nothing about the link."""
+_FORWARD = "forward a TCP port such as 4001 in your router and firewall, and join with --listen /ip4/0.0.0.0/tcp/4001"
+
+Direction = Literal["upload", "download"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Applicant:
+    """The member that asks for the checkup, and the ports at which it expects connections."""
+
+    identity: Identity
+    certificate: Certificate | None
+    ports: list[int]
+
+
+async def check_connection(
+    transport: Transport, node: RunNode, applicant: Applicant, *, measures_speed: bool
+) -> list[Finding]:
+    """The findings `reachable`, `upload` and `download`, as far as the checkup gets."""
+    found: list[Finding] = []
+    try:
+        async with asyncio.timeout(CHECKUP_S):
+            async for finding in _checkup(transport, node, applicant, measures_speed=measures_speed):
+                found.append(finding)
+    except PeerUnreachableError:
+        text = "the bootstrap node does not offer this test"
+        found.append(Finding("reachable", "warning", text, "ask the organiser to update llm-node"))
+    except (LlmNodeError, TimeoutError):
+        check = ("reachable", "upload", "download")[min(len(found), 2)]
+        text = "the test broke off; the link is very slow or unreliable"
+        found.append(Finding(check, "warning", text, "stop other transfers, and try again"))
+    return found
+
+
+async def _checkup(
+    transport: Transport, node: RunNode, applicant: Applicant, *, measures_speed: bool
+) -> AsyncIterator[Finding]:
+    async with await transport.open(node.peer, CHECKUP_PROTOCOL) as stream:
+        reply = await begin_checkup(
+            stream,
+            caller=transport.peer_id,
+            member=applicant.identity,
+            certificate=applicant.certificate,
+            ports=applicant.ports,
+        )
+        yield _reach_finding(reply)
+        if reply.status != "ok" or not measures_speed:
+            return
+        manifest = node.membership.manifest
+        traffic = transport.traffic
+        upload = await measure_bytes_per_s(stream, "upload")
+        yield _speed_finding("upload", upload, manifest=manifest, limit=traffic.upload.bytes_per_s)
+        download = await measure_bytes_per_s(stream, "download")
+        yield _speed_finding("download", download, manifest=manifest, limit=traffic.download.bytes_per_s)
+
+
+def _reach_finding(reply: CheckupReply) -> Finding:
+    if reply.status == "refused":
+        return Finding("reachable", "failure", "the bootstrap node refuses the invitation", "ask for a new link")
+    if reply.status == "busy":
+        text = "not tested, because your invitation was used for many tests"
+        return Finding("reachable", "warning", text, f"try again in {WINDOW_S / 60:.0f} minutes")
+    if reply.reach == "direct":
+        return Finding("reachable", "ok", "directly, from the bootstrap node")
+    if reply.reach == "relay":
+        text = "only through a relay; that works, but is slower with peers to which hole punching fails"
+        return Finding("reachable", "warning", text, _FORWARD)
+    return Finding("reachable", "failure", "neither directly nor through the relay", _FORWARD)
+
+
+def _speed_finding(direction: Direction, bytes_per_s: float, *, manifest: Manifest, limit: float) -> Finding:
+    """`limit` is the owner's, in bytes per second. The check `limits` says whether it is too low."""
+    needed = run_needs(manifest).bytes_per_s
+    needs = f"the run needs {_mbit(needed)}{', and more for activations' * (manifest.pipeline.stages > 1)}"
+    if bytes_per_s >= _NEAR_LIMIT * limit:
+        return Finding(direction, "ok", f"reaches your limit of {_mbit(limit)}; {needs}")
+    text = f"{_mbit(bytes_per_s)}; {needs}"
+    if bytes_per_s >= needed:
+        return Finding(direction, "ok", text)
+    remedy = (
+        "stop other transfers, or ask the organiser to lower sync.uplink_mbit; that node's link may be the slow one"
+    )
+    return Finding(direction, "failure", text, remedy)
+
+
+def _mbit(bytes_per_s: float) -> str:
+    return rate(WIRE_OVERHEAD * bytes_per_s)

@@ -1,0 +1,112 @@
+"""The checks in their order. Those that depend on a failed one are left out.
+
+The test node has a temporary key and folder. It does not enter the DHT, so the run never lists it, and the home's own peer can
+keep running.
+"""
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from bootstrap.creation.new_run import planned_run
+from llm_node.doctor.connection import Applicant, check_connection
+from llm_node.doctor.finding import Finding
+from llm_node.doctor.hardware import USUAL_PRESET, check_devices, check_disk, check_memory
+from llm_node.doctor.installation import check_compiler, check_extras, check_kernels
+from llm_node.doctor.own_files import check_home, check_limits
+from llm_node.doctor.run_access import RunNode, check_clock, check_invitation, check_run
+from llm_node.doctor.supervisor import CheckRequest
+from node.limits.monitor import LimitsMonitor
+from node.peer.find_run import Wanted
+from node.peer.options import PeerOptions
+from node.runtime.home import Home
+from protocol.errors import UserError
+from protocol.helpers.install_hints import repair_remedy
+from protocol.identity import Identity, is_identity_held
+from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
+from protocol.libp2p.process import DaemonConfig
+from protocol.libp2p.transport import Libp2pTransport
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import Link
+
+
+async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
+    """Run all checks but that of the packages."""
+    home = Home(Path(request.home))
+    scratch = Home(Path(request.scratch))
+    visitor = Identity.load_or_create(scratch.identity)
+    async with contextlib.AsyncExitStack() as stack:
+        # First, because p2pd needs some seconds to let the router open its port.
+        finding, transport = await _start_node(stack, visitor, request)
+        yield finding
+        for check in (check_kernels, check_compiler, check_extras):
+            yield check()
+        devices: list[str] = []
+        for finding in check_devices(devices):
+            yield finding
+        finding, identity = check_home(home)
+        yield finding
+        link = Link.decode(request.link) if request.link else None
+        wanted = Wanted(home, tuple(request.addresses), link, PeerOptions())
+        node = None
+        if not wanted.given and wanted.folder is None:
+            yield Finding("run", "ok", "none joined yet; give a link to test the network too")
+        elif transport is not None:
+            finding, node = await check_run(transport, wanted)
+            yield finding
+        manifest = node.membership.manifest if node else wanted.remembered.manifest if wanted.remembered else None
+        sized = manifest or planned_run(USUAL_PRESET)
+        if not sized.custom:  # only the script knows what its model needs
+            yield check_memory(sized, devices=devices, is_peer_running=is_identity_held(home.identity))
+        yield check_disk(sized, home=home, folder=wanted.folder)
+        finding, monitor = await check_limits(home, manifest)
+        yield finding
+        if transport is not None and node is not None:
+            member = identity or visitor
+            async for finding in _with_node(transport, node, wanted, member, monitor, port=request.port):
+                yield finding
+
+
+async def _start_node(
+    stack: contextlib.AsyncExitStack, identity: Identity, request: CheckRequest
+) -> tuple[Finding, Libp2pTransport | None]:
+    listen = on_all_interfaces(request.port)
+    try:
+        for address in listen:
+            check_port_is_free(address)
+    except UserError:  # the home's peer may be listening there, and then it answers the dial-back
+        listen = on_all_interfaces(0)
+    runtime = Home(Path(request.scratch)).runtime
+    config = DaemonConfig(runtime_dir=runtime, listen=listen, port_mapping=request.port_mapping)
+    transport = Libp2pTransport(identity=identity, config=config, validator=None)
+    Gate(transport)  # refuses all peers
+    try:
+        await stack.enter_async_context(transport)
+    except (UserError, OSError) as error:
+        return Finding("p2pd", "failure", str(error).partition("; ")[0], repair_remedy()), None
+    return Finding("p2pd", "ok", "the program for connections starts"), transport
+
+
+async def _with_node(
+    transport: Libp2pTransport,
+    node: RunNode,
+    wanted: Wanted,
+    member: Identity,
+    monitor: LimitsMonitor | None,
+    *,
+    port: int,
+) -> AsyncIterator[Finding]:
+    """The checks that need a node of the run."""
+    yield check_clock(await transport.dht.clock_difference_s(node.peer))
+    finding, certificate = check_invitation(node, wanted, member)
+    yield finding
+    if finding.level == "failure" or not node.is_leader:
+        return
+    if monitor is not None:
+        monitor.watch(transport.traffic)  # applies the owner's rates
+    own_ports = [int(address.split("/")[4]) for address in await transport.addresses()]
+    ports = [port] if port else list(dict.fromkeys(own_ports))
+    applicant = Applicant(identity=member, certificate=certificate, ports=ports)
+    has_quota = monitor is None or not monitor.is_out_of_quota
+    for finding in await check_connection(transport, node, applicant, measures_speed=has_quota):
+        yield finding

@@ -1,0 +1,120 @@
+"""Checks of the devices, the memory and the disk."""
+
+import bisect
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import torch
+
+from bootstrap.creation.new_run import planned_run
+from llm_node.doctor.finding import Finding
+from model.architectures.presets import PRESETS
+from model.architectures.wrapped.trial import check_spec
+from model.hardware.devices import all_devices, all_gpus, gpu_model, gpu_software, has_own_memory, is_cpu, num_cores
+from model.hardware.memory import free_on, memory_for_training
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.speed_trial import measure_speed
+from node.data.disk_estimate import least_disk_bytes, max_disk_bytes
+from node.learners.cluster.memory import ClusterEstimate
+from node.limits.sensors import Sensors
+from node.peer.options import PeerOptions
+from node.runtime.home import Home
+from node.units import gibibytes, size
+from protocol.errors import OutOfMemoryError, UserError
+from protocol.run.manifest import Manifest
+
+USUAL_PRESET = "10m"
+"""Memory and disk are compared with this model if there is no run."""
+
+
+def check_devices(usable: list[str]) -> Iterator[Finding]:
+    """Train for a moment on the CPU and on each GPU. The devices that work are appended to `usable`."""
+    gpus = list(map(str, all_gpus()))
+    for device in ["cpu", *gpus]:
+        check = "cpu" if device == "cpu" else "gpu"
+        try:
+            flops, precision = measure_speed(torch.device(device))
+        except UserError as error:
+            is_fatal = device == "cpu" and not isinstance(error, OutOfMemoryError)
+            yield Finding.of_problem(check, "failure" if is_fatal else "warning", error)
+        else:
+            usable.append(device)
+            speed = f"{flops / 1e12:.2g} TFLOPS in {precision}"
+            yield Finding(check, "ok", f"{_name(device)}, {speed}; {_largest_presets(device)}")
+    if not gpus and shutil.which("nvidia-smi"):
+        remedy = (
+            "update the driver" if any("CUDA" in each for each in gpu_software()) else "install a torch build for CUDA"
+        )
+        yield Finding("gpu", "warning", "NVIDIA's driver is installed, but torch finds no GPU", remedy)
+
+
+def _name(device: str) -> str:
+    if is_cpu(device):
+        return f"{num_cores()} core{'s' * (num_cores() > 1)}"
+    free = f", {gibibytes(free_on(device, 0))} free" if has_own_memory(device) else ""
+    return f"{device}, {gpu_model(device)}{free}"
+
+
+def _largest_presets(device: str) -> str:
+    usual = _largest_preset(device, lambda estimate: estimate.shortage(None) is None and estimate.fits())
+    saving = _largest_preset(device, lambda estimate: estimate.shortage(None) is None)
+    if saving == usual:
+        return f"largest preset: {usual}"
+    return f"largest preset: {usual}, or {saving} with --save-memory"
+
+
+def _largest_preset(device: str, fits: Callable[[MemoryEstimate], bool]) -> str:
+    def is_too_large(name: str) -> bool:
+        return not fits(PeerOptions(device=device, precision="auto").estimate_memory(planned_run(name)))
+
+    return ["none", *PRESETS][bisect.bisect_left(list(PRESETS), True, key=is_too_large)]
+
+
+def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: bool) -> Finding:
+    """Whether the model fits on the `devices`. Like `join`, this prefers all GPUs together, and then one GPU."""
+    if manifest.transformers:
+        try:
+            check_spec(manifest.transformers)
+        except UserError as error:
+            return Finding.of_problem("model", "failure", error)
+    options = (PeerOptions(device=device, precision="auto") for device in sorted(devices, key=is_cpu))
+    estimates = [each.estimate_memory(manifest) for each in options]
+    estimates = estimates or [PeerOptions().estimate_memory(manifest)]
+    if sum(map(has_own_memory, devices)) > 1 and manifest.pipeline.stages == 1:
+        num_gpus = len(all_devices(torch.device(estimates[0].device).type))
+        if num_gpus > 1:
+            estimates.insert(0, ClusterEstimate(**vars(estimates[0]), num_ranks=num_gpus, num_local_ranks=num_gpus))
+    estimate = next((each for each in estimates if each.problem() is None), estimates[-1])
+    stages = range(manifest.pipeline.stages) if manifest.pipeline.stages > 1 else [None]
+    needed_bytes = MEMORY_MARGIN * min(estimate.needed_bytes(stage) for stage in stages)
+    free = f"{gibibytes(free_on(estimate.device, memory_for_training()))} free on {estimate.device}"
+    text = f"{free}; {manifest.name} needs about {gibibytes(needed_bytes)}"
+    if estimate.problem() is None and any(estimate.fits(stage) for stage in stages):
+        return Finding("memory", "ok", text)
+    if is_peer_running:
+        return Finding("memory", "warning", text, "your running peer uses memory too; stop it for an exact answer")
+    if (problem := estimate.problem()) is not None:
+        return Finding.of_problem("memory", "failure", problem)
+    return Finding("memory", "warning", f"{text}, so the peer saves memory and is slower", "close other programs")
+
+
+def check_disk(manifest: Manifest, *, home: Home, folder: Path | None) -> Finding:
+    """Whether the run fits on the home's disk. `folder` is that of the run, if the home has joined it."""
+    disk = shutil.disk_usage(existing_folder(home.root))
+    stored_bytes = 0 if folder is None else Sensors().folder_bytes(folder)
+    text = f"{size(disk.free)} free; {manifest.name} may need up to {size(max_disk_bytes(manifest))}"
+    if not disk.total:  # some network drives report no sizes
+        return Finding("disk", "warning", "the disk does not report its size", "check its free space yourself")
+    if disk.free + stored_bytes >= max_disk_bytes(manifest):
+        return Finding("disk", "ok", text)
+    remedy = "free some space, or choose another --home"
+    if disk.free + stored_bytes >= least_disk_bytes(manifest):
+        return Finding("disk", "warning", text, remedy)
+    return Finding("disk", "failure", f"{text}, and at least {size(least_disk_bytes(manifest))}", remedy)
+
+
+def existing_folder(path: Path) -> Path:
+    """`path`, or the nearest of its parents that exists."""
+    return next(each for each in (path, *path.parents) if os.path.exists(each))

@@ -1,0 +1,97 @@
+"""`llm-node doctor --report`: what the developers need to know about a volunteer's hardware.
+
+For the CPU and for each model of GPU, every precision is compared with the CPU's fp32 and timed. The report has no names
+of users or machines, no addresses and no paths.
+"""
+
+import itertools
+import logging
+import platform
+import re
+from collections.abc import Iterator
+from importlib import metadata
+
+import torch
+
+from llm_node.doctor.finding import Finding
+from model.architectures.layers.precision import DTYPES, Precision
+from model.hardware.devices import (
+    all_gpus,
+    cpu_description,
+    gpu_model,
+    gpu_software,
+    has_bf16,
+    has_fused_attention,
+    has_own_memory,
+    is_cpu,
+    total_bytes,
+)
+from model.training.choose_precision import candidates, likely_precision
+from model.training.layer_trial import ComputeMode, LayerTrial
+from model.training.moments import has_bitsandbytes
+from model.training.speed_trial import TRIAL_PRESET, standard_trial
+from node.units import gibibytes
+from protocol.errors import is_out_of_memory, one_line
+
+_MAX_SLOWDOWN = 5.0
+"""A dtype whose matrix product takes this many times as long as in fp32 is not tried."""
+_PATH = re.compile(r"\S*[/\\]\S*")
+
+
+def report() -> Iterator[Finding]:
+    """The lines of the report."""
+    logging.disable(logging.WARNING)  # the findings say the same
+    versions = [f"{platform.system()} {platform.machine()}", *gpu_software(), *_versions("bitsandbytes", "triton")]
+    yield Finding("system", "ok", ", ".join(versions))
+    yield Finding("trial", "ok", f"one layer of the {TRIAL_PRESET} preset, forward and backward; a CPU uses one core")
+    for device in (torch.device("cpu"), *{gpu_model(gpu): gpu for gpu in reversed(all_gpus())}.values()):
+        try:
+            yield from _of_device(device)
+        except (RuntimeError, AssertionError) as error:
+            remedy = "close the programs that use it" if is_out_of_memory(error) else "update its driver"
+            yield Finding("gpu", "warning", _without_paths(f"{device} fails: {one_line(error)}"), remedy)
+
+
+def _versions(*packages: str) -> Iterator[str]:
+    for package in packages:
+        for found in metadata.distributions(name=package):
+            yield f"{package} {found.version}"
+
+
+def _of_device(device: torch.device) -> Iterator[Finding]:
+    trial = standard_trial(device)
+    check = "cpu" if is_cpu(device) else "gpu"
+    yield Finding(check, "ok", cpu_description() if is_cpu(device) else _gpu_description(device))
+    precisions = [*map(Precision, DTYPES.values()), *candidates(trial, "int8")]
+    right = {}
+    for precision, compiles in itertools.product(precisions, (False,) if is_cpu(device) else (False, True)):
+        mode = ComputeMode(precision, compiles)
+        if _is_too_slow(trial, precision):
+            yield Finding(check, "ok", f"{mode}: not tried, since a product is much slower than in fp32")
+        elif (verdict := trial.check(mode)).problem:
+            yield Finding(check, "warning", _without_paths(f"{mode}: {verdict.problem}"), "none; it is not used")
+        else:
+            right[mode] = verdict.error
+    for mode, speed in trial.tokens_per_s([*right]).items():
+        yield Finding(check, "ok", f"{mode}: {speed:,.0f} tokens/s, error {100 * right[mode]:.2f} %")
+
+
+def _gpu_description(device: torch.device) -> str:
+    abilities = {
+        "bf16": has_bf16(device),
+        "fused attention": has_fused_attention(device, likely_precision(device).dtype),
+        "8-bit optimizer state": has_bitsandbytes(device),
+    }
+    memory = gibibytes(total_bytes(device)) if has_own_memory(device) else "shares main memory"
+    return f"{gpu_model(device)}, {memory}; " + ", ".join(
+        f"{name}: {'yes' if is_there else 'no'}" for name, is_there in abilities.items()
+    )
+
+
+def _is_too_slow(trial: LayerTrial, precision: Precision) -> bool:
+    dtype = torch.int8 if precision.int8 else precision.dtype
+    return is_cpu(trial.device) and trial.product_s(dtype) > _MAX_SLOWDOWN * trial.product_s(torch.float32)
+
+
+def _without_paths(text: str) -> str:
+    return _PATH.sub("PATH", text)

@@ -1,0 +1,70 @@
+"""The machines that `llm-node estimate` can assume. No GPU has been measured with this program."""
+
+from dataclasses import dataclass
+
+from model.architectures.layers.precision import Precision
+from model.hardware.devices import TYPICAL_GPU, all_devices, best_device, num_cores
+from model.hardware.memory import free_on, memory_for_training
+from model.training.speed_trial import measure_speed
+from protocol.run.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerKind:
+    """A kind of machine.
+
+    Attributes:
+        flops: operations per second in training.
+        source: where `flops` comes from, for the user.
+        dtype: for which its memory is estimated.
+        memory_bytes: the memory of the device; None if it is not known.
+    """
+
+    name: str
+    flops: float
+    source: str
+    device: str = "cpu"
+    dtype: str = "bf16"
+    num_threads: int = 2
+    memory_bytes: int | None = None
+
+
+def _gpu(name: str, *, peak_tflops: float, share: float, gibibytes: int) -> PeerKind:
+    """`peak_tflops` is for bfloat16 with sums in fp32, without sparsity. `share` is what the benchmark `gpu_step` finds
+    for the `100m` preset. Larger models, compiling and int8 should reach more, and smaller models less."""
+    source = (
+        f"{100 * share:.0f} % of NVIDIA's {peak_tflops:g} TFLOPS, calculated from the operations of a step in bf16 without "
+        "compiling; no GPU was measured"
+    )
+    flops = share * peak_tflops * 1e12
+    return PeerKind(name=name, flops=flops, source=source, device=TYPICAL_GPU, memory_bytes=gibibytes << 30)
+
+
+_CPU_SOURCE = "assumed: 2 cores with bf16 reached 0.10 to 0.18 in our `training` benchmark; models below 10m reach less"
+PEER_KINDS = {
+    kind.name: kind
+    for kind in (
+        PeerKind(name="cpu", flops=0.15e12, source=_CPU_SOURCE),
+        _gpu("rtx3060", peak_tflops=25.5, share=0.48, gibibytes=12),
+        _gpu("rtx4090", peak_tflops=165, share=0.32, gibibytes=24),
+    )
+}
+
+
+def this_machine(manifest: Manifest) -> PeerKind:
+    """Measure this machine's first GPU, or else its CPU, for a run.
+
+    Raises:
+        UserError: the device cannot train.
+    """
+    device = all_devices(best_device())[0]
+    flops, precision = measure_speed(device, manifest)
+    return PeerKind(
+        name="this",
+        flops=flops,
+        source=f"measured just now on this machine's {device}, with one layer in {precision}, without compiling",
+        device=str(device),
+        dtype=str(Precision(precision.dtype)),
+        num_threads=num_cores(),
+        memory_bytes=free_on(device, memory_for_training()),
+    )

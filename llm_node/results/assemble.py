@@ -1,0 +1,119 @@
+"""Finds the weights of the whole model: in a checkpoint that the organiser's node has approved, or in a peer's own."""
+
+import contextlib
+import logging
+from pathlib import Path
+
+from torch import Tensor
+
+from model.formats.checkpoint import LoadedCheckpoint, load_newest
+from model.training.flat_parameters import FlatWeights
+from node.checkpoints.approved import current, of_round, read_approved
+from node.checkpoints.archive import decode_stage
+from node.events.rounds import divergence_remedy
+from node.learners.script.custom_weights import decode_snapshot
+from node.status.reports import diverged_majority, trusted_reports
+from node.status.store import StatusStore
+from node.swarm.control_file import ControlFile
+from protocol.blobs.store import BlobDamagedError, BlobStore
+from protocol.errors import CheckpointError, UserError
+from protocol.identity import BlobId
+from protocol.run.control import Approved
+from protocol.run.manifest import Manifest
+
+logger = logging.getLogger(__name__)
+
+
+def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint | None:
+    """This home's own newest checkpoint; None if an approved one is at least as new.
+
+    Raises:
+        UserError: there is neither.
+    """
+    loaded = load_newest(folder / "checkpoints")
+    kept = current(read_approved(folder))
+    if loaded is None:
+        if kept is None and swarm_has_diverged(manifest, folder):
+            remedy = divergence_remedy(is_custom=manifest.custom is not None)
+            raise UserError(f"run {manifest.name} diverged before any checkpoint was approved. {remedy}")
+        if kept is None:
+            raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
+        return None
+    is_discarded = loaded.meta.get("num_rollbacks", 0) < ControlFile(folder, manifest).read().num_rollbacks
+    return None if kept is not None and (is_discarded or loaded.meta["round"] <= kept.approved.round) else loaded
+
+
+def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: FlatWeights) -> dict[str, Tensor]:
+    """The weights that users get, laid out like `flat`. Raises UserError if the checkpoint is of another model."""
+    weights = next((saved.tensors[name] for name in ("mean", "replica.base", "theta") if name in saved.tensors), None)
+    if weights is None or weights.shape != flat.theta.shape:
+        raise UserError(
+            f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
+        )
+    return flat.views(weights.float())  # the θ of a light checkpoint may have 16 bits
+
+
+def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:
+    """Whether the last reports of the trusted peers say so; False if this home has no readable history."""
+    if not (folder / "status.db").exists():
+        return False
+    with contextlib.suppress(UserError), StatusStore(folder / "status.db") as history:
+        return bool(diverged_majority(trusted_reports(history.latest.values(), ControlFile(folder, manifest).read())))
+    return False
+
+
+def assemble(
+    manifest: Manifest, folder: Path, store: BlobStore, *, round: int | None = None
+) -> tuple[dict[str, Tensor], Approved]:
+    """Assemble the trained weights of the whole model.
+
+    Args:
+        folder: the run's folder in the home of the bootstrap node.
+        round: of the checkpoint; None for the newest intact one.
+
+    Returns:
+        The weights by name, and the approval with their round and loss.
+
+    Raises:
+        UserError: there is no such checkpoint, or it is damaged.
+    """
+    while True:
+        kept = read_approved(folder)
+        intact = current([each for each in kept if each.is_in(store)])
+        checkpoint = (intact or current(kept)) if round is None else of_round(kept, round)
+        if checkpoint is None:
+            raise UserError(
+                f"this home has no approved model of {manifest.name}; use the home of the bootstrap node, once every "
+                "stage has published a snapshot"
+            )
+        with contextlib.ExitStack() as files:
+            try:
+                readers = [files.enter_context(store.opened(BlobId(ref.root))) for ref in checkpoint.approved.parts]
+            except BlobDamagedError:
+                if read_approved(folder) == kept:
+                    raise UserError(
+                        f"the model of round {checkpoint.approved.round} is damaged or missing; "
+                        "`llm-node checkpoints` lists the others"
+                    ) from None
+                continue  # a running bootstrap node has just replaced this checkpoint
+            weights: dict[str, Tensor] = {}
+            for stage, read in enumerate(readers):
+                try:
+                    data = read()
+                    weights |= (
+                        decode_snapshot(manifest, store, data)
+                        if manifest.custom
+                        else decode_stage(manifest, stage, data)
+                    )
+                except BlobDamagedError:
+                    break  # the store has reported it, and no longer has it
+                except CheckpointError as error:
+                    raise UserError(
+                        f"stage {stage} of this model is damaged ({error}); choose another with --round"
+                    ) from None
+            else:
+                if round is None and checkpoint is not current(kept):
+                    logger.warning(
+                        "the newest model is damaged, so that of round %d is used", checkpoint.approved.round
+                    )
+                return weights, checkpoint.approved

@@ -1,0 +1,117 @@
+"""Compares the trained model of a run with the model that the run started from."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from llm_node.results.trained_model import TrainedModel
+from model.data.batches import heldout_batches, heldout_by_source
+from model.data.local_data import run_encoder
+from model.data.reading.report import ReadReport
+from model.data.reading.sources import Source, read_source
+from model.data.shards import Tokens, decode_tokens
+from model.evaluate import LossSum
+from model.hardware.memory import free_memory_bytes
+from model.training.initial_model import initial_model
+from node.runtime.device_choice import copy_to, run_inference
+from protocol.blobs.store import BlobStore
+from protocol.errors import DataError, UserError
+from protocol.identity import BlobId
+
+_BATCH_TOKENS = 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The losses of both models on the tokens of one source.
+
+    Attributes:
+        num_bytes: size in UTF-8 of the predicted text. Special tokens count in the loss, but have no bytes.
+    """
+
+    name: str
+    num_bytes: int
+    start: LossSum
+    trained: LossSum
+
+
+def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]:
+    """The run's held-out tokens by source."""
+    data = trained.manifest.data
+    tokens = decode_tokens(store.read(BlobId(data.heldout)), trained.manifest.model.vocab_size)
+    return heldout_by_source(tokens, data)
+
+
+def source_tokens(
+    trained: TrainedModel, source: Source, report: ReadReport, *, text_field: str, max_tokens: int
+) -> Tokens:
+    """The first tokens of a source, made in the same way as those of the run.
+
+    Raises:
+        DataError: the source cannot be read, or has nothing to predict.
+    """
+    encoder = run_encoder(trained.manifest, trained.tokenizer)
+    parts = []
+    num_tokens = 0
+    for document in encoder.encode(read_source(source, report, text_field=text_field), report, name=source.name):
+        parts.append(document.tokens)
+        if (num_tokens := num_tokens + len(document.tokens)) >= max_tokens:
+            break
+    return np.concatenate(parts)[:max_tokens]
+
+
+def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
+    """The model before the first round.
+
+    Raises:
+        UserError: this home lacks the published weights, or there is too little memory for them.
+    """
+    manifest = trained.manifest
+    if not all(store.has(BlobId(file)) for file in manifest.initial_state.files):
+        raise UserError("this home lacks the weights that the run started from; use the --home of the bootstrap node")
+    if (2 if manifest.inner.lora_rank else 4) * manifest.model.num_parameters > free_memory_bytes():
+        raise UserError("there is too little memory for the starting model; close other programs")
+    return replace(trained, model=initial_model(manifest, None, store), round=0)
+
+
+def compare(start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Tokens]) -> list[Comparison]:
+    """Measure both models on each text.
+
+    Raises:
+        DataError: a text has nothing to predict.
+    """
+    comparisons = []
+    for name, tokens in texts.items():
+        length = max(1, min(trained.manifest.inner.sequence_tokens, len(tokens) - 1))
+        try:
+            batches = [*heldout_batches(tokens, sequence_tokens=length, num_sequences=max(1, _BATCH_TOKENS // length))]
+        except DataError:
+            raise DataError(f"the first tokens of {name} contain nothing to predict; raise --max-tokens") from None
+        targets = torch.cat(batches)[:, 1:]
+        num_bytes = len(trained.tokenizer.decode(targets[targets >= 0].tolist()).encode())
+        comparisons.append(
+            Comparison(name=name, num_bytes=num_bytes, start=_loss(start, batches), trained=_loss(trained, batches))
+        )
+    return comparisons
+
+
+def in_total(comparisons: Sequence[Comparison], name: str) -> Comparison:
+    """The comparison on the tokens of several sources together."""
+    return Comparison(
+        name=name,
+        num_bytes=sum(each.num_bytes for each in comparisons),
+        start=LossSum.total(each.start for each in comparisons),
+        trained=LossSum.total(each.trained for each in comparisons),
+    )
+
+
+@torch.no_grad()
+def _loss(trained: TrainedModel, batches: Sequence[Tensor]) -> LossSum:
+    def measure(device: torch.device) -> LossSum:
+        model = copy_to(trained.model, device)
+        return LossSum.total(LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in batches)
+
+    return run_inference(measure, weight_bytes=trained.weight_bytes, wanted=trained.device)

@@ -1,0 +1,77 @@
+"""What a model writes for a few held-out prompts, before and after its training."""
+
+from contextlib import closing
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from llm_node.results.trained_model import Sampling, TrainedModel
+from model.data.chat_template import ChatTemplate
+from model.data.packing import has_conversations
+from model.data.shards import Tokens, between_boundaries
+from model.data.tokenizer import Tokenizer
+
+NUM_EXAMPLES = 3
+_ANSWERING = Sampling(max_tokens=64)
+_CONTINUING = Sampling(max_tokens=64, temperature=0.7, top_p=0.9)
+_BEFORE_TOKENS = 24
+"""The beginning of the old answer is enough to see the difference."""
+_TEXT_PROMPT_TOKENS = 16
+_HEADER_CHARS = 7
+"""This many characters before a user's message are taken for its header, such as "[INST] "."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Example:
+    """A question or the beginning of a text, and what the models write. `before` is None for random weights."""
+
+    prompt: str
+    before: str | None
+    after: str
+
+
+def write_examples(start: TrainedModel, trained: TrainedModel, heldout: Tokens) -> list[Example]:
+    """Let both models answer the first held-out questions. If there are none, they continue pieces of the text."""
+    header, ending = _around_question(trained)
+    questions = _questions(heldout, trained.tokenizer, ending=ending) if has_conversations(heldout) else []
+    sampling = _ANSWERING if questions else _CONTINUING
+    pieces = np.array_split(heldout[heldout >= 0], NUM_EXAMPLES)
+    prompts = questions or [piece[:_TEXT_PROMPT_TOKENS].tolist() for piece in pieces if len(piece)]
+    short = replace(sampling, max_tokens=_BEFORE_TOKENS)
+    return [
+        Example(
+            prompt=_last_message(trained.tokenizer.decode(tokens, with_special=bool(questions)), header, ending),
+            before=_written(start, tokens, short) if trained.manifest.is_fine_tuning else None,
+            after=_written(trained, tokens, sampling),
+        )
+        for tokens in prompts[:NUM_EXAMPLES]
+    ]
+
+
+def _written(model: TrainedModel, prompt: list[int], sampling: Sampling) -> str:
+    pieces = [*model.answer(prompt, sampling)]
+    return "".join(pieces) + " …" * (len(pieces) == sampling.max_tokens)
+
+
+def _around_question(model: TrainedModel) -> tuple[str, str]:
+    """What the chat template writes before a user's message, and between that and the answer."""
+    with closing(ChatTemplate(model.manifest.tokenizer.chat_template)) as template:
+        header, _, ending = (template.prompt([{"role": "user", "content": "\0"}]) or "").partition("\0")
+    return header[-_HEADER_CHARS:], ending
+
+
+def _questions(heldout: Tokens, tokenizer: Tokenizer, *, ending: str) -> list[list[int]]:
+    """The tokens before the first trained answer of each conversation."""
+    prompts = []
+    for sample in filter(len, between_boundaries(heldout)):
+        text = tokenizer.decode(np.maximum(sample, ~sample).tolist(), with_special=True)
+        if num_masked := np.argmax(sample >= 0):
+            prompts.append((~sample[:num_masked]).tolist())
+        elif ending and ending in text:  # with `--train-on all`, no token is masked
+            prompts.append(tokenizer.encode_conversations([text.partition(ending)[0] + ending])[0][0])
+    return prompts
+
+
+def _last_message(prompt: str, header: str, ending: str) -> str:
+    text = prompt.removesuffix(ending)
+    return text.rpartition(header)[2] if header else text

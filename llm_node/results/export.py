@@ -1,0 +1,198 @@
+"""Exports a trained model: for `transformers`, as adapters for `peft`, or as a GGUF file for llama.cpp and Ollama.
+
+A run that continues from a published model keeps that model's files, and only the weights differ. For other runs, the
+files are made from the manifest. Every export has a model card.
+"""
+
+import contextlib
+import json
+import os
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE, write_folder
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.model_card import model_card
+from llm_node.results.trained_model import TrainedModel
+from model.architectures.lora import AdaptedLinear, MergedWeights, adapters_of
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.formats.chat_files import check_template, with_chat_format
+from model.formats.huggingface_export import (
+    built_files,
+    export_adapters,
+    export_huggingface,
+    kept_files,
+    model_settings,
+)
+from model.formats.published_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
+from model.formats.wrapped_export import adapted_names, export_weights
+from protocol.errors import NoGgufError, UserError
+from protocol.run.manifest import HUB_NAME, Dtype
+
+
+def export_model(
+    trained: TrainedModel, folder: Path, options: ExportOptions, *, warn: Callable[[str], None] = lambda _: None
+) -> list[str]:
+    """Write an export, and return the names of its files. After an error, `folder` is as it was before.
+
+    Args:
+        warn: is called with a line for each thing that the model does differently in Ollama.
+
+    Raises:
+        UserError: the options do not fit the run, the folder holds another model, or it cannot be written.
+    """
+    manifest = trained.manifest
+    if options.adapter and not manifest.inner.lora_rank:
+        raise UserError(f"{manifest.name} trains the whole model, not adapters; export without --adapter")
+    if options.base and not manifest.is_fine_tuning:
+        raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
+    base = _base_for_adapters(trained, options) if options.adapter else ""
+    dtype = _dtype(trained, options)
+
+    def write(new: Path) -> None:
+        if options.format == "gguf":
+            with _naming_the_converter():
+                for warning in _write_for_llama_cpp(new, trained, options):
+                    warn(warning)
+        elif options.adapter:
+            files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
+            export_adapters(new, _adapters(trained), base=base, files=files, dtype=dtype)
+        elif isinstance(trained.model, WrappedModel):
+            _write_wrapped(new, trained, trained.model, dtype)
+        else:
+            export_huggingface(new, weights=MergedWeights(trained.model), files=_files(trained, dtype), dtype=dtype)
+        card = model_card(trained, options, base=public_base(trained, options), precision=options.quantize or dtype)
+        (new / CARD_FILE).write_text(card, encoding="utf-8")
+
+    kind = "adapter" if options.adapter else options.format
+    identity = f"{manifest.run_id} {kind} {options.quantize or dtype}"
+    return write_folder(folder, write, identity=identity, force=options.force)
+
+
+def _adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
+    if not isinstance(model := trained.model, WrappedModel):
+        return adapters_of(model)
+    assert trained.published_files is not None
+    names = adapted_names(model, trained.published_files.settings("config.json"))
+    return {names[f"{name}.weight"].removesuffix(".weight"): each for name, each in adapters_of(model.network).items()}
+
+
+def _write_wrapped(folder: Path, trained: TrainedModel, model: WrappedModel, dtype: Dtype) -> None:
+    files = _files(trained, dtype)
+    if not trained.manifest.is_fine_tuning:  # other programs choose their code by this name
+        settings = json.loads(files["config.json"]) | {"architectures": [type(model.network).__name__]}
+        files["config.json"] = json_file(settings)
+    export_weights(
+        folder, model, settings=json.loads(files["config.json"]), others=trained.read_other_parts(), dtype=dtype
+    )
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
+
+
+def public_base(trained: TrainedModel, options: ExportOptions) -> str:
+    """The name on the Hub of the model that the run began with; empty if it has none."""
+    if options.base:
+        return options.base if re.fullmatch(HUB_NAME, options.base) and not os.path.isdir(options.base) else ""
+    published = trained.manifest.initial_state.published
+    return published.name if published else ""
+
+
+def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
+    """Where `peft` finds the base model: on the Hub, or in a folder of this machine.
+
+    `peft` downloads and loads that model without asking. So the name in another organiser's manifest is only suggested.
+    """
+    base = options.base or trained.known_base
+    if os.path.isdir(base):
+        return os.path.abspath(base)
+    if re.fullmatch(HUB_NAME, base):
+        return base
+    if options.base:
+        raise UserError(f"--base {options.base} is neither a folder nor a name like OWNER/MODEL; check its spelling")
+    if claimed := public_base(trained, options):
+        raise UserError(
+            f"the organiser says that {trained.manifest.name} began with {claimed}, which peft would download and load; "
+            f"if you trust that model, add --base {claimed}"
+        )
+    raise UserError(
+        f"{trained.manifest.name} began with a model in a folder that is not known here; give its folder or its "
+        "name on the Hub with --base, or export without --adapter"
+    )
+
+
+def _dtype(trained: TrainedModel, options: ExportOptions) -> Dtype:
+    published = trained.manifest.initial_state.published
+    return options.dtype or (published.dtype if published and not options.adapter else "float32")
+
+
+def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
+    """The files beside the weights."""
+    manifest = trained.manifest
+    published = manifest.initial_state.published
+    template = manifest.tokenizer.chat_template
+    if published and trained.published_files:
+        changed = None if dtype == published.dtype else dtype
+        return with_chat_format(kept_files(trained.published_files, new_dtype=changed), trained.tokenizer, template)
+    end = manifest.tokenizer.end_of_text
+    files = built_files(
+        manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype
+    )
+    return with_chat_format(files, trained.tokenizer, template)
+
+
+@contextlib.contextmanager
+def _naming_the_converter() -> Iterator[None]:
+    try:
+        yield
+    except NoGgufError as error:
+        raise UserError(
+            f"{error}; run `llm-node export FOLDER`, then llama.cpp's converter: "
+            "`python convert_hf_to_gguf.py FOLDER --outfile model.gguf`"
+        ) from None
+
+
+def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOptions) -> list[str]:
+    """Returns the warnings about Ollama."""
+    from model.formats.gguf_architectures import gguf_architecture  # other formats do not need the package gguf
+    from model.formats.gguf_export import write_gguf
+    from model.formats.gguf_tokenizer import GgufTokenizer
+    from model.formats.modelfile import modelfile
+
+    manifest = trained.manifest
+    source = trained.published_files
+    if template := manifest.tokenizer.chat_template:
+        check_template(template)
+    model = trained.model
+    # The configuration of a wrapped model also has the defaults of the settings that the manifest leaves out.
+    settings = model.network.config.to_dict() if isinstance(model, WrappedModel) else model_settings(manifest.model)
+    gguf_architecture(settings)  # an unknown family is a better reason than its tokenizer
+    begin_id = next(iter(token_ids("bos_token_id", source.settings("config.json"))), None) if source else None
+    tokenizer = GgufTokenizer(
+        trained.tokenizer_json,
+        end_of_text=manifest.tokenizer.end_of_text,
+        vocab_size=manifest.model.vocab_size,
+        end_ids=trained.end_ids,
+        begin_id=begin_id if type(begin_id) is int and 0 <= begin_id < manifest.model.vocab_size else None,
+    )
+    text, warnings = modelfile(
+        GGUF_FILE,
+        chat_template=template,
+        added_begin=tokenizer.tokens[tokenizer.begin_id] if tokenizer.adds_begin else "",
+        stops=[tokenizer.tokens[number] for number in tokenizer.end_ids],
+        generation=source.settings("generation_config.json") if source else {},
+        sequence_tokens=manifest.inner.sequence_tokens,
+    )
+    (folder / OLLAMA_FILE).write_text(text, encoding="utf-8")
+    for name, data in source.files.items() if source else ():
+        if name in LICENCE_FILES:
+            (folder / name).write_bytes(data)
+    write_gguf(
+        folder / GGUF_FILE,
+        settings=settings,
+        weights=MergedWeights(model.network if isinstance(model, WrappedModel) else model),
+        tokenizer=tokenizer,
+        precision=options.quantize or _dtype(trained, options),
+        texts={"general.name": manifest.name, "tokenizer.chat_template": template},
+    )
+    return warnings

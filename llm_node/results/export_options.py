@@ -1,0 +1,37 @@
+"""The user's choices for an export."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from protocol.errors import UserError
+from protocol.run.manifest import Dtype
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExportOptions:
+    """What `llm-node export` writes. By default, this is the whole model for `transformers`.
+
+    Attributes:
+        dtype: None for that of the published model. Models that began with random weights and adapters get float32.
+        adapter: write only the trained adapters, for `peft`.
+        base: the published model's name on the Hub or its folder; empty for the one that the run knows.
+        force: replace another model in the folder.
+
+    Raises:
+        UserError: the options contradict each other.
+    """
+
+    format: Literal["huggingface", "gguf"] = "huggingface"
+    dtype: Dtype | None = None
+    quantize: Literal["q8_0", "q4_0"] | None = None
+    adapter: bool = False
+    base: str = ""
+    force: bool = False
+
+    def __post_init__(self) -> None:
+        if self.quantize and self.format != "gguf":
+            raise UserError("--quantize is only for GGUF files; add --format gguf")
+        if self.quantize and self.dtype:
+            raise UserError("--quantize and --dtype both set the precision; leave out one of them")
+        if self.adapter and self.format == "gguf":
+            raise UserError("a GGUF file has the whole model with the adapters merged in; leave out --adapter")

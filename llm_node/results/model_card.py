@@ -1,0 +1,141 @@
+"""The README.md of an export: the model, its data, its training, and how to use it.
+
+The card says only what this home knows, and says which figures are reports of peers, because those cannot be checked. It
+names no peer and no path of this machine.
+"""
+
+import json
+import statistics
+from pathlib import Path
+
+from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.trained_model import TrainedModel
+from node.status.store import StatusStore
+from node.swarm.control_file import ControlFile
+from protocol.errors import UserError
+from protocol.run.manifest import DataSpec, Manifest
+from protocol.run.records import PeerRecord
+
+
+def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, precision: str) -> str:
+    """The card as Markdown, with the Hub's metadata at its top.
+
+    Args:
+        base: the name on the Hub of the model that the run began with; empty if it has none.
+    """
+    manifest = trained.manifest
+    sections = [
+        _metadata(manifest, options, base=base),
+        f"# {manifest.name}",
+        _introduction(manifest, base=base, precision=precision),
+        "## Data",
+        _data(manifest.data),
+        "## Training",
+        "\n".join(f"- {fact}" for fact in _training(trained)),
+        "## How to use it",
+        _usage(manifest, options),
+    ]
+    return "\n\n".join(sections) + "\n"
+
+
+def _metadata(manifest: Manifest, options: ExportOptions, *, base: str) -> str:
+    published = manifest.initial_state.published
+    library = "gguf" if options.format == "gguf" else "peft" if options.adapter else "transformers"
+    fields = {
+        "library_name": library,
+        "pipeline_tag": "text-generation",
+        "tags": ["llm-node"],
+        "license": published.licence if published else "",
+        "base_model": base,
+        "base_model_relation": base and ("adapter" if options.adapter else "finetune"),
+    }
+    return "\n".join(["---", *(f"{key}: {json.dumps(value)}" for key, value in fields.items() if value), "---"])
+
+
+def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
+    model = manifest.model
+    origin = "It began with random weights."
+    if manifest.is_fine_tuning:
+        source = f"[{base}](https://huggingface.co/{base})" if base else "a model that the organiser provided"
+        origin = f"It is a fine-tune of {source}, whose licence applies."
+    if manifest.inner.lora_rank:
+        origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."
+    return (
+        f"A {model.family} model with {model.num_parameters:,} parameters, trained peer to peer with llm-node and "
+        f"stored in {precision}. {origin} The training sequences had {manifest.inner.sequence_tokens:,} tokens."
+    )
+
+
+def _data(data: DataSpec) -> str:
+    if data.kind == "local":
+        return "Each volunteer trained on local data, which was not shared."
+    what = "the source code of Python's standard library" if data.kind == "stdlib" else "data that the organiser chose"
+    # Names are shown as code, so that they cannot add links or images.
+    sources = [
+        f"- `{each.name.replace('`', ' ')}`: {each.train_tokens:,} tokens" for each in data.sources if each.train_tokens
+    ]
+    return "\n".join([f"{data.train_tokens:,} tokens of {what}.", "", *sources]).strip()
+
+
+def _training(trained: TrainedModel) -> list[str]:
+    facts = [f"These are the weights after round {trained.round} of run `{trained.manifest.run_id}`."]
+    if trained.approved_loss is not None:
+        facts.append(f"Loss on the organiser's held-out text: {trained.approved_loss:.3f} nats per token.")
+    if trained.own_tokens:
+        facts.append(f"The peer that exported this model trained on {trained.own_tokens:,} tokens itself.")
+    records = _last_records(trained.manifest, trained.run_folder) if trained.run_folder else []
+    if records:
+        facts.append(
+            f"Peers that claim to have trained: {len(records):,}. Together they claim "
+            f"{sum(record.tokens for record in records):,} tokens, up to round {max(each.round for each in records)}. "
+            "These claims were not checked."
+        )
+    losses = [(r.val_round, r.val_loss) for r in records if r.val_round is not None and r.val_loss is not None]
+    if earlier := [round for round, _ in losses if round <= trained.round]:
+        median = statistics.median(loss for round, loss in losses if round == max(earlier))
+        facts.append(f"Held-out loss that peers claim for round {max(earlier)}: {median:.3f} nats per token (median).")
+    return facts
+
+
+def _last_records(manifest: Manifest, folder: Path) -> list[PeerRecord]:
+    """The newest record of each peer that has trained and is not revoked; empty if this home has no usable history."""
+    if not (folder / "status.db").exists():
+        return []
+    try:
+        revoked = set(ControlFile(folder, manifest).read().revoked)
+        with StatusStore(folder / "status.db") as history:
+            records = [seen.record for seen in history.latest.values()]
+    except UserError:
+        return []
+    return [each for each in records if each.tokens and revoked.isdisjoint({each.peer, each.invitation})]
+
+
+def _usage(manifest: Manifest, options: ExportOptions) -> str:
+    can_chat = bool(manifest.tokenizer.chat_template)
+    if options.format == "gguf":
+        prompt = "" if can_chat else ' "Once upon a time"'
+        llama = f"llama-cli -m {GGUF_FILE}" if can_chat else f"llama-completion -m {GGUF_FILE} -n 50 -p{prompt}"
+        name = manifest.name.strip("-_") or "model"
+        return (
+            f"In this folder, with Ollama:\n\n```sh\nollama create {name} -f {OLLAMA_FILE}\nollama run {name}{prompt}\n"
+            f"```\n\nOr with llama.cpp:\n\n```sh\n{llama}\n```"
+        )
+    loader = "AutoPeftModelForCausalLM" if options.adapter else "AutoModelForCausalLM"
+    inputs = 'inputs = tokenizer("Once upon a time", return_tensors="pt")'
+    if can_chat:
+        inputs = (
+            'messages = [{"role": "user", "content": "Hello!"}]\n'
+            "inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True, "
+            'return_tensors="pt")'
+        )
+    return f"""```python
+from {"peft" if options.adapter else "transformers"} import {loader}
+from transformers import AutoTokenizer
+
+path = "."  # this folder, or the model's name on the Hub
+tokenizer = AutoTokenizer.from_pretrained(path)
+model = {loader}.from_pretrained(path)
+{inputs}
+print(tokenizer.decode(model.generate(**inputs, max_new_tokens=40)[0]))
+```"""

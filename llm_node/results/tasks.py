@@ -1,0 +1,87 @@
+"""Runs tasks of lm-evaluation-harness, the extra `tasks`. It gets each model as a temporary export."""
+
+import contextlib
+import os
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.trained_model import TrainedModel
+from model.hardware.devices import is_cpu
+from node.runtime.device_choice import run_inference
+from protocol.errors import UserError, is_out_of_memory, one_line
+from protocol.helpers.install_hints import require_package
+
+
+class HarnessTasks:
+    """Tasks of lm-evaluation-harness.
+
+    Args:
+        names: names of its tasks or groups, or paths of YAML files that define tasks.
+        limit: the most examples of each task; None for all.
+
+    Raises:
+        UserError: the harness is not installed, or does not know a task.
+    """
+
+    def __init__(self, names: Sequence[str], *, limit: int | None) -> None:
+        require_package("lm-eval", extra="tasks", purpose="--tasks")
+        from lm_eval.tasks import TaskManager  # takes seconds
+
+        self._names = list(names)
+        self._limit = limit
+        registered = [name for name in names if not os.path.isfile(name)]
+        self._manager = TaskManager(include_defaults=bool(registered))
+        if unknown := [name for name in registered if name not in self._manager.all_tasks]:
+            raise UserError(f"there is no task {unknown[0]!r}; `lm-eval ls tasks` lists them")
+
+    def scores(self, trained: TrainedModel) -> dict[tuple[str, str], tuple[float, float | None]]:
+        """For each task and metric, the model's score and its standard error, if the task has one.
+
+        Raises:
+            UserError: the data of a task cannot be loaded, or the task fails.
+        """
+        with tempfile.TemporaryDirectory() as folder:
+            export_model(trained, Path(folder, "model"), ExportOptions(dtype="float32"))
+            results = run_inference(
+                lambda device: self._run(Path(folder, "model"), device),
+                weight_bytes=4 * trained.manifest.model.num_parameters,
+                wanted=trained.device,
+            )
+        scores = {}
+        for task, values in results.items():
+            for key, value in values.items():
+                metric, comma, filter = key.partition(",")  # such as "acc,none" and "acc_stderr,none"
+                if comma and not metric.endswith("_stderr") and isinstance(value, int | float):
+                    error = values.get(f"{metric}_stderr,{filter}")
+                    name = metric if filter == "none" else f"{metric} ({filter})"
+                    scores[task, name] = float(value), error if isinstance(error, float) else None
+        return scores
+
+    def _run(self, folder: Path, device: torch.device) -> dict[str, dict[str, Any]]:
+        from lm_eval import simple_evaluate
+
+        try:
+            with contextlib.redirect_stdout(sys.stderr):
+                output = simple_evaluate(
+                    model="hf",
+                    model_args={"pretrained": str(folder), "dtype": "float32"},
+                    device=str(device),
+                    tasks=self._names,
+                    limit=self._limit,
+                    task_manager=self._manager,
+                    log_samples=False,
+                )
+        except Exception as error:  # tasks download data and run their own code, so they can raise anything
+            if is_out_of_memory(error) and not is_cpu(device):
+                raise
+            reason = one_line(error)
+            raise UserError(f"lm-evaluation-harness failed ({reason}); check the task and the network") from None
+        results: dict[str, dict[str, Any]] = output["results"]
+        return results

@@ -1,0 +1,231 @@
+"""Loads the trained model of a run, to continue texts with it or to export it.
+
+The model comes from the newest checkpoint in this home: the EMA of the weights if it has one, else the weights
+after the last averaging. In the home of a bootstrap node, it comes from a checkpoint that this node has approved
+(node/checkpoints/approved.py).
+"""
+
+import functools
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import dropwhile
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from llm_node.results.assemble import assemble, newer_own_checkpoint, swarm_has_diverged, weights_in_checkpoint
+from model.architectures.language_model import LanguageModel
+from model.architectures.transformer import Transformer, stage_layers
+from model.data.tokenizer import Tokenizer
+from model.formats.published_files import PublishedFiles
+from model.generate import generate
+from model.hardware.devices import is_cpu
+from model.hardware.memory import free_memory_bytes
+from model.training.flat_parameters import FlatParameters
+from model.training.initial_model import untrained_parts
+from model.training.wrapped_weights import other_parts
+from node.rounds.divergence import LossHistory
+from node.runtime.device_choice import copy_to, stream_inference, usable_device
+from node.runtime.home import Home, base_path_file, blobs_of, load_run
+from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
+from protocol.helpers.state_files import read_state
+from protocol.identity import BlobId
+from protocol.run.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sampling:
+    """How tokens are chosen; see `model.generate.generate`."""
+
+    max_tokens: int
+    temperature: float = 0.0
+    top_p: float = 1.0
+    seed: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainedModel:
+    """A model and its tokenizer."""
+
+    manifest: Manifest
+    model: LanguageModel
+    tokenizer: Tokenizer
+    tokenizer_json: bytes
+    round: int
+    published_files: PublishedFiles | None = None
+    """Configuration and tokenizer files of the published model that the run began with."""
+    read_other_parts: Callable[[], dict[str, Tensor]] = dict
+    """Returns the tensors outside the text part of a model that `transformers` computes."""
+    known_base: str = ""
+    """The absolute path or the Hub name of that model, if `init` has read it in this home."""
+    run_folder: Path | None = None
+    approved_loss: float | None = None
+    """The held-out loss of these weights in nats per token, if the bootstrap node has measured it."""
+    own_tokens: int = 0
+    """Tokens that this peer had trained when it saved these weights."""
+    has_diverged: bool = False
+    """Whether training has diverged. An approved model is from before that."""
+    device: str = "cpu"
+    """The name of the device that computes, or `auto`. `model` itself stays in main memory."""
+
+    @property
+    def weight_bytes(self) -> int:
+        """The size of all weights."""
+        return sum(each.nbytes for each in self.model.parameters())
+
+    @property
+    def end_ids(self) -> frozenset[int]:
+        """Ids of all tokens that end a text or a turn."""
+        published = self.published_files.end_ids if self.published_files else ()
+        return frozenset(
+            {*self.tokenizer.end_ids, *(each for each in published if 0 <= each < self.tokenizer.vocab_size)}
+        )
+
+    def sample(self, prompt: str, sampling: Sampling) -> Iterator[str]:
+        """Yield pieces of text that continue `prompt`. No piece ends in the middle of a character."""
+        tokens = self.tokenizer.encode(prompt) or [self.tokenizer.eot_id]
+        # An end at the beginning means that the model took the prompt for a complete document. Then it begins a new one.
+        return self._text(tokens, dropwhile(self._is_end, self._generate(tokens, sampling)))
+
+    def answer(self, prompt_tokens: Sequence[int], sampling: Sampling) -> Iterator[str]:
+        """Like `sample`, but the prompt comes from a chat template, and the text ends with the assistant's turn."""
+        return self._text(prompt_tokens, self._generate(prompt_tokens, sampling))
+
+    def _is_end(self, token: int) -> bool:
+        return token in self.end_ids
+
+    def _generate(self, tokens: Sequence[int], sampling: Sampling) -> Iterator[int]:
+        written: list[int] = []
+
+        def write(device: torch.device) -> Iterator[int]:
+            """If the GPU runs out of memory, a second call continues the text on the CPU."""
+            if is_cpu(device) and 4 * self.manifest.model.num_parameters < free_memory_bytes():
+                self.model.float()  # frozen weights have 16 bits, and would be converted again for each token
+            rest = replace(sampling, max_tokens=sampling.max_tokens - len(written))
+            for token in generate(copy_to(self.model, device), [*tokens, *written], **asdict(rest)):
+                written.append(token)
+                yield token
+
+        return stream_inference(write, weight_bytes=self.weight_bytes, wanted=self.device)
+
+    def _text(self, prompt_tokens: Sequence[int], new_tokens: Iterable[int]) -> Iterator[str]:
+        tokens = list(prompt_tokens)
+        shown = self.tokenizer.decode(tokens)  # Llama's tokenizers omit a space at the beginning, so decode all tokens
+        for token in new_tokens:
+            if self._is_end(token):
+                return
+            tokens.append(token)
+            text = self.tokenizer.decode(tokens)
+            if not text.endswith("\N{REPLACEMENT CHARACTER}"):
+                yield text[len(shown) :]
+                shown = text
+
+    def omit_stages(self, stages: Iterable[int]) -> None:
+        """Compute without these stages from now on, as a pipeline does when all peers of a stage have left.
+
+        Raises:
+            UserError: a stage does not exist, or is stage 0, which contains embedding and output head.
+        """
+        num_stages = self.manifest.pipeline.stages
+        wrong = [stage for stage in stages if not 0 < stage < num_stages]
+        if wrong:
+            possible = f"choose from 1 to {num_stages - 1}" if num_stages > 1 else "the model is not split into stages"
+            raise UserError(f"cannot skip stage {wrong[0]} of {self.manifest.name}; {possible}")
+        if not isinstance(self.model, Transformer):
+            return
+        parts = stage_layers(self.model.config.num_layers, num_stages)
+        for layer in {layer for stage in stages for layer in parts[stage]}:
+            del self.model.model.layers[str(layer)]
+
+
+class _Loaded(NamedTuple):
+    model: LanguageModel
+    round: int
+    approved_loss: float | None = None
+    own_tokens: int = 0
+    has_diverged: bool = False
+
+
+def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
+    """The newest model of a run, or the approved one of `round`.
+
+    Raises:
+        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, there is too little memory, or
+            torch cannot use the device.
+    """
+    usable_device(device)  # before any output
+    manifest, folder = load_run(home, run)
+    store = blobs_of(folder)
+    tokenizer_blob = manifest.tokenizer_blob  # first, because it raises the error for a custom model
+    if manifest.pipeline.stages > 1 or round is not None:
+        loaded = _load_approved(manifest, folder, store, round)
+    else:
+        loaded = _load_checkpoint(manifest, folder, store)
+    tokenizer_json = store.read(tokenizer_blob)
+    tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
+    state = manifest.initial_state
+    return TrainedModel(
+        manifest=manifest,
+        model=loaded.model.eval(),
+        tokenizer=tokenizer,
+        tokenizer_json=tokenizer_json,
+        round=loaded.round,
+        published_files=PublishedFiles.unpack(store.read(BlobId(state.published.blob))) if state.published else None,
+        read_other_parts=functools.partial(other_parts, manifest, store),
+        known_base=_noted_base(base_path_file(home.root / "organiser", state)),
+        run_folder=folder,
+        approved_loss=loaded.approved_loss,
+        own_tokens=loaded.own_tokens,
+        has_diverged=loaded.has_diverged,
+        device=device,
+    )
+
+
+def _noted_base(file: Path) -> str:
+    try:
+        return os.fsdecode(read_state(file))
+    except OSError:
+        return ""
+
+
+def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loaded:
+    """The model in the newest checkpoint, or the approved one if that is newer."""
+    if (loaded := newer_own_checkpoint(manifest, folder)) is None:
+        return _load_approved(manifest, folder, store, None)
+    model = _empty_model(manifest, store)
+    model.load_state_dict(weights_in_checkpoint(manifest, loaded, FlatParameters(model)), strict=False, assign=True)
+    meta = loaded.meta
+    has_diverged = LossHistory.of_checkpoint(meta).has_diverged
+    return _Loaded(model, int(meta["round"]), own_tokens=int(meta.get("tokens", 0)), has_diverged=has_diverged)
+
+
+def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
+    """A model that the bootstrap node has approved."""
+    if not manifest.inner.lora_rank:
+        _check_memory(manifest, 4 * manifest.model.num_parameters)
+    weights, approved = assemble(manifest, folder, store, round=round)
+    model = _empty_model(manifest, store)
+    model.load_state_dict(weights, strict=False, assign=True)
+    return _Loaded(
+        model, approved.round, approved_loss=approved.loss, has_diverged=swarm_has_diverged(manifest, folder)
+    )
+
+
+def _empty_model(manifest: Manifest, store: BlobStore) -> LanguageModel:
+    """The run's model without memory for the weights that were trained."""
+    if manifest.inner.lora_rank:
+        _check_memory(manifest, 2 * manifest.model.num_parameters)
+    return untrained_parts(manifest, store)
+
+
+def _check_memory(manifest: Manifest, needed_bytes: int) -> None:
+    """Check that weights fit into memory. Those in a checkpoint need no check, because they stay on the disk."""
+    if needed_bytes > (free_bytes := free_memory_bytes()):
+        raise UserError(
+            f"the model of {manifest.name} needs {needed_bytes / 2**30:.1f} GiB of memory, and {free_bytes / 2**30:.1f} GiB "
+            "are free; close other programs, or copy this home to a larger machine"
+        )

@@ -1,0 +1,1 @@
+"""The neural networks: our decoder (start with transformer.py), models of `transformers` (wrapped/), and LoRA."""

@@ -1,0 +1,158 @@
+"""Causal grouped-query attention.
+
+B sequences, T tokens, W width, H query heads, K key/value heads, D head width.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from model.architectures.activation_memory import ATTENTION_BLOCK, MAX_BLOCKED_TOKENS
+from model.architectures.layers.attention_mask import AttentionMask
+from model.architectures.layers.linear import Linear
+from model.architectures.layers.norm import RMSNorm
+from model.architectures.layers.rotary import RotaryTables, rotate
+from protocol.run.manifest import ModelSpec
+
+
+class KeyValueCache:
+    """Rotated keys and values of one sequence. The memory is allocated once, for `max_tokens` tokens."""
+
+    def __init__(self, config: ModelSpec, *, max_tokens: int, device: torch.device) -> None:
+        shape = (config.num_layers, 2, 1, config.num_kv_heads, max_tokens, config.head_dim)
+        self._room = torch.empty(shape, device=device)
+        self.num_tokens = 0
+        """Number of tokens that have passed all layers."""
+
+    def extend(self, layer: int, keys: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
+        """Append keys and values [1, K, T, D] of one layer, and return all of the layer's keys and values."""
+        end = self.num_tokens + keys.shape[2]
+        assert end <= self._room.shape[4], "the cache is too small for these tokens"
+        room = self._room[layer]
+        room[0, :, :, self.num_tokens : end] = keys
+        room[1, :, :, self.num_tokens : end] = values
+        return room[0, :, :, :end], room[1, :, :, :end]
+
+
+class Attention(nn.Module):
+    """Causal self-attention of one layer."""
+
+    def __init__(self, config: ModelSpec, layer: int) -> None:
+        super().__init__()
+        self._layer = layer
+        self._head_dim = config.head_dim
+        self._eps = config.norm_eps
+        width = config.hidden_size
+        kv_width = config.num_kv_heads * config.head_dim
+        query_width = config.num_heads * config.head_dim
+        has_bias = config.family == "qwen2"
+        self.q_proj = Linear(width, query_width, bias=has_bias)
+        self.k_proj = Linear(width, kv_width, bias=has_bias)
+        self.v_proj = Linear(width, kv_width, bias=has_bias)
+        self.o_proj = Linear(query_width, width, bias=False)
+        has_norms = config.family == "qwen3"
+        self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
+        self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
+
+    def forward(
+        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
+    ) -> Tensor:
+        """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
+        batch, tokens, _ = hidden.shape
+        q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
+        rounded = self.q_proj.round_input(hidden)
+        queries, keys, values = (
+            each(hidden, rounded).unflatten(-1, (-1, self._head_dim))
+            for each in (self.q_proj, self.k_proj, self.v_proj)
+        )
+        queries = rotate(queries, tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
+        keys = rotate(keys, tables.cos, tables.sin, k_weight, self._eps).transpose(1, 2)
+        values = values.transpose(1, 2)
+        if cache is not None:
+            keys, values = cache.extend(self._layer, keys, values)
+        if cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
+            mixed = _BlockedAttention.apply(queries, keys, values, mask)  # type: ignore[no-untyped-call]
+        else:
+            mixed = _torch_attention(queries, keys, values, mask)
+        out: Tensor = self.o_proj(mixed.transpose(1, 2).reshape(batch, tokens, -1))
+        return out
+
+
+def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor, mask: AttentionMask | None) -> Tensor:
+    """Causal attention of queries [B, H, T, D] to keys and values [B, K, past + T, D], with torch's kernels."""
+    if not queries.is_cpu and (queries.dtype != torch.bfloat16 or mask is not None):
+        # Only FlashAttention takes shared keys. It has no fp32 and takes no mask, and GPUs that need fp16 lack it.
+        # With torch's slow kernel, each layer's memory would grow with T².
+        keys, values = (each.repeat_interleave(queries.shape[1] // each.shape[1], dim=1) for each in (keys, values))
+    bias = None if mask is None else mask.bias
+    is_causal = mask is None and queries.shape[2] > 1
+    shares_keys = keys.shape[1] < queries.shape[1]
+    return F.scaled_dot_product_attention(
+        queries, keys, values, attn_mask=bias, is_causal=is_causal, enable_gqa=shares_keys
+    )
+
+
+class _BlockedAttention(torch.autograd.Function):
+    """Causal attention of queries [B, H, T, D] to keys and values [B, K, T, D], for one block of queries at a time.
+
+    On CPUs this is faster than torch's kernel. Each block skips the keys after its last query, which the causal
+    mask would discard, and those before its first conversation or its sliding window. The attention weights are kept for
+    the backward pass instead of being recomputed. The G = H / K query heads that share their keys are treated as one
+    matrix with G rows per position.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, queries: Tensor, keys: Tensor, values: Tensor, mask: AttentionMask | None) -> Tensor:
+        ctx.group = group = queries.shape[1] // keys.shape[1]
+        ctx.scale = queries.shape[-1] ** -0.5
+        rows = _as_rows(queries * ctx.scale, group)
+        values = values.contiguous()
+        # Subtracting the mean key does not change the softmax. It keeps the scores small enough for bfloat16.
+        keys = (keys - keys.mean(dim=2, keepdim=True)).contiguous()
+        causal = rows.new_full((ATTENTION_BLOCK, ATTENTION_BLOCK), -math.inf).triu_(1).repeat_interleave(group, dim=0)
+        mixed = []
+        kept = []
+        ctx.spans = []
+        for number, block in enumerate(torch.split(rows, ATTENTION_BLOCK * group, dim=2)):
+            start = number * ATTENTION_BLOCK
+            size = block.shape[2] // group
+            span = slice(0 if mask is None else mask.first_keys[number], start + size)
+            scores = block @ keys[:, :, span].mT
+            if mask is None:
+                scores[..., start:] += causal[: size * group, :size]
+            else:
+                torch.unflatten(scores, 2, (size, group)).add_(mask.bias[:, :, start : start + size, None, span])
+            ctx.spans.append(span)
+            kept.append(scores.softmax(dim=-1))
+            mixed.append(kept[-1] @ values[:, :, span])
+        ctx.save_for_backward(rows, keys, values, *kept)
+        return _as_heads(torch.cat(mixed, dim=2), group)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor, None]:
+        rows, keys, values, *kept = ctx.saved_tensors
+        blocks = (each.split(ATTENTION_BLOCK * ctx.group, dim=2) for each in (rows, _as_rows(grads[0], ctx.group)))
+        of_rows = []
+        of_keys = torch.zeros_like(keys)
+        of_values = torch.zeros_like(values)
+        for weights, span, block, of_mixed in zip(kept, ctx.spans, *blocks, strict=True):
+            of_values[:, :, span] += weights.mT @ of_mixed
+            of_scores = torch.ops.aten._softmax_backward_data(of_mixed @ values[:, :, span].mT, weights, -1, rows.dtype)
+            of_keys[:, :, span] += of_scores.mT @ block
+            of_rows.append(of_scores @ keys[:, :, span])
+        return _as_heads(torch.cat(of_rows, dim=2) * ctx.scale, ctx.group), of_keys, of_values, None
+
+
+def _as_rows(heads: Tensor, group: int) -> Tensor:
+    """[B, K·G, T, D] → [B, K, T·G, D]."""
+    return torch.unflatten(heads, 1, (-1, group)).transpose(2, 3).flatten(2, 3).contiguous()
+
+
+def _as_heads(rows: Tensor, group: int) -> Tensor:
+    """[B, K, T·G, D] → [B, K·G, T, D]."""
+    return torch.unflatten(rows, 2, (-1, group)).transpose(2, 3).flatten(1, 2)

@@ -1,0 +1,72 @@
+"""A linear layer that can compute all three of its products in int8 (kernels/int8.py).
+
+In int8, the backward pass keeps only the rounded input, which has one byte per value. The weight is rounded again in
+each pass. That costs a few percent, but no copy can become outdated by an average. The compiler may keep the rounded
+weight until the backward pass.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from kernels import int8
+from kernels.int8 import Rounded
+from model.architectures.layers.precision import product_dtype
+
+
+class Linear(nn.Linear):
+    """`nn.Linear` with the choice of int8."""
+
+    uses_int8 = False
+
+    def round_input(self, input: Tensor) -> Rounded | None:
+        """The input in int8, if this layer uses that. Layers with the same input can share it."""
+        return int8.rounded(input.detach().flatten(0, -2)) if self.uses_int8 else None
+
+    def forward(self, input: Tensor, rounded: Rounded | None = None) -> Tensor:
+        """Transform `input` [..., in_features]. `rounded` is the result of `round_input`, if that is known."""
+        if not self.uses_int8:
+            return super().forward(input)
+        product = self._int8_product(input, rounded, self.weight, None)
+        return product if self.bias is None else product + self.bias.to(product.dtype)
+
+    def _int8_product(self, input: Tensor, rounded: Rounded | None, weight: Tensor, scales: Tensor | None) -> Tensor:
+        """`input @ weight.T`. A weight with `scales` is already rounded."""
+        rounded = rounded or self.round_input(input)
+        assert rounded is not None
+        rows: Tensor = _Int8Product.apply(input.flatten(0, -2), *rounded, weight, scales)  # type: ignore[no-untyped-call]
+        return rows.view(*input.shape[:-1], self.out_features)
+
+
+def set_int8(model: nn.Module, *, enabled: bool) -> None:
+    """Choose whether the linear layers of a model compute in int8. No pass may be in progress."""
+    for module in model.modules():
+        if isinstance(module, Linear):
+            module.uses_int8 = enabled
+
+
+class _Int8Product(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, input: Tensor, values: Tensor, scales: Tensor, weight: Tensor, weight_scales: Tensor | None
+    ) -> Tensor:
+        is_weight_trained = ctx.needs_input_grad[3]
+        ctx.save_for_backward(values if is_weight_trained else None, scales, weight, weight_scales)
+        return int8.times_transposed(
+            Rounded(values, scales), _rounded_weight(weight, weight_scales), dtype=product_dtype(input)
+        )
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        values, scales, weight, weight_scales = ctx.saved_tensors
+        grad = grads[0].contiguous()
+        of_input = int8.times(grad, _rounded_weight(weight, weight_scales)) if ctx.needs_input_grad[0] else None
+        of_weight = int8.times(grad.T, Rounded(values, scales)) if ctx.needs_input_grad[3] else None
+        return of_input, None, None, of_weight, None
+
+
+def _rounded_weight(weight: Tensor, scales: Tensor | None) -> Rounded:
+    return int8.rounded(weight) if scales is None else Rounded(weight, scales)

@@ -1,0 +1,153 @@
+"""The cross entropy of the output head, computed in chunks of positions.
+
+The logits of all positions and their gradient would be the largest arrays of a small model. The gradient of a chunk,
+(softmax − one-hot)/N, is computed in the forward pass. torch's own `linear_cross_entropy` is not used, because it gave a
+wrong loss with bf16 inputs.
+
+N positions, V vocabulary, W width.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from kernels.compiled import compilable
+from model.architectures.activation_memory import chunk_positions
+from model.architectures.compiling import LayerCompiler
+from model.architectures.layers.precision import product_dtype
+
+_CHUNK_ROWS = 1024
+"""Rows of a 16-bit weight or gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
+_GENERATION_ROWS = 8192
+_FP16_SHRINK = 256.0
+"""The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
+
+
+def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
+    """The logits [V] of one position's `hidden` [W], in fp32 and in main memory. See `head_loss` for the arguments."""
+    # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
+    logits = torch.cat([torch.mv(rows.float(), hidden.float()) for rows in torch.split(weight, _GENERATION_ROWS)]).cpu()
+    return cap * torch.tanh(logits / cap) if cap else logits
+
+
+def head_loss(
+    hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler | None = None, *, cap: float = 0.0
+) -> Tensor:
+    """Mean cross entropy of `hidden @ weight.T` against the targets.
+
+    Args:
+        hidden: [N, W].
+        weight: [V, W], fp32 or 16 bits.
+        targets: int64 [N]. Negative ones do not count, and at least one must not be negative.
+        cap: if it is not 0, each logit x becomes cap · tanh(x / cap), as in Gemma.
+
+    Returns:
+        fp32 scalar.
+    """
+    if not torch.is_grad_enabled():
+        weight = weight.detach()  # otherwise its gradient would be computed
+    # A CPU skips the positions that do not count. To do that on a GPU, we would have to wait for their number.
+    if targets.is_cpu and not bool((is_counted := targets >= 0).all()):
+        hidden = hidden[is_counted]
+        targets = targets[is_counted]
+    loss: Tensor = _ChunkedLoss.apply(hidden, weight, targets, compiler or LayerCompiler(), cap)  # type: ignore[no-untyped-call]
+    return loss
+
+
+class _ChunkedLoss(torch.autograd.Function):
+    """Loss and gradients, computed chunk by chunk in the forward pass. The backward pass only scales the gradients."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler, cap: float
+    ) -> Tensor:
+        grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
+        grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
+        total = torch.zeros((), dtype=torch.float32, device=hidden.device)
+        dtype = product_dtype(hidden)
+        factor = weight if dtype == torch.float32 else weight.to(dtype)
+        size = chunk_positions(len(weight), is_cpu=hidden.is_cpu)
+        pieces = torch.split(factor, len(factor) if factor.dtype == dtype else _CHUNK_ROWS if hidden.is_cpu else size)
+        with torch.autocast(hidden.device.type, enabled=False):  # it would convert the weight again for every chunk
+            for start in range(0, len(hidden), size):
+                chunk = slice(start, start + size)
+                rows = hidden[chunk].to(dtype)
+                # The last chunk may have another length each time, so compiling it for a CPU would not pay.
+                compute = _loss_and_gradient if hidden.is_cpu and len(rows) == size else _plain_loss_and_gradient
+                if cap:
+                    loss, grad_logits = compiler.call(_capped, _logits(rows, pieces), targets[chunk, None], cap)
+                else:
+                    loss, grad_logits = compiler.call(compute, _logits(rows, pieces), targets[chunk, None])
+                total += loss
+                if grad_hidden is not None:
+                    grad_hidden[chunk] = _times_pieces(grad_logits, pieces)
+                if grad_weight is not None:
+                    _add_product(grad_weight, grad_logits.t(), rows)
+                del grad_logits  # before the next chunk needs as much memory
+        ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype))
+        ctx.num_positions = (targets >= 0).sum()
+        mean: Tensor = total / ctx.num_positions
+        return mean
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        # In place, because the gradient of the weight is large.
+        scale = grads[0] / ctx.num_positions
+        return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None, None
+
+
+def _times_pieces(grad_logits: Tensor, pieces: Sequence[Tensor]) -> Tensor:
+    """[N, V] times the head's weight [V, W], whose consecutive rows are `pieces`."""
+    parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
+    products = (part @ piece.to(part.dtype) for part, piece in zip(parts, pieces, strict=True))
+    return functools.reduce(Tensor.add_, products)
+
+
+def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
+    """Add `left @ right` to the fp32 matrix `total`."""
+    if left.dtype == torch.float32:
+        total.addmm_(left, right)
+        return
+    shrink = _FP16_SHRINK if left.dtype == torch.float16 else 1.0
+    right = right if shrink == 1.0 else right / shrink
+    size = _CHUNK_ROWS if total.is_cpu else len(total)  # a CPU makes an fp32 copy of what it adds
+    for some, part in zip(torch.split(total, size), torch.split(left, size), strict=True):
+        some.add_(part @ right, alpha=shrink)
+
+
+def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
+    """Logits [N, V] of hidden states [N, W], in their dtype. `pieces` are consecutive rows of the head's weight."""
+    products = [F.linear(rows, piece.to(rows.dtype)) for piece in pieces]
+    return products[0] if len(products) == 1 else torch.cat(products, dim=1)
+
+
+@compilable
+def _loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    return _plain_loss_and_gradient(logits, targets)
+
+
+def _plain_loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """The summed loss of logits [N, V] for int64 targets [N, 1], and its gradient, which may overwrite the logits.
+    Negative targets do not count."""
+    is_counted = targets >= 0
+    targets = targets.clamp(min=0)
+    values = logits.float()
+    above_target = values.amax(dim=-1, keepdim=True) - values.gather(1, targets)
+    probabilities = torch.softmax(values, dim=-1, out=values)
+    # The target's probability may underflow, so use log p_target = log p_max − (logit_max − logit_target).
+    loss = ((above_target - probabilities.amax(dim=-1, keepdim=True).log()) * is_counted).sum()
+    of_targets = (probabilities.gather(1, targets) - 1.0).to(logits.dtype)
+    return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets).mul_(is_counted)
+
+
+def _capped(logits: Tensor, targets: Tensor, cap: float) -> tuple[Tensor, Tensor]:
+    """Like `_plain_loss_and_gradient`, for the logits cap · tanh(logits / cap)."""
+    squashed = torch.tanh(logits.float() / cap)
+    loss, gradient = _plain_loss_and_gradient(cap * squashed, targets)
+    return loss, logits.copy_(gradient.mul_(squashed.square_().neg_().add_(1.0)))

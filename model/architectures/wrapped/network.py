@@ -1,0 +1,218 @@
+"""Builds a model of `transformers` from its settings, without memory for its weights.
+
+Only classes of the installed `transformers` are used, and they cannot reach the Hub meanwhile. Linear layers are replaced by
+ours, which gives them int8 and adapters. The head is replaced by one that computes no logits, because those of a whole
+sequence would be the largest array of a step.
+"""
+
+import contextlib
+import contextvars
+import json
+import warnings
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from model.architectures.layers.linear import Linear
+from model.architectures.wrapped.safe_settings import without_code
+from protocol.errors import DataError
+
+_ROUTERS = {"gate", "router", "shared_expert_gate"}
+"""Names of the layers that choose experts. They are not replaced, since int8 or an adapter would change that choice."""
+_VISION_AND_AUDIO = {"vision_config", "audio_config"}
+
+_head_inputs = contextvars.ContextVar[list[Tensor]]("head_inputs")
+
+
+class Head(nn.Module):
+    """Has the weights of a model's head, but computes nothing. It records its input for `run_network`.
+
+    Attributes:
+        reply: what the model gets instead of logits, [V].
+    """
+
+    def __init__(self, head: nn.Linear) -> None:
+        super().__init__()
+        self.weight = head.weight
+        self.bias = head.bias
+        self.reply = torch.zeros(head.out_features, device="cpu")
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        """Return `reply` as [1, 1, V]."""
+        _head_inputs.get().append(hidden)
+        self.reply = self.reply.to(hidden.device)
+        return self.reply[None, None].clone()
+
+
+class Network(NamedTuple):
+    """A model of `transformers` with our linear layers and head.
+
+    Attributes:
+        transposed: the names of the matrices that `transformers` keeps as [in, out].
+    """
+
+    module: Any
+    transposed: frozenset[str]
+
+
+def run_network(module: Any, ids: Tensor, **options: Any) -> tuple[Tensor, Any]:
+    """The input of the head [B, T, W] for `ids` [B, T], and the model's own output. Several threads may call this."""
+    inputs: list[Tensor] = []
+    token = _head_inputs.set(inputs)
+    try:
+        output = module(input_ids=ids, **{"use_cache": False} | options)
+    finally:
+        _head_inputs.reset(token)
+    if len(inputs) != 1 or inputs[0].shape[:-1] != ids.shape:
+        raise DataError("its logits do not come from one linear head")
+    return inputs[0], output
+
+
+@contextlib.contextmanager
+def quiet_and_offline() -> Iterator[None]:
+    """Inside the block, `transformers` can download nothing, and prints neither progress bars nor warnings."""
+    from huggingface_hub import constants
+    from transformers.utils import logging
+
+    logging.set_verbosity_error()  # not undone, because models also log warnings in the forward pass
+    logging.disable_progress_bar()
+    was_offline = constants.HF_HUB_OFFLINE
+    constants.HF_HUB_OFFLINE = True
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            yield
+    finally:
+        constants.HF_HUB_OFFLINE = was_offline
+
+
+def parse_config(settings: Mapping[str, Any]) -> Any:
+    """The configuration object for the content of a config.json. Settings that name code are left out."""
+    from transformers import CONFIG_MAPPING
+
+    text = json.dumps(settings)
+    if "quantization_config" in text:  # quantizers load code of other packages and of the Hub
+        raise DataError("its weights are quantized")
+    # transformers writes infinity as {"__float__": "Infinity"}.
+    document = json.loads(text, object_hook=lambda each: float(each["__float__"]) if "__float__" in each else each)
+    if document["model_type"] == "mistral" and "layer_types" in document:  # as in `AutoConfig`
+        document["model_type"] = "ministral"
+    return CONFIG_MAPPING[document["model_type"]].from_dict(without_code(document))
+
+
+def text_config(config: Any) -> Any:
+    """The configuration of the part that reads and writes text."""
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
+
+    text = getattr(config, "text_config", None) or config
+    if getattr(config, "is_encoder_decoder", False) or type(text) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise DataError("transformers has no causal language model of this type")
+    if _VISION_AND_AUDIO & text.sub_configs.keys():
+        raise DataError("its text part cannot be separated from its vision or audio parts")
+    return text
+
+
+def model_class(config: Any) -> Any:
+    """The class that has all parts of a model with this configuration."""
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_MULTIMODAL_LM_MAPPING
+
+    has_other_parts = text_config(config) is not config and type(config) in MODEL_FOR_MULTIMODAL_LM_MAPPING
+    return (MODEL_FOR_MULTIMODAL_LM_MAPPING if has_other_parts else MODEL_FOR_CAUSAL_LM_MAPPING)[type(config)]
+
+
+def empty_model(config: Any) -> Any:
+    """The unchanged model of `transformers`, on the meta device."""
+    with torch.device("meta"):
+        return model_class(config)._from_config(config, dtype=torch.float32)
+
+
+def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] = ()) -> Network:
+    """The model for the settings of a text part. Its parameters are on the meta device, and its buffers in main memory.
+
+    It stays in evaluation mode, so it has no dropout. Wrong settings can raise any error, and use any amount of memory.
+
+    Args:
+        plain_layers: the names of linear layers that must not be replaced.
+    """
+    with quiet_and_offline():
+        config = parse_config(settings)
+        if text_config(config) is not config:
+            raise DataError("its settings are not those of a text part")
+        module = empty_model(config).eval()
+        for part in module.modules():
+            for name, buffer in part.named_buffers(recurse=False):
+                setattr(part, name, torch.zeros_like(buffer, device="cpu"))
+            vars(part).pop("_is_hf_initialized", None)
+        module.initialize_weights()  # this computes the buffers, as in `from_pretrained`
+    head = module.get_output_embeddings()
+    if not isinstance(head, nn.Linear):
+        raise DataError("it has no linear head")
+    module.set_submodule(name_of(head, module), Head(head))
+    for part in module.modules():
+        if isinstance(part, nn.Embedding):
+            part.register_forward_hook(_in_32_bits)
+    return Network(module, _replace_linear_layers(module, plain_layers))
+
+
+def cache_in(output: Any) -> dict[str, Any]:
+    """The options of `run_network` that continue the text of this output; empty if it has no cache."""
+    return {name: output[name] for name in ("past_key_values", "cache_params") if name in output}
+
+
+def name_of(part: nn.Module, module: nn.Module) -> str:
+    """The name of a part in the module that contains it."""
+    return str(next(name for name, each in module.named_modules() if each is part))
+
+
+def layers_of(module: nn.Module) -> list[nn.Module]:
+    """The layers of the decoder: the list of modules that has the most parameters."""
+    lists = [each for each in module.modules() if isinstance(each, nn.ModuleList)]
+    if not lists:
+        raise DataError("it has no list of layers")
+    longest = max(lists, key=lambda each: sum(parameter.numel() for parameter in each.parameters()))
+    return list(longest)
+
+
+def tied_names(module: nn.Module) -> dict[str, str]:
+    """A tied parameter has several names. This maps each of the later names to the first."""
+    first = {parameter: name for name, parameter in module.named_parameters()}
+    return {name: first[each] for name, each in module.named_parameters(remove_duplicate=False) if first[each] != name}
+
+
+def set_tensor(module: nn.Module, name: str, tensor: Tensor) -> None:
+    """Replace a parameter or buffer."""
+    owner, _, own_name = name.rpartition(".")
+    setattr(module.get_submodule(owner), own_name, tensor)
+
+
+def _in_32_bits(embedding: nn.Module, inputs: object, output: object) -> object:
+    return output.float() if isinstance(output, Tensor) else output  # frozen weights may have 16 bits
+
+
+def _replace_linear_layers(module: nn.Module, plain_layers: Collection[str]) -> frozenset[str]:
+    """Replace those in the layers of the decoder; returns the names of the weights that this transposes."""
+    ties = tied_names(module)
+    shared = {*ties, *ties.values()}
+    names = {part: name for name, part in module.named_modules()}
+    transposed = set()
+    for owner in (part for layer in layers_of(module) for part in [*layer.modules()]):
+        for own_name, old in [*owner.named_children()]:
+            name = names.get(old, "")
+            if not name or name in plain_layers or f"{name}.weight" in shared:
+                continue
+            if not _is_replaceable(old, name=name, owner=owner):
+                continue
+            num_out, num_in = old.get_parameter("weight").shape
+            if not isinstance(old, nn.Linear):
+                num_in, num_out = num_out, num_in
+                transposed.add(f"{name}.weight")
+            setattr(owner, own_name, Linear(num_in, num_out, bias=old.bias is not None, device="meta"))
+    return frozenset(transposed)
+
+
+def _is_replaceable(layer: nn.Module, *, name: str, owner: nn.Module) -> bool:
+    is_linear = type(layer) is nn.Linear or type(layer).__name__ in ("Conv1D", "FalconLinear")
+    # Mamba's GPU kernels, which no trial sees, read these weights without calling their layers.
+    is_bypassed = "Mamba" in type(owner).__name__ and not name.endswith(".in_proj")
+    return is_linear and not is_bypassed and not _ROUTERS.intersection(name.split("."))

@@ -1,0 +1,121 @@
+"""Tries a model's settings in a process of its own, with limits on memory and time, and finds out how the model behaves.
+
+The settings come from the organiser, and a single number in them can make `transformers` allocate terabytes or loop for
+ever. So no other code builds a model before `run_trial` has accepted its settings. trial_worker.py does the work.
+"""
+
+import functools
+import importlib.metadata
+import json
+import os
+import re
+import subprocess
+import sys
+
+from pydantic import BaseModel
+
+from protocol.errors import DataError
+from protocol.helpers.install_hints import install_command, require_package
+from protocol.helpers.safe_text import escaped
+from protocol.run.manifest import TransformersSpec
+
+_WORKER_VARIABLES = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": "65536"}
+"""Without the last one, heap fragmentation would exceed the memory limit."""
+
+
+class ActivationSize(BaseModel, frozen=True):
+    """What the forward pass of one sequence keeps for the backward pass, in fp32."""
+
+    per_token_bytes: float = 0.0
+    per_pair_bytes: float = 0.0
+    """Attention weights and masks have a value for each pair of tokens."""
+
+    def of_sequence(self, num_tokens: int) -> float:
+        """The bytes for a sequence of this length."""
+        return num_tokens * (self.per_token_bytes + num_tokens * self.per_pair_bytes)
+
+
+class Findings(BaseModel, frozen=True):
+    """The result of a trial.
+
+    Attributes:
+        shape: the fields of `TransformersSpec` that follow from the settings.
+        plain_layers: the linear layers whose weight the model reads by itself. So they get neither int8 nor adapters.
+        has_cache: whether generating with the model's cache works.
+        keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
+        logit_scale, logit_cap: the logits are cap · tanh(scale · the head's output / cap). A cap of 0 means none.
+    """
+
+    shape: dict[str, int | str]
+    plain_layers: tuple[str, ...]
+    has_cache: bool
+    keeps_apart: bool
+    logit_scale: float
+    logit_cap: float
+    all_layers: ActivationSize
+    largest_layer: ActivationSize
+
+
+def installed_version() -> str:
+    """The first two numbers of the version of `transformers`. Raises DataError if it is missing."""
+    require_package("transformers", extra="transformers", purpose="this model", error=DataError)
+    return ".".join(re.findall(r"\d+", importlib.metadata.version("transformers"))[:2])
+
+
+def upgrade_command(requirement: str) -> str:
+    """The command that installs `transformers` in a version such as `>=5.23`."""
+    return install_command(f"transformers{requirement}", extra="")
+
+
+@functools.cache
+def check_spec(spec: TransformersSpec) -> Findings:
+    """Check that this machine builds the model that the manifest describes. The first call takes some seconds.
+
+    Raises:
+        DataError: `transformers` is missing or has an unsuitable version, or the settings cannot be used.
+    """
+    try:
+        version = installed_version()
+    except DataError:
+        version = "0.0"
+    if [*map(int, version.split("."))] < [*map(int, spec.version.split("."))]:
+        raise DataError(
+            f"the run's {spec.family} model needs transformers {spec.version} or newer; install it with: "
+            + upgrade_command(f">={spec.version}")
+        )
+    remedy = "ask the organiser to create the run again"
+    if version != spec.version:
+        remedy = f"install the organiser's version with: {upgrade_command(f'=={spec.version}.*')}"
+    try:
+        findings = run_trial(spec.settings)
+    except DataError as error:
+        raise DataError(f"transformers {version} cannot train the run's model, because {error}; {remedy}") from None
+    if any(getattr(spec, name) != value for name, value in findings.shape.items()):
+        raise DataError(f"transformers {version} builds another model than the manifest describes; {remedy}")
+    return findings
+
+
+@functools.cache
+def run_trial(settings: str) -> Findings:
+    """Try the settings of a text part, given as JSON. The message of a DataError is a reason without a remedy."""
+    return Findings.model_validate(_ask_worker("findings", settings))
+
+
+def try_building(settings: str) -> None:
+    """Only check that a model with all its parts can be built within the limits. Raises DataError like `run_trial`."""
+    _ask_worker("building", settings)
+
+
+def _ask_worker(task: str, settings: str) -> object:
+    variables = os.environ | _WORKER_VARIABLES | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    command = [sys.executable, "-P", "-m", "model.architectures.wrapped.trial_worker", task]
+    try:
+        done = subprocess.run(command, input=settings.encode(), env=variables, capture_output=True, check=False)
+    except OSError as error:
+        raise DataError(f"no process can be started for a trial ({error.strerror})") from None
+    if done.returncode:
+        raise DataError("it needs too much memory or time for a short text")
+    reply = json.loads(done.stdout.splitlines()[-1])
+    if "problem" in reply:
+        raise DataError(escaped(reply["problem"]))
+    return reply

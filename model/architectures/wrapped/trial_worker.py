@@ -1,0 +1,259 @@
+"""The process that tries a model's settings (trial.py). It reads them from standard input, and prints one line of JSON.
+
+A trial must be quick and small for a model of any size, and runs before the weights are downloaded. So all weights are views
+of one short random vector, and a product with a weight matrix is replaced by picking values of its input. That keeps what the
+trial looks at: the shapes, what autograd saves, and which tokens influence which.
+"""
+
+import contextlib
+import hashlib
+import json
+import resource
+import sys
+from collections.abc import Mapping
+from typing import Any, cast
+
+import psutil
+import torch
+from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from model.architectures.layers.linear import Linear
+from model.architectures.wrapped.network import (
+    Head,
+    build_network,
+    cache_in,
+    empty_model,
+    layers_of,
+    parse_config,
+    quiet_and_offline,
+    run_network,
+    set_tensor,
+)
+from model.architectures.wrapped.trial import ActivationSize, Findings
+from protocol.errors import DataError, is_out_of_memory, one_line
+from protocol.run.manifest import MAX_SEQUENCE_TOKENS
+
+MEMORY_BYTES = 2 << 30
+CPU_S = 300
+_MEASURED_TOKENS = 250
+"""Hardly any model has this width, so an array that is this long in two dimensions has a value for each pair of tokens."""
+_FIRST_TOKENS, _ALL_TOKENS = 7, 16
+_TOLERANCE = 1e-3
+_PROBES = 1e-3, 1e9, 7.0, -40.0
+_DEFAULT_CONTEXT = 2048
+
+
+def examine(settings: Mapping[str, Any]) -> Findings:
+    """Build a model and run it on short texts. Wrong settings can raise any error."""
+    ids = torch.randint(3, 250, (1, _MEASURED_TOKENS), generator=torch.Generator().manual_seed(0))
+    plain_layers = _layers_with_read_weights(build_network(settings).module, ids[:, :_ALL_TOKENS])
+    module = build_network(settings, plain_layers=plain_layers).module
+    shape = _shape(module)
+    weights = _set_small_weights(module)
+    original_weights = weights.clone()
+    ids = ids[:, : int(shape["max_sequence_tokens"])]
+    with quiet_and_offline(), _CheapProducts(weights):
+        _check_is_causal(module, ids[:, :_ALL_TOKENS])
+        has_cache = _has_cache(module, ids[:, :_ALL_TOKENS])
+        keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
+        scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
+        sizes = _activation_sizes(module, ids, weights, is_packed=keeps_apart)
+    if not torch.equal(weights, original_weights):
+        raise DataError("its forward pass changes its weights")
+    return Findings(
+        shape=shape,
+        plain_layers=plain_layers,
+        has_cache=has_cache,
+        keeps_apart=keeps_apart,
+        logit_scale=scale,
+        logit_cap=cap,
+        all_layers=ActivationSize(
+            per_token_bytes=sum(each.per_token_bytes for each in sizes),
+            per_pair_bytes=sum(each.per_pair_bytes for each in sizes),
+        ),
+        largest_layer=max(sizes, key=lambda each: each.of_sequence(1024)),
+    )
+
+
+def _shape(module: Any) -> dict[str, int | str]:
+    shapes = [(name, list(parameter.shape)) for name, parameter in module.named_parameters()]
+    linear = [each for each in module.modules() if isinstance(each, Linear)]
+    num_logits, width = _head(module).weight.shape
+    context = getattr(module.config, "max_position_embeddings", None) or getattr(module.config, "max_seq_len", None)
+    return {
+        "family": module.config.model_type,
+        "layout": hashlib.sha256(json.dumps(shapes).encode()).hexdigest(),
+        "vocab_size": min(num_logits, len(module.get_input_embeddings().weight)),
+        "hidden_size": width,
+        "num_layers": len(layers_of(module)),
+        "max_sequence_tokens": min(context if context and context > 0 else _DEFAULT_CONTEXT, MAX_SEQUENCE_TOKENS),
+        "num_parameters": sum(parameter.numel() for parameter in module.parameters()),
+        "linear_widths": sum(each.in_features + each.out_features for each in linear),
+    }
+
+
+def _head(module: nn.Module) -> Head:
+    return next(each for each in module.modules() if isinstance(each, Head))
+
+
+def _set_small_weights(module: nn.Module) -> Tensor:
+    """Make all parameters views of one vector, and return that."""
+    shapes = {name: parameter.shape for name, parameter in module.named_parameters(remove_duplicate=False)}
+    length = 1 + max(sum(shape) for shape in shapes.values())
+    values = torch.rand(length, generator=torch.Generator().manual_seed(0)) - 0.5
+    for name, shape in shapes.items():
+        set_tensor(module, name, nn.Parameter(values.as_strided(shape, [1] * len(shape))))
+    return values
+
+
+class _CheapProducts(TorchDispatchMode):
+    """Replaces `input @ weight` by some columns of the input. Autograd still saves what the real product needs."""
+
+    def __init__(self, weights: Tensor) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._address = weights.untyped_storage().data_ptr()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = func.overloadpacket.__name__
+        if name in ("mm", "bmm", "addmm", "_grouped_mm", "grouped_mm_fallback"):
+            input, weight = args[1:3] if name == "addmm" else args[:2]
+            if weight.untyped_storage().data_ptr() == self._address:
+                generator = torch.Generator().manual_seed(0)
+                return input[..., torch.randint(input.shape[-1], weight.shape[-1:], generator=generator)]
+        return func(*args, **kwargs or {})
+
+
+@torch.no_grad()
+def _layers_with_read_weights(module: Any, ids: Tensor) -> tuple[str, ...]:
+    """See `Findings.plain_layers`. Some models convert an input to the dtype of a weight, which could be int8 for us."""
+    weights = _set_small_weights(module)
+    names = {layer: name for name, layer in module.named_modules() if isinstance(layer, Linear)}
+    found = set[str]()
+
+    class Watched(Linear):
+        def forward(self, input: Tensor, rounded: object = None) -> Tensor:
+            return nn.functional.linear(input, cast(Tensor, self._parameters["weight"]), self.bias)
+
+        def __getattr__(self, name: str) -> Any:
+            if name == "weight":
+                found.add(names[self])
+            return super().__getattr__(name)
+
+    for layer in names:
+        layer.__class__ = Watched
+    with quiet_and_offline(), _CheapProducts(weights):
+        run_network(module, ids)
+    return tuple(sorted(found))
+
+
+@torch.no_grad()
+def _has_cache(module: Any, ids: Tensor) -> bool:
+    expected = run_network(module, ids)[0][:, -1]
+    try:
+        cache = cache_in(run_network(module, ids[:, :-1], use_cache=True)[1])
+        return bool(cache) and _are_equal(run_network(module, ids[:, -1:], use_cache=True, **cache)[0][:, -1], expected)
+    except (LookupError, TypeError, ValueError, RuntimeError):  # some families need a cache that only `generate` makes
+        return False
+
+
+def _are_equal(found: Tensor, expected: Tensor) -> bool:
+    return bool((found - expected).abs().max() <= _TOLERANCE * expected.abs().max())
+
+
+@torch.no_grad()
+def _check_is_causal(module: Any, ids: Tensor) -> None:
+    changed = torch.cat([ids[:, :_FIRST_TOKENS], ids[:, _FIRST_TOKENS:] + 1], dim=1)
+    before, after = (run_network(module, each)[0][:, :_FIRST_TOKENS] for each in (ids, changed))
+    if before.isfinite().all() and not _are_equal(after, before):
+        raise DataError("its tokens see the tokens after them")
+
+
+def _packed_positions(num_tokens: int) -> Tensor:
+    return torch.cat([torch.arange(_FIRST_TOKENS), torch.arange(num_tokens - _FIRST_TOKENS)])[None]
+
+
+@torch.no_grad()
+def _keeps_apart(module: Any, ids: Tensor) -> bool:
+    """Whether the second of two packed texts gets the same result as alone, and one that is independent of the first."""
+    changed = torch.cat([ids[:, :_FIRST_TOKENS] + 1, ids[:, _FIRST_TOKENS:]], dim=1)
+    alone = run_network(module, ids[:, _FIRST_TOKENS:])[0]
+    positions = _packed_positions(ids.shape[1])
+    try:
+        found = [run_network(module, each, position_ids=positions)[0][:, _FIRST_TOKENS:] for each in (ids, changed)]
+    except (TypeError, ValueError):  # it takes no positions
+        return False
+    # The first text's influence may be weak with these weights, so only the last bits may differ.
+    return _are_equal(found[0], alone) and torch.allclose(
+        found[0], found[1], rtol=1e-6, atol=1e-6 * float(alone.abs().max())
+    )
+
+
+@torch.no_grad()
+def _logit_function(module: Any, ids: Tensor) -> tuple[float, float]:
+    """See `Findings`. Each family has its own names for these two numbers, so they are read from what the model does."""
+    probes = torch.tensor(_PROBES)
+    _head(module).reply[: len(probes)] = probes
+    logits = run_network(module, ids)[1].logits.flatten()[: len(probes)]
+    scale = float(f"{float(logits[0] / probes[0]):.6g}")
+    cap = 0.0 if logits[1] > 0.5 * scale * probes[1] else float(logits[1])
+    expected = cap * torch.tanh(scale * probes / cap) if cap else scale * probes
+    if not torch.allclose(logits, expected, rtol=_TOLERANCE):
+        raise DataError("it changes its logits in a way that llm-node does not know")
+    return scale, cap
+
+
+def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, *, is_packed: bool) -> list[ActivationSize]:
+    """What autograd saves before the first layer, and then in each layer. The arrays are counted, but not kept."""
+    num_tokens = ids.shape[1]
+    seen = {_identity(weights)}
+    sizes = [[0.0, 0.0]]
+
+    def count(tensor: Tensor) -> None:
+        if (key := _identity(tensor)) not in seen:
+            seen.add(key)
+            is_per_pair = tensor.shape[-2:] == (num_tokens, num_tokens)
+            sizes[-1][is_per_pair] += tensor.untyped_storage().nbytes() / num_tokens ** (1 + is_per_pair)
+
+    for layer in layers_of(module):
+        layer.register_forward_pre_hook(lambda layer, inputs: sizes.append([0.0, 0.0]))
+    with torch.autograd.graph.saved_tensors_hooks(count, lambda nothing: weights):
+        run_network(module, ids, **{"position_ids": _packed_positions(num_tokens)} if is_packed else {})
+    return [ActivationSize(per_token_bytes=each[0], per_pair_bytes=each[1]) for each in sizes]
+
+
+def _identity(tensor: Tensor) -> object:
+    """Equal for tensors that share their memory. An address would be used again after the memory is freed."""
+    return StorageWeakRef(tensor.untyped_storage())  # type: ignore[no-untyped-call]
+
+
+def reply_to(task: str, settings: str) -> dict[str, Any]:
+    """The findings, or the `problem`."""
+    try:
+        if task == "findings":
+            return examine(json.loads(settings)).model_dump()
+        with quiet_and_offline():
+            empty_model(parse_config(json.loads(settings)))
+        return {}
+    except DataError as error:
+        return {"problem": str(error)}
+    except Exception as error:  # the code of any family can raise anything
+        if is_out_of_memory(error):
+            return {"problem": "it needs too much memory for a short text"}
+        return {"problem": f"it fails on a short text ({type(error).__name__}: {one_line(error)})"}
+
+
+def _main() -> None:
+    import transformers.modeling_utils  # noqa: F401  # before the limit, since its size differs between installations
+
+    memory = psutil.Process().memory_info()
+    limits = {resource.RLIMIT_DATA: getattr(memory, "data", memory.vms) + MEMORY_BYTES, resource.RLIMIT_CPU: CPU_S}
+    for kind, limit in (limits | {resource.RLIMIT_CORE: 0}).items():
+        with contextlib.suppress(ValueError, OSError):  # the limit is lower already, or the system has none
+            resource.setrlimit(kind, (limit, limit))
+    sys.stdout.write("\n" + json.dumps(reply_to(sys.argv[1], sys.stdin.read())) + "\n")
+
+
+if __name__ == "__main__":
+    _main()

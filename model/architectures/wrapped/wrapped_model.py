@@ -1,0 +1,172 @@
+"""A model of `transformers` with the methods of our own `Transformer`, so that the same learners and commands can use it.
+
+B sequences, T tokens, V vocabulary, W width.
+"""
+
+import copy
+import functools
+import json
+from collections.abc import Callable
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from model.architectures.compiling import LayerCompiler
+from model.architectures.layers.linear import Linear
+from model.architectures.layers.loss import head_logits, head_loss
+from model.architectures.wrapped.network import (
+    Head,
+    Network,
+    build_network,
+    cache_in,
+    layers_of,
+    name_of,
+    run_network,
+    set_tensor,
+    tied_names,
+)
+from model.architectures.wrapped.trial import check_spec
+from model.data.batch_format import one_per_row, packed_positions, token_ids
+from protocol.errors import DataError, is_out_of_memory, one_line
+from protocol.run.manifest import TransformersSpec
+
+PREFIX = "network."
+"""Our name of a parameter is this prefix, followed by its name in `transformers`."""
+
+
+class WrappedModel(nn.Module):
+    """The text part of a model. Its parameters are on the meta device until weights are loaded with `assign=True`.
+
+    Raises:
+        DataError: see `check_spec`.
+    """
+
+    def __init__(self, config: TransformersSpec) -> None:
+        super().__init__()
+        self.config = config
+        self.findings = check_spec(config)
+        self.compiler = LayerCompiler()
+        """Only the loss can be compiled."""
+        network = copy.deepcopy(_template(config.settings, self.findings.plain_layers))
+        self.network = network.module
+        self.transposed = network.transposed
+        self._head_name = name_of(next(each for each in self.modules() if isinstance(each, Head)), self)
+        self._ties = tied_names(self)
+        self.register_load_state_dict_post_hook(WrappedModel._tie)  # type: ignore[no-untyped-call]
+        for layer in self.layers:
+            vars(layer).update(checkpointing=False, forward=functools.partial(_compute_layer, layer))
+
+    def _tie(self, *unused: object) -> None:
+        for name, first in self._ties.items():
+            set_tensor(self, name, self.get_parameter(first))
+
+    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
+        super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
+        self._tie()  # leaving the meta device gives each name a parameter of its own
+        return self
+
+    @property
+    def layers(self) -> list[nn.Module]:
+        """The layers of the decoder."""
+        return layers_of(self.network)
+
+    @property
+    def _head(self) -> Head:
+        head = self.get_submodule(self._head_name)
+        assert isinstance(head, Head)
+        return head
+
+    def keeps_16_bits(self, name: str, *, is_cpu: bool) -> bool:
+        """Whether a frozen parameter can stay in 16 bits. The code of most modules needs the dtype of their input."""
+        owner = self.get_submodule(name.rpartition(".")[0])
+        num_dimensions = self.get_parameter(name).ndim
+        # Only experts have this attribute. They compute in the dtype of their weights, and most CPUs are slow in 16 bits.
+        if hasattr(owner, "has_gate"):
+            return num_dimensions == 3 and not is_cpu
+        return num_dimensions == 2 and isinstance(owner, Linear | nn.Embedding | Head)
+
+    def passes(self, tokens: Tensor) -> list[Tensor]:
+        """The batches that `loss` computes for `tokens`, each in one forward pass."""
+        return [tokens] if self.findings.keeps_apart else one_per_row(tokens)
+
+    def loss(self, tokens: Tensor) -> Tensor:
+        """See `Transformer.loss`. In a mixture of experts, the gradient includes that of the load-balancing loss."""
+        hidden, targets, balances = [], [], []
+        for batch in self.passes(tokens):
+            options: dict[str, Any] = {}
+            if self.findings.keeps_apart and (positions := packed_positions(batch[:, :-1])) is not None:
+                options["position_ids"] = positions
+            if self._balance_weight:
+                options["output_router_logits"] = True
+            inputs, output = self._run(token_ids(batch[:, :-1]), **options)
+            hidden.append(inputs.flatten(0, 1))
+            targets.append(batch[:, 1:].flatten())
+            if torch.is_tensor(balance := getattr(output, "aux_loss", None)):
+                balances.append(balance - balance.detach())  # zero, so the loss stays the cross entropy
+        rows, weight = self._without_bias(torch.cat(hidden))
+        loss = head_loss(rows, weight, torch.cat(targets), self.compiler, cap=self.findings.logit_cap)
+        return loss + self._balance_weight * torch.stack(balances).mean() if balances else loss
+
+    def _run(self, ids: Tensor, **options: Any) -> tuple[Tensor, Any]:
+        """`run_network`. Settings that passed the trial can still fail on a longer text, which raises DataError."""
+        try:
+            return run_network(self.network, ids, **options)
+        except Exception as error:  # the code of any family can raise anything
+            if is_out_of_memory(error):
+                raise
+            raise DataError(
+                f"transformers cannot compute the run's {self.config.family} model on {ids.shape[1]:,} tokens "
+                f"({type(error).__name__}: {one_line(error)}); tell the organiser"
+            ) from error
+
+    @property
+    def _balance_weight(self) -> float:
+        """The factor of the auxiliary loss of a mixture of experts. Adapters do not train the routers, so they need none."""
+        is_trained = torch.is_grad_enabled() and self._head.weight.requires_grad
+        has_routers = "router_logits" in (getattr(self.network, "_can_record_outputs", None) or ())
+        return (
+            float(getattr(self.network.config, "router_aux_loss_coef", 0) or 0) if is_trained and has_routers else 0.0
+        )
+
+    def _without_bias(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
+        """Rows [N, W] and a weight [V, W] whose product is the scaled output of the head. A bias becomes a column."""
+        weight: Tensor = self._head.weight
+        if (bias := self._head.bias) is not None:
+            hidden = torch.cat([hidden, torch.ones_like(hidden[:, :1])], dim=1)
+            weight = torch.cat([weight, bias[:, None]], dim=1)
+        return hidden.float() * self.findings.logit_scale, weight
+
+    def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
+        """See `Transformer.reader`. If the model has no cache, the whole text is computed in each call."""
+        text: list[int] = []
+        cache: dict[str, Any] = {}
+
+        @torch.no_grad()
+        def read(tokens: list[int]) -> Tensor:
+            text.extend(tokens)
+            ids = torch.tensor([tokens if cache else text], device=self._head.weight.device)
+            hidden, output = self._run(ids, use_cache=self.findings.has_cache, **cache)
+            cache.update(cache_in(output) if self.findings.has_cache else {})
+            last, weight = self._without_bias(hidden[0, -1:])
+            return head_logits(last[0], weight, cap=self.findings.logit_cap)[: self.config.vocab_size]
+
+        return read
+
+
+@functools.lru_cache(maxsize=1)
+def _template(settings: str, plain_layers: tuple[str, ...]) -> Network:
+    """Memory estimates need many models, and a copy is made faster than a new one."""
+    return build_network(json.loads(settings), plain_layers=plain_layers)
+
+
+def _compute_layer(layer: nn.Module, *arguments: Any, **options: Any) -> Any:
+    """The forward pass of a layer, with activation checkpointing as in `DecoderLayer`. The checkpointing of
+    `transformers` works only in training mode, which would turn dropout on."""
+    compute = functools.partial(type(layer).forward, layer, **options)
+    if not (layer.checkpointing and torch.is_grad_enabled()):
+        return compute(*arguments)
+    device = next(layer.parameters()).device.type
+    with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
+        return checkpoint(compute, *arguments, use_reentrant=False, preserve_rng_state=False)

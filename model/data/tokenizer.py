@@ -1,0 +1,176 @@
+"""Text to tokens and back: byte-level BPE by the `tokenizers` library.
+
+Byte-level means that every text can be encoded, without a token for unknown characters. A run's tokenizer is one
+`tokenizer.json` file. The organiser trains it once, and peers fetch it by its hash. Training is deterministic: the same
+texts give the same bytes, whatever the number of threads, so an organiser who repeats `init` gets the same run.
+
+If a text or prompt contains the characters `<|endoftext|>`, they are encoded as ordinary text. Otherwise a document
+about tokenizers would end there. Only in conversations they become the end-of-text token, which ends each answer.
+
+A run that continues from a published model uses that model's tokenizer. If it has other special tokens, their names in a
+text become these tokens, as in `transformers`, because conversations contain markers such as `<|im_start|>`.
+"""
+
+import copy
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from typing import Any, Self
+
+import tokenizers
+from tokenizers import decoders, models, pre_tokenizers, trainers
+
+from model.data.tokenizer_limits import load_within_limits
+from protocol.errors import DataError
+from protocol.run.manifest import TokenizerSpec
+
+END_OF_TEXT = "<|endoftext|>"
+PADDING = "<|pad|>"
+"""The only other special token of our tokenizers. Only exported models have it."""
+END_TOKENS = END_OF_TEXT, "<|im_end|>", "<|end_of_text|>", "<|eom_id|>", "<|eot_id|>", "<|call|>", "<|tool_response>"
+"""Tokens that end a text, an answer or a tool call in every model that has them. `<|end|>` is not such a token: it ends an
+answer of Phi, but only the reasoning of gpt-oss. So a run also names its own end tokens (model/data/end_tokens.py)."""
+MAX_TOKENIZER_BYTES = 32 << 20
+QWEN_WORDS = (
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+"""Qwen's rule for splitting a text into words. Our tokenizers use it too: the presets are Qwen 3 models, and Ollama 0.24 applies
+this rule to them whatever the GGUF file says."""
+_NUM_BASE_TOKENS = 257
+"""The end-of-text token and one token for each byte."""
+_MIN_VOCAB = _NUM_BASE_TOKENS + 1
+_MAX_TRAINED_WORD_BYTES = 256
+
+
+def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
+    """Train a tokenizer.
+
+    Args:
+        texts: a few megabytes of the training text.
+        vocab_size: number of tokens: the end-of-text token, 256 bytes and the merges. Short texts give fewer.
+
+    Returns:
+        The bytes of `tokenizer.json`.
+
+    Raises:
+        DataError: `vocab_size` is below 258, or the texts are too short for a single merge.
+    """
+    if vocab_size < _MIN_VOCAB:
+        raise DataError(f"vocab_size {vocab_size} is too small; a byte-level tokenizer needs at least {_MIN_VOCAB}")
+    tokenizer = tokenizers.Tokenizer(models.BPE())
+    to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    words = [pre_tokenizers.Split(tokenizers.Regex(QWEN_WORDS), "isolated"), to_bytes]
+    # The trainer reads a word again for each merge in it, so a megabyte without spaces would take minutes. Encoding is
+    # fast for long words too, so they are split for training only.
+    short_words = pre_tokenizers.Split(tokenizers.Regex(f".{{1,{_MAX_TRAINED_WORD_BYTES}}}"), "isolated")
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence([*words, short_words])
+    tokenizer.decoder = decoders.ByteLevel()
+    trainer = trainers.BpeTrainer(
+        vocab_size=vocab_size,
+        special_tokens=[END_OF_TEXT],
+        initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
+        show_progress=False,
+    )
+    tokenizer.train_from_iterator(texts, trainer)
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(words)
+    if tokenizer.get_vocab_size() < _MIN_VOCAB:
+        raise DataError("the text is too short for training a tokenizer; add more text")
+    data: str = tokenizer.to_str()
+    return data.encode()
+
+
+class Tokenizer:
+    """A loaded tokenizer.
+
+    Args:
+        data: the bytes of a `tokenizer.json`.
+        end_of_text: the token that ends a text.
+        end_of_turn: the token that ends an answer; empty for the same one.
+
+    Raises:
+        DataError: the file is too long or unreadable, could use up the memory, has no end-of-text token, or has gaps in
+            its token ids.
+    """
+
+    def __init__(self, data: bytes, *, end_of_text: str = END_OF_TEXT, end_of_turn: str = "") -> None:
+        if len(data) > MAX_TOKENIZER_BYTES:
+            raise DataError(f"tokenizer.json has {len(data)} bytes, more than {MAX_TOKENIZER_BYTES}; use a smaller one")
+        self._tokenizer = load_within_limits(data)
+        ids = self._tokenizer.get_vocab().values()
+        if len(ids) != max(ids, default=0) + 1:
+            raise DataError("tokenizer.json has gaps in its token ids; use another one")
+        added = self._tokenizer.get_added_tokens_decoder()
+        special = {token.content for token in added.values() if token.special}
+        self._tokenizer.encode_special_tokens = special <= {END_OF_TEXT, PADDING}  # true of our own tokenizers
+        self.vocab_size = len(ids)
+        self.added_ids = frozenset(added)
+        """Ids of the tokens that are no pieces of words, such as the markers of a conversation."""
+        self._begin: list[int] = self._tokenizer.encode("").ids
+        self._data = data if self._tokenizer.encode_special_tokens else None
+        self._set_ends(end_of_text, end_of_turn)
+
+    @classmethod
+    def of_run(cls, data: bytes, spec: TokenizerSpec) -> Self:
+        """The tokenizer with the end tokens that a manifest names."""
+        return cls(data, end_of_text=spec.end_of_text, end_of_turn=spec.end_of_turn)
+
+    def _set_ends(self, end_of_text: str, end_of_turn: str) -> None:
+        self.end_of_text = end_of_text
+        self.end_of_turn = end_of_turn or end_of_text
+        self.eot_id = self._id(end_of_text)
+        self.end_of_turn_id = self._id(self.end_of_turn)
+        usual = {number for number in self.added_ids if self.name(number) in END_TOKENS}
+        self.end_ids = {self.eot_id, self.end_of_turn_id, *usual}
+        """Ids of all tokens that end a text or an answer."""
+        self.end_tokens = [self.name(number) for number in sorted(self.end_ids)]
+
+    def _id(self, name: str) -> int:
+        number: int | None = self._tokenizer.token_to_id(name)
+        if number is None:
+            raise DataError(f"tokenizer.json has no {name} token; use another one")
+        return number
+
+    def with_ends(self, end_of_text: str, end_of_turn: str) -> Self:
+        """A copy with other end tokens."""
+        other = copy.copy(self)
+        other._set_ends(end_of_text, end_of_turn)
+        return other
+
+    def name(self, token: int) -> str:
+        """How the vocabulary writes a token, such as `<|im_end|>`."""
+        return str(self._tokenizer.id_to_token(token))
+
+    @cached_property
+    def _for_conversations(self) -> Any:
+        """The tokenizer that turns the names of all special tokens into these tokens."""
+        return self._tokenizer if self._data is None else load_within_limits(self._data)
+
+    @property
+    def begin_of_text(self) -> str:
+        """The name of the token that `encode` puts first; empty if there is none."""
+        return self.decode(self._begin[:1], with_special=True)
+
+    def encode(self, text: str) -> list[int]:
+        """Token ids of a text, without an end-of-text token. Llama's tokenizers put a begin-of-text token first."""
+        return self._with_one_begin(self._tokenizer.encode(text).ids)
+
+    def encode_many(self, texts: Sequence[str]) -> list[list[int]]:
+        """`encode` for each text, on all cores."""
+        return [self._with_one_begin(encoding.ids) for encoding in self._tokenizer.encode_batch_fast(list(texts))]
+
+    def encode_conversations(self, texts: Sequence[str]) -> list[tuple[list[int], list[tuple[int, int]]]]:
+        """Tokenise what a chat template has written, on all cores. No token is added, as in `apply_chat_template`.
+
+        Returns:
+            For each text its token ids, and for each token the range of its characters.
+        """
+        encodings = self._for_conversations.encode_batch(list(texts), add_special_tokens=False)
+        return [(encoding.ids, encoding.offsets) for encoding in encodings]
+
+    def _with_one_begin(self, ids: list[int]) -> list[int]:
+        """Remove the second begin-of-text token of a text that has its own, such as a formatted conversation."""
+        return ids[1:] if ids[:2] == 2 * self._begin else ids
+
+    def decode(self, tokens: Sequence[int], *, with_special: bool = False) -> str:
+        """The text of token ids, by default without special tokens. Incomplete UTF-8 becomes U+FFFD."""
+        text: str = self._tokenizer.decode(list(tokens), skip_special_tokens=not with_special)
+        return text

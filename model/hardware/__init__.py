@@ -1,0 +1,1 @@
+"""The devices and the free memory of this machine. Start with devices.py."""

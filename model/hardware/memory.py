@@ -1,0 +1,80 @@
+"""How much memory this process can use.
+
+This may be less than the machine has, because containers, services and `ulimit -v` limit a process.
+A process that exceeds the memory limit of its cgroup is killed.
+"""
+
+import math
+import resource
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import torch
+
+from model.hardware.cgroups import control_groups
+from model.hardware.devices import free_gpu_bytes, has_own_memory, is_cpu
+
+_GROUP_FILES = (
+    ("memory.max", "memory.current", ""),
+    ("memory.high", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+"""For each limit: its file, the file with the current use, and the prefix of the file cache's entries in `memory.stat`.
+The first two are of cgroup v2, the last is of v1."""
+
+
+LOADED_LATER_BYTES = 205 << 20
+"""Size of the program parts that torch loads only when training begins. Its optimizers load its compiler."""
+_COMPILER_BYTES = 3 << 29
+"""The processes that compile need up to 1 GiB for a short time. The rest is a margin."""
+
+
+def memory_for_training(limit_bytes: int = 0) -> int:
+    """The free memory without what the program itself still needs, but at most `limit_bytes` unless that is 0."""
+    free_bytes = max(0, free_memory_bytes() - LOADED_LATER_BYTES)
+    return min(free_bytes, limit_bytes) if limit_bytes else free_bytes
+
+
+def has_memory_to_compile(*, limit_bytes: int = 0) -> bool:
+    """Whether the compiler fits into the free main memory. Together with this process, it must also fit into
+    `limit_bytes` unless that is 0."""
+    free = [free_memory_bytes(), limit_bytes - psutil.Process().memory_info().rss if limit_bytes else math.inf]
+    return min(free) >= _COMPILER_BYTES
+
+
+def free_on(device: torch.device | str, main_memory_bytes: int) -> int:
+    """Free memory of the device if it has its own, else as much of `main_memory_bytes` as it may use."""
+    if is_cpu(device):
+        return main_memory_bytes
+    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else main_memory_bytes))
+
+
+def free_memory_bytes(filesystem: Path = Path("/")) -> int:
+    """The free memory of the machine, or less if a limit on this process leaves less.
+
+    Args:
+        filesystem: the folder that contains `proc` and `sys`; tests use their own.
+    """
+    free: list[int] = [psutil.virtual_memory().available]
+    address_space_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if address_space_bytes != resource.RLIM_INFINITY:
+        free.append(address_space_bytes - psutil.Process().memory_info().vms)
+    for group in control_groups(filesystem, "memory"):
+        free += _left_in(group)
+    return max(0, min(free))
+
+
+def _left_in(group: Path) -> Iterator[int]:
+    """The bytes that each limit of a group leaves. The file cache counts as free, because the kernel drops it when
+    memory is needed."""
+    for limit_file, use_file, prefix in _GROUP_FILES:
+        try:
+            limit = (group / limit_file).read_text().strip()
+            used_bytes = int((group / use_file).read_text())
+            statistics = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        except OSError:  # a file of the other cgroup version, or the topmost group, which has no limit
+            continue
+        if limit != "max":
+            cache_bytes = sum(int(statistics[f"{prefix}{kind}_file"]) for kind in ("active", "inactive"))
+            yield int(limit) - used_bytes + cache_bytes

@@ -1,0 +1,1 @@
+"""Training on one machine: gradients, optimizers, precision and memory. Start with gradients.py."""

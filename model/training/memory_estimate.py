@@ -1,0 +1,327 @@
+"""How much memory training needs on this machine, and which settings fit into the memory that is free."""
+
+import bisect
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import torch
+
+from model.architectures.activation_memory import (
+    attention_bytes,
+    chunk_positions,
+    layer_activation_bytes,
+    mask_bytes,
+    repeated_key_bytes,
+)
+from model.architectures.language_model import LanguageModel, ModelPart
+from model.architectures.layers.precision import FP32, Precision
+from model.architectures.lora import FROZEN_WEIGHT_BYTES, AdaptedLinear
+from model.architectures.transformer import trained_parameters
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.hardware.devices import has_own_memory, is_cpu
+from model.hardware.memory import free_on
+from model.training.batch_size import largest_step_sequences
+from model.training.initial_model import model_shapes
+from model.training.moments import PIECE_VALUES
+from model.training.muon import in_batches
+from model.training.optimizer import MAX_PARALLEL_BATCHES, parameter_groups, state_bytes
+from model.training.savings import CHEAPEST_FIRST, NO_SAVINGS, Savings
+from protocol.errors import UserError
+from protocol.run.manifest import Manifest
+
+MEMORY_MARGIN = 1.1
+MICRO_BATCH_TOKENS = 1024
+"""On a CPU, a micro-batch has about this many tokens per thread. More need more memory and are
+slower, because they do not fit into the CPU's cache."""
+GPU_MICRO_BATCH_TOKENS = 32_768
+"""A GPU is not expected to be faster with more, so its memory is left to the owner."""
+BUSY_GPU_TOKENS = 4096
+"""With fewer tokens in a micro-batch, a GPU spends much of its time on reading the weights and on waiting for work."""
+_BITSANDBYTES_BYTES = 150 << 20
+"""The main memory that this library needs once it is loaded."""
+_COMPRESSION_BYTES = 150 << 20
+"""The memory for compressing a matrix to 4 bits."""
+_OPTIMIZER_BYTES = 20
+"""Bytes per value of the batch or piece that the optimizer is working on."""
+_BASE_BYTES, _MOMENTUM_BYTES, _PAYLOAD_BYTES = 4, 2, 0.5
+"""Bytes of main memory per parameter that averaging needs: for the weights after the last round, for the outer momentum,
+and, for a slice that is being exchanged, for the payload of each peer that takes part, including our own."""
+_COPY_BYTES = 4
+"""While a snapshot is published or checked, there is a copy of the weights in main memory. If training uses a GPU,
+there is also a copy of our own."""
+_LOGIT_BYTES = {4: 4, 2: 6}
+"""Bytes per logit of a chunk, in 32 and in 16 bits. The softmax always needs 32."""
+_SHARE_IN_16_BITS = 0.75
+"""A wrapped model is measured in fp32. In 16 bits, its norms still keep their inputs in fp32."""
+_WITH_PADDING = 4 / 3
+"""See `one_per_row` in model/data/batch_format.py."""
+_CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
+"""In main memory, free pieces that are too small to be used add this much to a training step."""
+
+
+class Shortage(NamedTuple):
+    """A kind of memory of which this machine has too little."""
+
+    needed_bytes: float
+    free_bytes: int
+    kind: str
+
+
+@dataclass(frozen=True)
+class MemoryEstimate:
+    """The memory for one run on one machine. In all methods, `stage` None means the whole model.
+
+    Args:
+        free_bytes: main memory that training may use.
+        has_fused_attention, has_bitsandbytes: see the functions of these names.
+        num_threads: the threads for training on a CPU.
+        has_noise: whether noise protects the text, which needs a second gradient (model/training/privacy.py).
+        usable_share: the share of the device's free memory with which steps are planned (node/peer/memory_budget.py).
+    """
+
+    manifest: Manifest
+    free_bytes: int = 0
+    device: torch.device | str = "cpu"
+    precision: Precision = FP32
+    has_fused_attention: bool = True
+    has_bitsandbytes: bool = True
+    num_threads: int = 1
+    has_noise: bool = False
+    usable_share: float = 1.0
+
+    def needed_bytes(
+        self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS
+    ) -> float:
+        """The estimated memory on the device. Stages ignore `micro_batch_size`, because the manifest sets theirs."""
+        inner = self.manifest.inner
+        spec = self.manifest.pipeline
+        config = self.manifest.model
+        part = model_shapes(self.manifest, stage)
+        num_trained = _num_trained(part)
+        on_gpu = has_own_memory(self.device)
+        total = self._model_bytes(part, savings)
+        if not on_gpu:
+            uses_library = savings.quantized_state or savings.small_weights
+            total += num_trained * self._averaging_bytes + uses_library * _BITSANDBYTES_BYTES
+        if stage is None:
+            step = self._step_bytes(part, micro_batch_size, savings)
+            copy = 0 if on_gpu else _COPY_BYTES * num_trained
+            # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
+            return total + max(step, copy + min(step, copy))
+        # A stage keeps the inputs and outputs of its micro-batches, and the gradient of the one that it computes. Stage 0
+        # keeps the gradient of the head for each micro-batch, from its loss until its gradient has returned.
+        total += 2 * 4 * spec.slots * spec.microbatch_sequences * inner.sequence_tokens * config.hidden_size
+        if stage == 0 and not inner.lora_rank:
+            total += 4 * config.vocab_size * config.hidden_size * spec.microbatches
+        return total + 4 * num_trained + self._step_bytes(part, spec.microbatch_sequences, savings)
+
+    def _model_bytes(self, part: ModelPart, savings: Savings) -> float:
+        """The weights, their gradient and the optimizer's state."""
+        inner = self.manifest.inner
+        weight_bytes = 2 if savings.small_weights and not inner.lora_rank else 4
+        total: float = _num_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
+        total += state_bytes(part, inner.optimizer, bits=savings.state_bits)
+        total += frozen_bytes(part, bits=savings.frozen_bits(int8=self.precision.int8), is_cpu=is_cpu(self.device))
+        return total + (_COMPRESSION_BYTES if inner.lora_rank and savings.small_weights else 0)
+
+    def _step_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
+        """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
+        is_whole = isinstance(part, LanguageModel)
+        num_parts = min(micro_batch_size, self._num_threads) if is_whole or not savings.checkpointing else 1
+        layers = self._activation_bytes(part, micro_batch_size, savings) + num_parts * self._copy_bytes(part, savings)
+        head = self._head_bytes(micro_batch_size * self.manifest.inner.sequence_tokens // num_parts, savings)
+        gradient = layers + num_parts * head
+        if not isinstance(part, LanguageModel):  # stage 0 computes the loss in a pass of its own
+            gradient = layers if part.number else max(layers, head)
+        return max(gradient, self._optimizer_bytes(part, savings))
+
+    def _activation_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
+        """What the layers keep for the backward pass, and the gradients of one layer's activations."""
+        on_cpu = is_cpu(self.device)
+        layer, all_layers = self._saved_bytes(part)
+        hidden = 4 * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
+        kept = 3 * hidden + (layer + len(part.layers) * hidden if savings.checkpointing else all_layers)
+        if on_cpu:
+            return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else _CPU_PEAK)
+        return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
+
+    def _saved_bytes(self, part: ModelPart) -> tuple[float, float]:
+        """What the largest layer keeps of one sequence for the backward pass, and what all layers keep."""
+        length = self.manifest.inner.sequence_tokens
+        value_bytes = self.precision.dtype.itemsize
+        if isinstance(part, WrappedModel):
+            share = 1.0 if value_bytes == 4 else _SHARE_IN_16_BITS
+            share *= 1.0 if part.findings.keeps_apart else _WITH_PADDING
+            measured = part.findings
+            return share * measured.largest_layer.of_sequence(length), share * measured.all_layers.of_sequence(length)
+        on_cpu = is_cpu(self.device)
+        # In main memory, the short-lived arrays of int8 take as much as its smaller activations save.
+        int8 = self.precision.int8 and not on_cpu
+        layer = length * layer_activation_bytes(part.config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)
+        layer += attention_bytes(
+            part.config, length, is_cpu=on_cpu, is_fused=self.has_fused_attention, value_bytes=value_bytes
+        )
+        if not (self.manifest.may_have_conversations or 0 < part.config.sliding_window < length):
+            return layer, len(part.layers) * layer
+        layer += 0 if on_cpu else length * repeated_key_bytes(part.config, value_bytes=value_bytes)
+        mask = mask_bytes(length, value_bytes=value_bytes)  # all layers share it
+        return layer + mask, len(part.layers) * layer + mask
+
+    def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
+        """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
+        num_in_layers = sum(map(_num_trained, part.layers))
+        if savings.checkpointing:  # the gradient of a whole layer is computed before it is added
+            return (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.layers)
+        per_weight = 2 * self._converts_weights(savings)
+        if self.precision.int8:
+            per_weight = 0 if is_cpu(self.device) else 1  # compiled layers keep their rounded weights
+        largest = max(parameter.numel() for layer in part.layers for parameter in layer.parameters())
+        return 4 * largest + per_weight * num_in_layers
+
+    def _head_bytes(self, num_tokens: int, savings: Savings) -> float:
+        config = self.manifest.model
+        value_bytes = self.precision.dtype.itemsize
+        positions = min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device)))
+        per_weight = 2 * self._converts_weights(savings)
+        if not self.manifest.inner.lora_rank:  # the gradient, and on a GPU that of a chunk
+            per_weight += 4 + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
+        return config.vocab_size * (_LOGIT_BYTES[value_bytes] * positions + per_weight * config.hidden_size)
+
+    def _converts_weights(self, savings: Savings) -> bool:
+        """Whether the trained weights are copied to 16 bits for the matrix products."""
+        return self.precision.dtype != torch.float32 and not savings.small_weights
+
+    def _optimizer_bytes(self, part: ModelPart, savings: Savings) -> float:
+        largest = 0
+        for group in parameter_groups(part, self.manifest.inner.optimizer, weight_decay=0.0):
+            if group.get("uses_muon"):
+                batches = in_batches(group["params"], is_cpu=is_cpu(self.device))
+                num_threads = min(self._num_threads, MAX_PARALLEL_BATCHES)
+                largest = max(largest, *(num_threads * len(batch) * batch[0].numel() for batch in batches))
+            elif savings.quantized_state or savings.small_weights:
+                largest = max([largest, *(min(each.numel(), PIECE_VALUES) for each in group["params"])])
+        return _OPTIMIZER_BYTES * largest
+
+    @property
+    def _num_threads(self) -> int:
+        """How many parts of a step are computed in parallel."""
+        return self.num_threads if is_cpu(self.device) else 1
+
+    @property
+    def _averaging_bytes(self) -> float:
+        """Bytes of main memory per trained parameter."""
+        manifest = self.manifest
+        exchanged_share = manifest.exchange_rounds / manifest.num_slices
+        return _BASE_BYTES + _MOMENTUM_BYTES + exchanged_share * _PAYLOAD_BYTES * (1 + manifest.num_partners)
+
+    def bytes_beside_gpu(self, stage: int | None) -> float:
+        """The main memory that is needed if a GPU trains."""
+        return _num_trained(model_shapes(self.manifest, stage)) * (self._averaging_bytes + 2 * _COPY_BYTES)
+
+    def possible_savings(self, stage: int | None) -> list[Savings]:
+        """All combinations, the cheapest first. Only a whole model in bf16 can have 16-bit weights, and only on a GPU.
+        In main memory that would save nothing, because averaging needs 32 bits."""
+        is_bf16_gpu = has_own_memory(self.device) and self.precision.dtype == torch.bfloat16
+        can_shrink = bool(self.manifest.inner.lora_rank) or (is_bf16_gpu and stage is None)
+        possible = (each for each in CHEAPEST_FIRST if can_shrink or not each.small_weights)
+        return [each for each in possible if self.has_bitsandbytes or not each.quantized_state]
+
+    def most_savings(self, stage: int | None) -> Savings:
+        """The combination that needs the least memory."""
+        return min(self.possible_savings(stage), key=lambda savings: self.needed_bytes(stage, savings=savings))
+
+    def least_bytes(self, stage: int | None = None) -> float:
+        """`needed_bytes` with the `most_savings`."""
+        return min(self.needed_bytes(stage, savings=savings) for savings in self.possible_savings(stage))
+
+    def cheapest_savings(self, stage: int | None) -> Savings:
+        """The cheapest combination that fits, or else the one that needs the least memory.
+
+        A smaller micro-batch is cheaper than all of them, except on a GPU that it would leave idle.
+        """
+        fitting = (savings for savings in self.possible_savings(stage) if self.fits(stage, savings=savings))
+        savings = next(fitting, None) or self.most_savings(stage)
+        if stage is None and self.has_bitsandbytes and not is_cpu(self.device):
+            size = self.micro_batch_size(savings)
+            smaller = replace(savings, quantized_state=True)
+            if size * self.manifest.inner.sequence_tokens < BUSY_GPU_TOKENS and self.micro_batch_size(smaller) > size:
+                return smaller
+        return savings
+
+    def shortage(self, stage: int | None) -> Shortage | None:
+        """What prevents this machine from training; None if it can."""
+        least = MEMORY_MARGIN * self.least_bytes(stage)
+        kinds = [Shortage(least, self.free_bytes, "memory")]
+        if has_own_memory(self.device):
+            kinds = [
+                Shortage(least, free_on(self.device, self.free_bytes), "memory on the GPU"),
+                Shortage(MEMORY_MARGIN * self.bytes_beside_gpu(stage), self.free_bytes, "main memory"),
+            ]
+        return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
+
+    def problem(self) -> UserError | None:
+        """The error for the owner, if this machine can train neither the whole model nor any of its stages."""
+        num_stages = self.manifest.pipeline.stages
+        name = self.manifest.name
+        found = [self.shortage(stage) for stage in (range(num_stages) if num_stages > 1 else [None])]
+        if None in found:
+            return None
+        needed_bytes, free_bytes, kind = min(filter(None, found))
+        return UserError(
+            f"training {f'a stage of {name}' if num_stages > 1 else name} needs about {needed_bytes / 2**30:.2f} GiB of "
+            f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or use a "
+            "machine with more memory"
+        )
+
+    def ema_bytes(self) -> int:
+        """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
+        if self.manifest.has_end or self.manifest.pipeline.stages > 1:
+            return 0
+        needed = self.bytes_beside_gpu(None) if has_own_memory(self.device) else self.needed_bytes()
+        own_bytes = 4 * _num_trained(model_shapes(self.manifest, None))
+        return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
+
+    def bytes_for_steps(self) -> int:
+        """The memory on the device that is left for training if the EMA is kept."""
+        return int(self.usable_share * free_on(self.device, self.free_bytes - self.ema_bytes()))
+
+    def fits(self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> bool:
+        """Whether the device has enough memory for these settings."""
+        needed = self.needed_bytes(stage, micro_batch_size=micro_batch_size, savings=savings)
+        return MEMORY_MARGIN * needed <= self.bytes_for_steps()
+
+    def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
+        """The number of sequences per micro-batch, at least one. In main memory, further sequences may use at most
+        half of what the first one leaves free."""
+
+        def needed(number: int) -> float:
+            return MEMORY_MARGIN * self.needed_bytes(micro_batch_size=number, savings=savings)
+
+        inner = self.manifest.inner
+        most = min(
+            largest_step_sequences(self.manifest),
+            max(inner.step_sequences, GPU_MICRO_BATCH_TOKENS // inner.sequence_tokens),
+        )
+        free_bytes = float(self.bytes_for_steps())
+        if is_cpu(self.device):
+            most = min(most, max(1, MICRO_BATCH_TOKENS // inner.sequence_tokens) * self._num_threads)
+        if not has_own_memory(self.device):
+            free_bytes = (free_bytes + needed(1)) / 2
+        return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
+
+
+def frozen_bytes(part: ModelPart, *, bits: int, is_cpu: bool) -> float:
+    """The size of the weights that are not trained, if those of the linear layers have this many bits."""
+    adapted = {module.weight for module in part.modules() if isinstance(module, AdaptedLinear)}
+    total = 0.0
+    for name, parameter in part.named_parameters():
+        if parameter in adapted:
+            total += FROZEN_WEIGHT_BYTES[bits] * parameter.numel()
+        elif not parameter.requires_grad:
+            has_16_bits = not isinstance(part, WrappedModel) or part.keeps_16_bits(name, is_cpu=is_cpu)
+            total += (2 if has_16_bits else 4) * parameter.numel()
+    return total
+
+
+def _num_trained(module: torch.nn.Module) -> int:
+    return sum(parameter.numel() for parameter in trained_parameters(module).values())

@@ -1,0 +1,99 @@
+"""Protects a volunteer's local data: differential privacy by noisy gradients (DP-SGD, arXiv 1607.00133).
+
+Each sequence changes a training step by a limited amount, and random noise hides most of this change. So the weights
+that leave this machine depend little on any single sequence. The number ε states how little: if one sequence is added
+or removed, no result becomes more than e^ε times as likely, except with probability δ. ε grows with each step.
+
+A sequence is a piece of text as long as `inner.sequence_tokens`. A fact that is repeated in many places is protected
+less. The volunteer's training loss is not published, and partners' weights get no loss check.
+"""
+
+import logging
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from model.data.secret_random import add_normal_noise
+from protocol.errors import UserError
+from protocol.helpers.install_hints import require_package
+from protocol.run.manifest import Manifest
+
+logger = logging.getLogger(__name__)
+
+MAX_NORM = 1.0
+"""A sequence's gradient is scaled down to this L2 norm."""
+
+
+class NoisyGradient:
+    """The sum of limited gradients of single sequences, with noise.
+
+    Args:
+        parameters: the trained parameters.
+        noise: standard deviation of the noise, relative to the largest contribution of one sequence.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter], *, noise: float) -> None:
+        self._parameters = parameters
+        self._noise = noise
+        self._sums = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
+
+    def add(self) -> None:
+        """Limit the current gradient, which must be that of one sequence, and add it to the sum."""
+        gradients = [gradient.nan_to_num_(0.0, 0.0, 0.0) for gradient in self._gradients()]
+        # In fp32, because a norm that is rounded to 16 bits could let a little more through.
+        norms = [torch.linalg.vector_norm(gradient, dtype=torch.float32) for gradient in gradients]
+        norm = float(torch.linalg.vector_norm(torch.stack(norms)))
+        for total, gradient in zip(self._sums, gradients, strict=True):
+            total.add_(gradient, alpha=MAX_NORM / max(norm, MAX_NORM))
+
+    def finish(self, num_sequences: int) -> None:
+        """Replace the current gradient by the noisy mean over the step's sequences, and begin a new sum."""
+        for total, gradient in zip(self._sums, self._gradients(), strict=True):
+            add_normal_noise(total, std=self._noise * MAX_NORM)
+            gradient.copy_(total).div_(num_sequences)
+            total.zero_()
+
+    def _gradients(self) -> list[Tensor]:
+        return [parameter.grad for parameter in self._parameters if parameter.grad is not None]
+
+
+def check_noise(manifest: Manifest, noise: float) -> None:
+    """Check that noise makes sense in a run, and that the library that computes ε is installed.
+
+    Raises:
+        UserError: it makes no sense, or the library is missing.
+    """
+    if manifest.data.kind != "local":
+        raise UserError(f"--noise protects local data, but {manifest.name} trains on public text; join without --noise")
+    require_package("opacus", extra="privacy", purpose="--noise")
+    ratio = noise * math.sqrt(manifest.num_trained) / manifest.inner.step_sequences
+    if ratio > 100.0:
+        logger.warning(
+            "the noise is %d times as large as what your text can contribute, so the model hardly learns", ratio
+        )
+
+
+def epsilon(*, noise: float, num_steps: int, step_sequences: int, num_sequences: int) -> tuple[float, float]:
+    """The privacy of the training so far.
+
+    Args:
+        noise: the smallest noise that was used in any step; 0 if a step had none.
+        num_steps: steps on this text.
+        step_sequences: sequences per step on average; each is drawn at random.
+        num_sequences: sequences in the text.
+
+    Returns:
+        ε and δ for one sequence.
+    """
+    from opacus.accountants import RDPAccountant  # imported here because it takes seconds and is seldom needed
+
+    delta = 0.1 / num_sequences
+    if not num_steps:
+        return 0.0, delta
+    if not noise:
+        return float("inf"), delta
+    accountant = RDPAccountant()
+    accountant.history = [(noise, min(1.0, step_sequences / num_sequences), num_steps)]
+    return float(accountant.get_epsilon(delta)), delta

@@ -1,0 +1,45 @@
+"""The training settings that depend on this machine and not on the run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+
+from kernels.compiled import Compiler
+from model.architectures.layers.precision import FP32, Precision
+from model.training.savings import NO_SAVINGS, Savings
+
+_CPU = torch.device("cpu")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """How this machine trains.
+
+    Args:
+        device: the torch device; in a cluster, that of rank 0.
+        precision: of the matrix products, including those of Muon.
+        micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
+            memory runs out.
+        savings: what is given up to need less memory.
+        keeps_ema: see `TrainingState`.
+        noise: strength of the noise that protects the text (model/training/privacy.py); 0 for none. Noise needs the gradients of
+            single sequences, so a cluster cannot add it.
+        is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
+        compiles_layers: whether to compile whole layers, as GPUs do (model/architectures/compiling.py).
+        compiler: compiles small functions for a CPU; None if nothing does. The caller of `DeviceLearner` runs it.
+    """
+
+    device: torch.device = _CPU
+    precision: Precision = FP32
+    micro_batch_size: int | None = None
+    savings: Savings = NO_SAVINGS
+    keeps_ema: bool = False
+    noise: float = 0.0
+    is_sharded: bool = False
+    compiles_layers: bool = False
+    compiler: Compiler | None = None
+
+
+PLAIN_RECIPE = Recipe()

@@ -1,0 +1,112 @@
+"""The list of the checkpoints that the organiser's node has approved, and which of them are kept.
+
+The list is the file `approved.json` in the run's folder; the weights are blobs. Change it only while the control file is
+locked. Older checkpoints are kept ever more sparsely, so that the organiser can go back a little or a long way.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from pydantic import BaseModel, ConfigDict, TypeAdapter
+
+from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
+from protocol.helpers.state_files import load_state, write_state
+from protocol.identity import BlobId
+from protocol.run.control import Approved
+
+MAX_KEPT = 32
+_FILE = "approved.json"
+
+
+class KeptCheckpoint(BaseModel):
+    """One approved checkpoint on the organiser's disk."""
+
+    model_config = ConfigDict(frozen=True)
+
+    approved: Approved
+    approved_at_s: float
+    size_bytes: int
+    source: str
+    """The name of the invitation whose peer has published it."""
+    is_from_trusted: bool
+    is_discarded: bool = False
+    """Whether the run was rolled back to an earlier checkpoint. It is kept, so that the rollback can be undone."""
+    is_damaged: bool = False
+    """Whether one of its blobs is damaged. It stays in the list, because those of the other stages are intact."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is neither discarded nor damaged."""
+        return not (self.is_discarded or self.is_damaged)
+
+    def is_in(self, store: BlobStore) -> bool:
+        """Whether the store has all its parts."""
+        return all(store.has(BlobId(part.root)) for part in self.approved.parts)
+
+
+_LIST = TypeAdapter(list[KeptCheckpoint])
+
+
+def read_approved(folder: Path) -> list[KeptCheckpoint]:
+    """The kept checkpoints of a run, oldest first.
+
+    Raises:
+        UserError: the list cannot be read.
+    """
+    consequence = "the bootstrap node begins a new list with the current checkpoint; it deletes none of the older ones"
+    try:
+        return load_state(folder / _FILE, _LIST.validate_json, consequence=consequence) or []
+    except OSError as error:
+        raise UserError(f"cannot read {folder / _FILE}: {error.strerror}; check its permissions") from None
+
+
+def write_approved(folder: Path, checkpoints: Sequence[KeptCheckpoint]) -> None:
+    """Replace the list. Raises OSError if that fails."""
+    write_state(folder / _FILE, _LIST.dump_json(list(checkpoints), indent=1))
+
+
+def current(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
+    """The newest usable checkpoint."""
+    return next((each for each in reversed(checkpoints) if each.is_usable), None)
+
+
+def best(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
+    """The usable checkpoint with the lowest loss."""
+    measured = [each for each in checkpoints if each.is_usable and each.approved.loss is not None]
+    return min(measured, key=lambda each: each.approved.loss or 0.0, default=None)
+
+
+def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoint:
+    """The checkpoint of a round; a discarded one only if there is no other.
+
+    Raises:
+        UserError: none is kept.
+    """
+    fitting = [each for each in checkpoints if each.approved.round == round and not each.is_damaged]
+    if not fitting:
+        raise UserError(f"no checkpoint of round {round} is kept here; `llm-node checkpoints` lists them")
+    return current(fitting) or fitting[-1]
+
+
+def thinned(checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int) -> list[KeptCheckpoint]:
+    """The checkpoints to keep.
+
+    Three are kept even beyond the budget: the current one, the best one, and the newest one from a trusted peer. Of the
+    others, unusable ones go first, and then the one that leaves the smallest gap in relation to its age.
+    """
+    kept = list(checkpoints)
+    protected = [current(kept), best(kept), current([each for each in kept if each.is_from_trusted])]
+    while len(kept) > MAX_KEPT or sum(each.size_bytes for each in kept) > budget_bytes:
+        spare = [place for place, each in enumerate(kept) if each not in protected]
+        if not spare:
+            break
+        del kept[min(spare, key=lambda place: (kept[place].is_usable, _relative_gap(kept, place)))]
+    return kept
+
+
+def _relative_gap(kept: Sequence[KeptCheckpoint], place: int) -> float:
+    """The rounds between the two neighbours of `kept[place]`, divided by the age of the newer neighbour in rounds."""
+    rounds = [0, *(each.approved.round for each in kept)]
+    before, after = rounds[place], rounds[min(place + 2, len(kept))]
+    return (after - before) / (1 + max(rounds) - after)

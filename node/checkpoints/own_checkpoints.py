@@ -1,0 +1,125 @@
+"""A peer's own checkpoints: when they are saved, and how they are loaded at the start.
+
+Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
+memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
+once an hour. If a full checkpoint per hour would exceed a budget, it saves *light* ones, which have only the weights. It also
+does so for an hour after a full one has failed, since a light one may still fit. When a peer pauses or leaves, it always
+saves a full one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
+from node.events.disk import CheckpointFailed, CheckpointSaved
+from node.events.log import EventLog
+from node.rounds.training_state import TrainingState
+from node.runtime.compute import Compute
+from protocol.errors import CheckpointError, UserError
+
+MAX_UNSAVED_S = 3600.0
+"""The most training that a crash can cost. It takes priority over the two budgets below."""
+SAVING_SHARE = 0.03
+"""Saving may take this share of the time."""
+BYTES_PER_S = 3e6
+"""Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
+FULL_BYTES_PER_WEIGHT = 18
+"""The usual size of a full checkpoint. It is assumed until one has been saved."""
+
+
+class Checkpoints:
+    """Loads a peer's checkpoint at the start, and saves new ones.
+
+    A full disk only causes a warning. A checkpoint of another run is refused.
+
+    Args:
+        folder: where they are stored; None in simulations, which save none.
+    """
+
+    def __init__(self, folder: Path | None, *, compute: Compute, events: EventLog) -> None:
+        self._folder, self._compute, self._events = folder, compute, events
+        self._generation = 0
+        self._next_at_s = float("-inf")
+        """Loop time before which nothing is saved."""
+        self._overdue_at_s: float | None = None
+        """Loop time at which a checkpoint is saved even within a round."""
+        self._full_pause_s: float | None = None
+        """The pause that the budgets demand after a full checkpoint; None until one has been saved."""
+        self._light_until_s = float("-inf")
+        """Loop time before which only light checkpoints are saved, because a full one has failed."""
+
+    async def load(self) -> LoadedCheckpoint | None:
+        """The newest checkpoint that is not damaged; None if there is none.
+
+        Raises:
+            UserError: the checkpoints cannot be read.
+        """
+        if self._folder is None:
+            return None
+        loaded = await self._compute.run(load_newest, self._folder)
+        if loaded is not None:
+            self._generation = loaded.generation
+        return loaded
+
+    async def restore(self, state: TrainingState, saved: LoadedCheckpoint) -> None:
+        """Load a checkpoint into the learner.
+
+        Raises:
+            UserError: the checkpoint belongs to another model.
+        """
+        try:
+            await self._compute.run(state.restore, saved.tensors, saved.meta)
+        except UserError:  # memory ran out
+            raise
+        except (KeyError, ValueError, RuntimeError) as error:
+            raise UserError(
+                f"the checkpoint in {self._folder} does not fit this run ({error}); rename that folder to start afresh"
+            ) from None
+
+    def is_overdue(self) -> bool:
+        """Whether a full save has just failed, or the last attempt was MAX_UNSAVED_S ago. The first call starts the clock."""
+        now_s = asyncio.get_running_loop().time()
+        if self._overdue_at_s is None:
+            self._overdue_at_s = now_s + MAX_UNSAVED_S
+        return now_s >= self._overdue_at_s
+
+    async def save(self, state: TrainingState, *, final: bool = False) -> bool:
+        """Save the learner's state, unless the last save was too short a time ago. A `final` save is full and never skipped.
+
+        Returns:
+            False if saving failed.
+        """
+        loop, folder = asyncio.get_running_loop(), self._folder
+        if folder is None or (loop.time() < self._next_at_s and not final):
+            return True
+        generation = self._generation = self._generation + 1
+        usual_pause_s = FULL_BYTES_PER_WEIGHT * len(state.flat.theta) / BYTES_PER_S
+        is_within_budgets = (self._full_pause_s or usual_pause_s) <= MAX_UNSAVED_S
+        is_full = final or (is_within_budgets and loop.time() >= self._light_until_s)
+
+        def write() -> tuple[float, int]:
+            started_s = time.perf_counter()
+            tensors, meta = state.checkpoint() if is_full else state.light_checkpoint()
+            save_checkpoint(folder, tensors, meta, generation=generation)
+            return time.perf_counter() - started_s, sum(tensor.nbytes for tensor in tensors.values())
+
+        self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile
+        pause_s, overdue_in_s = 0.0, MAX_UNSAVED_S
+        try:
+            seconds, num_bytes = await self._compute.run(write)
+            pause_s = max(seconds / SAVING_SHARE, num_bytes / BYTES_PER_S)
+        except CheckpointError as error:
+            self._events.emit(CheckpointFailed(reason=str(error)))
+            if is_full:
+                self._light_until_s, overdue_in_s = loop.time() + MAX_UNSAVED_S, 0.0
+            return False
+        finally:
+            self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
+            self._overdue_at_s = loop.time() + overdue_in_s
+        if is_full:
+            self._full_pause_s = pause_s
+        self._events.emit(CheckpointSaved(seconds=round(seconds, 3)))
+        return True

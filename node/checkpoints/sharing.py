@@ -1,0 +1,92 @@
+"""Keeps recent snapshots available for new peers.
+
+The weights of the replicas always differ a little, so new peers cannot download parts from different replicas. Instead,
+every few rounds one random trusted peer publishes its weights. A few other peers download this snapshot, compare its loss
+with their own, and also offer it if it is as good. If no trusted peer trains, a public one publishes, and its snapshot is
+copied only after the organiser's node has approved it.
+"""
+
+import functools
+import hashlib
+import math
+from collections.abc import Iterable
+
+from node.checkpoints.snapshots import Snapshots
+from node.events.weights import SnapshotKept
+from protocol.identity import PeerId, RunId
+
+NUM_KEEPERS = 4
+"""Number of peers that store each snapshot, including its publisher."""
+KEEPER_MARGIN = 0.3
+"""A peer stores a snapshot whose loss is at most this much higher than its own, in nats per token. Some peers publish an
+EMA of their weights and some do not, which makes a difference of up to 0.2."""
+
+
+def drawn_order(run: RunId, round: int, peers: Iterable[PeerId]) -> list[PeerId]:
+    """The peers in a random order for `round`, which is the same on every peer. The first one publishes a snapshot, and
+    the next ones store copies."""
+    return sorted(peers, key=lambda peer: hashlib.sha256(f"{run}/snapshot/{round}/{peer}".encode()).digest())
+
+
+class Sharing:
+    """Publishes and stores snapshots when it is this peer's turn."""
+
+    def __init__(self, snapshots: Snapshots) -> None:
+        self._snapshots = snapshots
+        self._session = snapshots.session
+        self._offers = snapshots.offers
+        self._peer = self._session.identity.peer_id
+
+    async def after_round(self, round: int) -> None:
+        """Publish a snapshot if one is due and it is this peer's turn."""
+        # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
+        self._snapshots.withdraw(lambda ref: ref.round > round + 1)
+        if self._is_due(round) and self._order(round)[0] == self._peer:
+            await self._snapshots.publish(round)
+
+    async def keep_copies(self) -> None:
+        """Download and check the newest snapshot of another peer, if it is this peer's turn to store a copy."""
+        snapshots = self._snapshots
+        newest_held = max((ref.round for ref in snapshots.held), default=-1)
+        snapshots.delete_replaced()
+        for ref in self._offers.snapshots:
+            keepers = self._order(ref.round)[:NUM_KEEPERS]
+            is_approved = ref == self._offers.approved and not self._is_final(ref.round)
+            is_new = newest_held < ref.round and ref.root not in snapshots.refused
+            if not is_new or self._peer not in keepers or not (is_approved or self._is_due(ref.round)):
+                continue
+            donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
+            if donors and await snapshots.download(ref, donors, max_loss=functools.partial(self._max_loss, ref.round)):
+                snapshots.hold(ref)
+                self._session.events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
+                return
+
+    def _max_loss(self, round: int) -> float:
+        own = self._session.progress.val_loss_after(round)
+        return math.inf if own is None else own + self._session.manifest.loss_margin(KEEPER_MARGIN, at=own)
+
+    def _is_due(self, round: int) -> bool:
+        """Whether a snapshot may be published after `round`. New peers can request additional snapshots. Requests can
+        be faked, so they increase the rate at most fourfold."""
+        if self._is_final(round):
+            return False
+        interval = self._session.manifest.sync.snapshot_rounds
+        publishers = self._offers.view.trusted_trainers or (
+            {} if self._session.member.is_trusted else self._offers.view.trainers
+        )
+        is_wanted = any(record.wants_state for record in self._offers.view.peers.values())
+        known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
+        newest = max((ref.round for ref in known if ref.round < round), default=-interval)
+        return (round + 1) % interval == 0 or (is_wanted and round - newest >= max(1, interval // 4))
+
+    def _is_final(self, round: int) -> bool:
+        """Whether the weights after `round` are the final model, which all peers adopt instead of only storing it."""
+        return 0 < self._session.total_rounds <= round
+
+    def _order(self, round: int) -> list[PeerId]:
+        """`drawn_order` of all trainers, with the trusted ones first. Among those, peers with a limited rate come last,
+        because a snapshot is as large as eight exchanges."""
+        session = self._session
+        ranks = {peer: (not each.is_trusted, each.is_throttled) for peer, each in self._offers.view.trainers.items()}
+        ranks[self._peer] = not session.member.is_trusted, session.announcement.is_throttled
+        return sorted(drawn_order(session.manifest.run_id, round, ranks), key=ranks.__getitem__)

@@ -1,0 +1,210 @@
+"""The snapshots that one peer holds, and the operations on them: publish, download, check and adopt.
+
+A snapshot is a blob with the weights of one peer after a round (in runs without end, their EMA). It is listed in the
+records of the peers that hold it. These files use this class:
+
+    sharing.py                 publishes one every few rounds, and stores copies of other peers' snapshots
+    joining.py                 gives a new peer the current weights
+    catching_up.py             repairs a peer that has diverged or slept
+    node/peer/final_model.py   gives all peers the same weights at the end of a run
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from node.checkpoints.offers import Offers
+from node.checkpoints.snapshot_store import SnapshotStore
+from node.events.weights import SnapshotAdopted, SnapshotFailed, SnapshotPublished, SnapshotRefused, SnapshotUnavailable
+from node.rounds.learner import Learner
+from node.swarm.session import Session
+from protocol.blobs.transfer import Donors, fetch_blob
+from protocol.discovery.directory import SwarmView
+from protocol.errors import CheckpointError, LlmNodeError, UserError
+from protocol.identity import BlobId
+from protocol.run.records import SnapshotRef
+
+NUM_KEPT = 2
+"""Number of snapshots that a peer stores. The older one is kept, because others may still be downloading it."""
+ADOPTION_MARGIN = 0.5
+"""A snapshot is not adopted if its loss exceeds the one that the trainers report by this much, in nats per token."""
+MAX_DISTANCE = 0.5
+"""Largest relative distance between a snapshot of a pipeline stage and this peer's weights. A stage alone has no loss."""
+
+OnFailure = Callable[[LlmNodeError], None]
+"""Called with the error of a failed download. It may raise the error to stop further attempts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Downloaded:
+    """A snapshot that has passed the check. `loss` is its held-out loss; None for a pipeline stage."""
+
+    ref: SnapshotRef
+    weights: dict[str, Tensor]
+    loss: float | None
+
+
+class Snapshots:
+    """The snapshots of the part of the model that `learner` trains.
+
+    Args:
+        view: the peers that train the same part.
+    """
+
+    def __init__(self, session: Session, *, learner: Learner, view: SwarmView) -> None:
+        self.session = session
+        self.learner = learner
+        self.state = learner.state
+        self.offers = Offers(session, view)
+        self.held: list[SnapshotRef] = []
+        """Snapshots that this peer stores and lists in its record, newest last."""
+        self.refused: set[str] = set()
+        """Roots of snapshots that were invalid or too bad."""
+        self.last_loss: float | None = None
+        """Held-out loss of the last snapshot that was checked, whether it passed or not."""
+        self._store = SnapshotStore(session.service.store, session.folder)
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether this peer is so far from its partners that it needs other weights. A trusted peer asks only trusted ones."""
+        return self.state.replica.has_diverged(believes_public=not self.session.member.is_trusted)
+
+    async def publish(self, round: int) -> None:
+        """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning."""
+        try:
+            data = await self.session.compute.run(self.state.snapshot)
+            root = await asyncio.to_thread(self._store.blobs.put, data)
+        except UserError as error:
+            self.session.events.emit(SnapshotFailed(round=round, reason=str(error)))
+            return
+        self._store.add(root)
+        self.hold(SnapshotRef(round=round, root=root))
+        self.session.events.emit(SnapshotPublished(round=round, root=root[:12]))
+
+    async def download(
+        self, ref: SnapshotRef, donors: Donors, *, max_loss: Callable[[], float], on_failure: OnFailure | None = None
+    ) -> Downloaded | None:
+        """Download and check a snapshot; None if it is not available now, or is refused.
+
+        Args:
+            max_loss: gives the limit for the held-out loss. It is called after the download, which can take many rounds.
+        """
+        weights = await self._fetch(ref, donors, on_failure)
+        if weights is None:
+            return None
+        limit = max_loss()
+        loss = self.last_loss = await self.session.compute.run(self.learner.evaluate, weights)
+        if loss is not None:
+            problem = "" if loss < limit else f"their held-out loss of {loss:.2f} is too high"
+        else:
+            distance = await self.session.compute.run(self.state.distance, weights)
+            is_final = self.session.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
+            can_compare = self.state.is_shared and not self.has_diverged and not is_final
+            is_near = distance <= MAX_DISTANCE or not can_compare
+            problem = "" if is_near else "they are too far from the weights of this peer"
+        if problem:
+            self.refuse(ref, problem)
+            return None
+        return Downloaded(ref, weights, loss)
+
+    async def download_best(
+        self, *, newer_than: int = -1, better_than: float | None = None, on_failure: OnFailure | None = None
+    ) -> Downloaded | None:
+        """Download the newest snapshot that may be adopted and passes the check; None if there is none.
+
+        The directory is read again before each attempt, because the peers may have replaced their snapshots during a
+        long download.
+
+        Args:
+            newer_than: only snapshots of later rounds are tried.
+            better_than: only a snapshot with a lower held-out loss is returned.
+        """
+        tried = set(self.refused)
+        while True:
+            await self.offers.view.refresh()
+            untried = [ref for ref in self.offers.snapshots if ref.root not in tried and ref.round > newer_than]
+            if not untried:
+                return None
+            self.delete_replaced()
+            tried.add(untried[0].root)
+            found = await self.download(
+                untried[0],
+                self.offers.holders(untried[0]),
+                max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
+                on_failure=on_failure,
+            )
+            if found is None:
+                continue
+            if found.loss is not None and better_than is not None and found.loss >= better_than:
+                continue
+            return found
+
+    async def adopt(self, found: Downloaded, *, round: int) -> None:
+        """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
+        await self.session.compute.run(self.state.adopt, found.weights, round)
+        self.state.is_shared = True
+        self.state.replica.fall_behind(round - found.ref.round)
+        num_donors = len(self.offers.holders(found.ref))
+        self.session.events.emit(SnapshotAdopted(round=found.ref.round, loss=found.loss, donors=num_donors))
+        self.withdraw(lambda held: held.round == found.ref.round)
+        self.hold(found.ref)
+
+    def hold(self, ref: SnapshotRef) -> None:
+        """Offer a snapshot that is on this disk, and delete the oldest one if there are more than NUM_KEPT."""
+        held = sorted([*(each for each in self.held if each.root != ref.root), ref], key=lambda each: each.round)
+        kept = held[-NUM_KEPT:]
+        approved = self.offers.approved
+        if approved is not None and approved in held[:-NUM_KEPT] and not self.session.member.is_trusted:
+            kept[0] = approved  # no peer may adopt our own snapshots, so this one is worth more
+        for old in set(held) - set(kept):
+            self._store.remove(old.root)
+        self._offer(kept)
+
+    def withdraw(self, is_unwanted: Callable[[SnapshotRef], bool]) -> None:
+        """Stop offering some snapshots. They stay on the disk until `delete_replaced` is called."""
+        self._offer([ref for ref in self.held if not is_unwanted(ref)])
+
+    def delete_replaced(self) -> None:
+        """Delete snapshots, also partly downloaded ones, that neither this peer nor another one offers."""
+        self._store.remove_others(ref.root for ref in [*self.held, *self.offers.snapshots])
+
+    def delete_unheld(self) -> None:
+        """Delete all snapshots that this peer does not offer, such as those of an earlier session."""
+        self._store.remove_others(ref.root for ref in self.held)
+
+    def delete_all(self) -> None:
+        """Delete all snapshots, because this peer leaves or moves to another stage. Its last record still lists them, so
+        that other peers know which copies to trust."""
+        self._store.remove_others([])
+
+    def _offer(self, refs: list[SnapshotRef]) -> None:
+        self.held = refs
+        self.session.announcement.snapshots = tuple(refs)
+
+    async def _fetch(self, ref: SnapshotRef, donors: Donors, on_failure: OnFailure | None) -> dict[str, Tensor] | None:
+        """Download and decode a snapshot; None if it is not available now or not valid."""
+        service, blob = self.session.service, BlobId(ref.root)
+        if not service.store.has(blob):
+            self._store.add(blob)
+        try:
+            limit = self.session.manifest.max_snapshot_bytes
+            await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=limit)
+            data = await asyncio.to_thread(service.store.read, blob)
+        except LlmNodeError as error:
+            if on_failure is not None:
+                on_failure(error)
+            self.session.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
+            return None
+        try:
+            return await self.session.compute.run(self.state.read_snapshot, data)
+        except CheckpointError as error:
+            self.refuse(ref, str(error))
+            return None
+
+    def refuse(self, ref: SnapshotRef, reason: str) -> None:
+        """Delete a downloaded snapshot, and never try it again."""
+        self.refused.add(ref.root)
+        self._store.remove(ref.root)
+        self.session.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=reason))

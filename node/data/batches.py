@@ -1,0 +1,266 @@
+"""Provides the sequences that a peer trains on.
+
+A peer reads one lot after the other (node/data/work_unit_choice.py). In runs with data of kind `files` or `stdlib`, a lot is
+a part of a shard (node/data/shard_supply.py). In runs of kind `local`, each volunteer trains on local data, which
+never leaves the machine. Lots then only count the tokens.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import math
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from model.data.batches import Windows
+from model.data.local_data import read_local_data
+from model.data.shards import ShardIndex, Tokens, decode_tokens
+from model.data.tokenizer import MAX_TOKENIZER_BYTES
+from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
+from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
+from node.data.work_unit_choice import Lot, LotChoice
+from node.events.data import LocalDataRead
+from node.swarm.session import Session
+from protocol.blobs.store import BlobDamagedError
+from protocol.blobs.transfer import fetch_blob
+from protocol.errors import UserError
+from protocol.identity import BlobId
+
+MAX_SHARD_BYTES = 16 << 20
+NUM_OPEN_SHARDS = 16
+"""Shards that stay in memory. In a small dataset, a peer often changes between them."""
+
+
+class BatchSource(ABC):
+    """Provides the sequences of one peer's steps."""
+
+    num_local_sequences = 0
+    """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
+
+    def __init__(self, session: Session) -> None:
+        self.windows: Windows | None = None
+        """The text from which the last sequences came."""
+        self._session = session
+        self._sequence_tokens = session.manifest.inner.sequence_tokens
+        self._choice = LotChoice(session)
+        self._lot: Lot | None = None
+        self._num_read = 0
+        """Sequences of the current lot that have been used."""
+
+    async def next(self, num_sequences: int) -> Tensor:
+        """The next sequences, int64 [num_sequences, T + 1]. This may wait for the network.
+
+        When the data of the run is used up, the result has fewer sequences, and after that none. A trusted peer then
+        proposes the end of the run.
+        """
+        parts = [torch.empty(0, self._sequence_tokens + 1, dtype=torch.int64)]
+        num_missing = num_sequences
+        if self._lot is None:
+            self._prefetch(num_sequences)
+        while num_missing:
+            if self._lot is None and (stored := await self._instead_of_next_lot()) is not None:
+                self.windows = stored
+                parts.append(
+                    stored.sample(
+                        num_missing, seed=_seed(f"{self._session.identity.peer_id}/{self._session.progress.tokens}")
+                    )
+                )
+                num_missing = 0
+                break
+            if (lot := self._current_lot()) is None:
+                break
+            self.windows, places = await self._open(lot)
+            places = places[self._num_read :]
+            parts.append(self._read(self.windows, places[:num_missing]))
+            self._num_read += len(parts[-1])
+            if len(places) <= num_missing:
+                self._lot = None
+            num_missing -= len(parts[-1])
+        if 0 < num_missing == num_sequences:
+            self._choice.propose_end()
+        self._prefetch(num_sequences)
+        return torch.cat(parts)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The ledger and the place in the current lot, for a checkpoint."""
+        return self._choice.state_dict() | {"lot": self._lot, "num_read": self._num_read}
+
+    def resume(self, saved: dict[str, Any] | None) -> None:
+        """Continue from the result of `state_dict`; with None, from a new lot."""
+        self._lot = None
+        if saved is not None:
+            self._choice.load_state_dict(saved)
+            self._lot = None if saved["lot"] is None else Lot(*saved["lot"])
+            self._num_read = saved["num_read"]
+
+    def stop_downloads(self) -> None:  # noqa: B027  # most sources download nothing
+        """Cancel what `next` has started in the background."""
+
+    def _current_lot(self) -> Lot | None:
+        if self._lot is None:
+            self._lot = self._choice.take()
+            self._num_read = 0
+        return self._lot
+
+    def _places(self, lot: Lot, num_sequences: int) -> range:
+        """The share of a lot in a shard with this many sequences."""
+        num_parts = self._choice.lots.num_parts
+        return range(lot.part * num_sequences // num_parts, (lot.part + 1) * num_sequences // num_parts)
+
+    async def _instead_of_next_lot(self) -> Windows | None:
+        """Wait for the data of the next lot. If it does not arrive in time, return other text."""
+        return None
+
+    @abstractmethod
+    async def _open(self, lot: Lot) -> tuple[Windows, range]:
+        """The text of a lot, and the places of the lot's sequences in it."""
+
+    @abstractmethod
+    def _read(self, windows: Windows, places: range) -> Tensor:
+        """The sequences at some of the places that `_open` has returned."""
+
+    def _prefetch(self, num_sequences: int) -> None:  # noqa: B027
+        """Download the data for the next step of this size, and for some seconds after it."""
+
+
+class LocalSource(BatchSource):
+    """Sequences from the volunteer's local data, in one epoch after the other."""
+
+    def __init__(self, session: Session, tokens: Tokens) -> None:
+        super().__init__(session)
+        seed = _seed(f"{self._choice.seed}/{session.identity.peer_id}")
+        self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
+        self.num_local_sequences = self._local.num_separate
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"cursor": self._local.cursor}
+
+    def resume(self, saved: dict[str, Any] | None) -> None:
+        super().resume(saved)
+        if saved is not None:
+            self._local.cursor = saved["cursor"]
+
+    async def _open(self, lot: Lot) -> tuple[Windows, range]:
+        lots = self._choice.lots
+        return self._local, self._places(lot, max(1, round(lots.num_parts * lots.lot_tokens / self._sequence_tokens)))
+
+    def _read(self, windows: Windows, places: range) -> Tensor:
+        return windows.next(len(places))
+
+
+class ShardSource(BatchSource):
+    """Sequences from the shards of the run.
+
+    While the shard of the next lot is missing, the peer trains on a stored one, and the lot stays free. So the run does not
+    skip data while the organiser's node, which has all shards, is offline.
+    """
+
+    def __init__(self, session: Session, supply: ShardSupply) -> None:
+        super().__init__(session)
+        self._supply = supply
+        self._opened: dict[tuple[BlobId, int], Windows] = {}
+        """By shard and epoch; the one that was used last is at the end."""
+
+    def stop_downloads(self) -> None:
+        self._supply.stop_downloads()
+
+    async def _instead_of_next_lot(self) -> Windows | None:
+        for lot in self._choice.upcoming(1):
+            if (blob := await self._supply.choose(lot.shard)) != self._supply.blob_of(lot.shard):
+                return await self._windows_of(lot, blob)
+        return None
+
+    async def _open(self, lot: Lot) -> tuple[Windows, range]:
+        windows = await self._windows_of(lot, await self._supply.choose(lot.shard))
+        return windows, self._places(lot, windows.num_sequences)
+
+    async def _windows_of(self, lot: Lot, blob: BlobId) -> Windows:
+        while (windows := self._opened.pop((blob, lot.epoch), None) or await self._load(blob, lot.epoch)) is None:
+            blob = await self._supply.choose(lot.shard)
+        self._opened[blob, lot.epoch] = windows
+        if len(self._opened) > NUM_OPEN_SHARDS:
+            del self._opened[next(iter(self._opened))]
+        return windows
+
+    async def _load(self, blob: BlobId, epoch: int) -> Windows | None:
+        if (data := await self._supply.read(blob)) is None:
+            return None
+        tokens = decode_tokens(data, self._session.manifest.model.vocab_size)
+        seed = _seed(f"{self._choice.seed}/{epoch}/{blob}")
+        return await asyncio.to_thread(Windows, tokens, seed=seed, sequence_tokens=self._sequence_tokens)
+
+    def _read(self, windows: Windows, places: range) -> Tensor:
+        windows.cursor = places.start
+        return windows.next(len(places))
+
+    def _prefetch(self, num_sequences: int) -> None:
+        # Only lots that are needed soon. Faster peers would take the others meanwhile.
+        lot_tokens = self._choice.lots.lot_tokens
+        needed_tokens = num_sequences * self._sequence_tokens + PREFETCH_S * self._session.progress.tokens_per_s
+        if self._lot is not None:
+            needed_tokens -= (
+                lot_tokens - (self._num_read + 2) * self._sequence_tokens
+            )  # a lot may be two sequences short
+        if needed_tokens > 0:
+            self._supply.prefetch(lot.shard for lot in self._choice.upcoming(math.ceil(needed_tokens / lot_tokens)))
+
+
+async def open_source(session: Session, *, local_data: Path | None, text_field: str = "") -> tuple[BatchSource, Tokens]:
+    """Download the data that training needs before the first step.
+
+    Args:
+        local_data: file or folder with the volunteer's text, for a run of kind `local`.
+        text_field: its column with the text; empty if it should be found.
+
+    Returns:
+        The batch source and the held-out tokens [T].
+
+    Raises:
+        UserError, DataError: a `local` run without `--data`, a folder without usable text, or blobs that contradict the
+            manifest.
+        TransportError: no peer can provide the data at the moment.
+    """
+    manifest = session.manifest
+    service = session.service
+    events = session.events
+    store = service.store
+    peer = session.identity.peer_id
+
+    async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
+        await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)
+
+    async def read(blob: BlobId, max_bytes: int) -> bytes:
+        with contextlib.suppress(BlobDamagedError):
+            if store.has(blob):
+                return await asyncio.to_thread(store.read, blob)
+        await fetch(blob, max_bytes)
+        return await asyncio.to_thread(store.read, blob)
+
+    # The tokenizer is also downloaded if it is not used here, so that other peers can get it from this one.
+    tokenizer_json = await read(manifest.tokenizer_blob, MAX_TOKENIZER_BYTES)
+    if (published := manifest.initial_state.published) is not None:  # so that this peer can export the model
+        await read(BlobId(published.blob), MAX_PUBLISHED_FILES_BYTES)
+    heldout = decode_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest.model.vocab_size)
+    if local_data is not None and manifest.data.index is not None:
+        raise UserError(f"{manifest.name} trains on public text; join without --data")
+    if manifest.data.index is None:
+        if local_data is None:
+            raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
+        tokens, summary = await asyncio.to_thread(
+            read_local_data, local_data, manifest, tokenizer_json, text_field=text_field
+        )
+        events.emit(LocalDataRead(summary=summary))
+        source: BatchSource = await asyncio.to_thread(LocalSource, session, tokens)
+    else:
+        index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
+        supply = ShardSupply(index, manifest=manifest, peer=peer, store=store, fetch=fetch, events=events)
+        source = ShardSource(session, supply)
+    return source, heldout
+
+
+def _seed(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")

@@ -1,0 +1,113 @@
+"""What a peer downloads at the start of a run, and how much disk space it needs.
+
+Everything follows from the manifest, so it is known before anything is downloaded. The upper bound also holds for a hostile
+organiser, because the code that downloads the data and the weights enforces the same limits.
+"""
+
+import shutil
+from pathlib import Path
+
+from model.data.shards import token_dtype
+from model.data.tokenizer import MAX_TOKENIZER_BYTES
+from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
+from node.data.batches import MAX_SHARD_BYTES
+from node.data.initial_files import FILE_HEADER_BYTES
+from node.data.shard_supply import MAX_DOWNLOADS, MAX_INDEX_BYTES, listed_shards, stored_shards_bytes
+from node.events.log import MAX_LOG_BYTES
+from node.units import size
+from protocol.blobs.store import LEAF_BYTES, BlobStore
+from protocol.errors import UserError
+from protocol.identity import BlobId
+from protocol.run.manifest import Manifest
+
+_TOKENIZER_BYTES_PER_TOKEN = 75
+"""The usual size of a `tokenizer.json`, per token of the vocabulary."""
+_AVERAGING_BYTES = 4 + 4 + 2
+"""Bytes per trained parameter in every checkpoint: the weights, those after the last round, and the outer momentum."""
+_MAX_CHECKPOINT_BYTES = _AVERAGING_BYTES + 8 + 4 + 0.1
+"""With the state of AdamW, the EMA of the weights, and the values that exist once per block or tensor."""
+_NUM_CHECKPOINTS = 2
+_MAX_SNAPSHOTS = 4
+"""Two that the peer offers, one that it downloads, and one that it has replaced or keeps for another stage."""
+_OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
+"""The event log and the previous one, the history of the status page, and compiled code."""
+
+
+def first_download_bytes(manifest: Manifest) -> float:
+    """About how much a new peer downloads before its first step: tokenizer, held-out tokens, one shard, the weights of a
+    published model (usually in 16 bits) and a snapshot. For a split model, this is the mean over the stages."""
+    if manifest.custom:
+        return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
+    model = manifest.model
+    heldout = manifest.data.heldout_tokens * token_dtype(model.vocab_size).itemsize
+    data = _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size + heldout + _first_shard_bytes(manifest)
+    if manifest.initial_state.published:  # its own tokenizer files
+        data += _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size
+    published = 2 * model.num_parameters if manifest.initial_state.files else 0
+    if manifest.transformers:
+        published = manifest.transformers.stored_bytes
+    return data + (published + 4 * manifest.num_trained) / manifest.pipeline.stages
+
+
+def max_disk_bytes(manifest: Manifest) -> float:
+    """The most disk space that a peer uses for a run. A peer of a split model may have trained every stage in turn."""
+    data = MAX_TOKENIZER_BYTES + MAX_SHARD_BYTES  # the held-out tokens have the limit of a shard
+    if not manifest.custom and manifest.data.index is not None:
+        data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
+    if manifest.initial_state.published:
+        data += MAX_PUBLISHED_FILES_BYTES
+    files = manifest.initial_state.files
+    published = 4 * manifest.num_parameters + len(files) * FILE_HEADER_BYTES if files else 0
+    if manifest.transformers:
+        published = manifest.transformers.stored_bytes + len(files) * FILE_HEADER_BYTES
+    # A new checkpoint is written before the oldest one is deleted.
+    checkpoints = (_NUM_CHECKPOINTS + 1) * _MAX_CHECKPOINT_BYTES * manifest.num_trained
+    return data + published + _MAX_SNAPSHOTS * manifest.max_snapshot_bytes + checkpoints + _OTHER_FILES_BYTES
+
+
+def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
+    """The space for two checkpoints and for the downloads, of which `stored_bytes` are here already."""
+    downloads = first_download_bytes(manifest)
+    optimizer_bytes = 0
+    if not manifest.custom:
+        downloads += stored_shards_bytes(manifest) - _first_shard_bytes(manifest)
+        optimizer_bytes = 8 if manifest.inner.optimizer == "adamw" else 4
+    checkpoint = (_AVERAGING_BYTES + optimizer_bytes) * manifest.num_trained / manifest.pipeline.stages
+    return max(0.0, downloads - stored_bytes) + _NUM_CHECKPOINTS * checkpoint
+
+
+def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path | None) -> None:
+    """Check that the downloads that are still missing and two checkpoints fit on the disk.
+
+    A peer that has a checkpoint always passes. It has all that it needs, and training goes on when the disk is full.
+
+    Args:
+        folder: the run's folder; None in simulations, which always pass.
+
+    Raises:
+        UserError: they do not fit.
+    """
+    if folder is None or any((folder / "checkpoints").rglob("*.checkpoint")):
+        return
+    try:
+        disk = shutil.disk_usage(store.root)
+        needed = least_disk_bytes(manifest, stored_bytes=_stored_bytes(manifest, store))
+    except (OSError, UserError):  # the first write reports what is wrong with this disk
+        return
+    if disk.total and disk.free < needed:  # some network drives report no sizes
+        raise UserError(
+            f"{manifest.name} needs about {size(needed)} more disk space, and {size(disk.free)} are free in "
+            f"{folder}; free some space or choose another --home"
+        )
+
+
+def _first_shard_bytes(manifest: Manifest) -> int:
+    return min(LEAF_BYTES, stored_shards_bytes(manifest))
+
+
+def _stored_bytes(manifest: Manifest, store: BlobStore) -> int:
+    """Size of the run's data and published weights that are here already."""
+    blobs = set(manifest.blobs)
+    if not manifest.custom and manifest.data.index is not None:
+        blobs |= listed_shards(store, BlobId(manifest.data.index))
+    return sum(status.st_size for status in store.files(blobs).values())

@@ -1,0 +1,158 @@
+"""Downloads the shards that a peer needs, and limits how many it stores.
+
+Peers download shards from each other, some seconds before they need them. If a shard does not arrive in time, a stored
+one is used instead. So training waits for long only while no shard is stored at all.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+
+from model.data.shards import ShardIndex, token_dtype
+from node.events.data import PrefetchFailed, ShardLate, ShardUnavailable
+from node.events.log import EventLog
+from protocol.blobs.store import BlobDamagedError, BlobStore
+from protocol.errors import LlmNodeError, UserError
+from protocol.identity import BlobId, PeerId
+from protocol.run.manifest import Manifest
+
+MAX_INDEX_BYTES = 64 << 20
+MAX_SHARDS = 2000
+MAX_STORED_BYTES = 2 * 10**9
+"""Number and total size of the shards that a peer stores. In a long run, all shards would fill the volunteer's disk."""
+MAX_DOWNLOADS = 8
+"""Shards that are downloaded at the same time. They are stored in addition to MAX_STORED_BYTES."""
+MAX_QUEUED = 64
+"""Downloads that run or wait for their turn."""
+PREFETCH_S = 10.0
+"""A shard is requested this long before it is needed. Training waits for it until this long after the request."""
+RETRY_S = 2.0
+"""Time between two attempts to download a shard."""
+
+
+class ShardSupply:
+    """The shards of a run, by their numbers.
+
+    Raises:
+        UserError: all shards are shorter than one sequence.
+    """
+
+    def __init__(
+        self,
+        index: ShardIndex,
+        *,
+        manifest: Manifest,
+        peer: PeerId,
+        store: BlobStore,
+        fetch: Callable[[BlobId], Awaitable[None]],
+        events: EventLog,
+    ) -> None:
+        self._manifest = manifest
+        self._peer = peer
+        self._shards = [BlobId(blob) for blob, tokens in index.entries if tokens > manifest.inner.sequence_tokens]
+        if not self._shards:
+            raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
+        self._listed = {blob for blob, _ in index.entries}
+        self._store = store
+        self._fetch = fetch
+        self._events = events
+        self._downloading = asyncio.Semaphore(MAX_DOWNLOADS)
+        self._downloads: dict[BlobId, asyncio.Task[None]] = {}
+        self._due_s: dict[BlobId, float] = {}
+        """For each requested shard that has not arrived, the loop time until which training waits for it."""
+        self._failures: dict[BlobId, str] = {}
+        """Why the last download of a shard has failed. Its time in `_due_s` is that of the failure."""
+
+    def prefetch(self, numbers: Iterable[int]) -> None:
+        """Download these shards in the background. Failures are reported as events."""
+        for blob in dict.fromkeys(map(self.blob_of, numbers)):
+            self._request(blob)
+
+    def stop_downloads(self) -> None:
+        """Cancel all downloads in the background."""
+        for download in self._downloads.values():
+            download.cancel()
+        self._downloads.clear()
+        self._due_s.clear()
+        self._failures.clear()
+
+    def blob_of(self, number: int) -> BlobId:
+        """The blob of a shard. A manifest that was edited may name more shards than can be used."""
+        return self._shards[number % len(self._shards)]
+
+    async def choose(self, number: int) -> BlobId:
+        """The blob of this shard, or that of a stored one if it does not arrive in time."""
+        wanted = self.blob_of(number)
+        self._request(wanted)
+        if (download := self._downloads.get(wanted)) is not None:
+            wait_s = self._due_s[wanted] - asyncio.get_running_loop().time()
+            await asyncio.wait([download], timeout=max(wait_s, 0.0))
+        while not self._store.has(wanted):
+            if stored := await asyncio.to_thread(self._stored_shards):
+                self._events.emit(ShardLate(shard=wanted[:12]))
+                return stored[int(wanted[:8], 16) % len(stored)]
+            if wanted in self._failures:
+                self._events.emit(ShardUnavailable(shard=wanted[:12], reason=self._failures[wanted]))
+                self._request(next((b for b in self._shards if b not in self._failures), wanted))  # it may be lost
+            await asyncio.sleep(RETRY_S)
+            self._request(wanted)
+        return wanted
+
+    async def read(self, blob: BlobId) -> bytes | None:
+        """The content of a stored shard; None if it is damaged or has been removed."""
+        try:
+            return await asyncio.to_thread(self._store.read, blob)
+        except BlobDamagedError:  # the store has reported and removed it, so it is downloaded again
+            await asyncio.sleep(RETRY_S if self._store.has(blob) else 0.0)  # it stays on a read-only disk
+        return None
+
+    def _request(self, blob: BlobId) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if blob in self._downloads or len(self._downloads) >= MAX_QUEUED or self._store.has(blob):
+            return
+        if blob not in self._failures or now_s >= self._due_s[blob] + RETRY_S:
+            self._due_s.setdefault(blob, now_s + PREFETCH_S)
+            self._downloads[blob] = asyncio.create_task(self._download(blob))
+
+    async def _download(self, blob: BlobId) -> None:
+        try:
+            async with self._downloading:
+                await asyncio.to_thread(self._remove_oldest)
+                await self._fetch(blob)
+        except LlmNodeError as error:
+            self._due_s[blob] = asyncio.get_running_loop().time()
+            self._failures[blob] = str(error)
+            self._events.emit(PrefetchFailed(shard=blob[:12], reason=str(error)))
+        else:
+            self._due_s.pop(blob, None)
+            self._failures.pop(blob, None)
+        self._downloads.pop(blob, None)
+
+    def _remove_oldest(self) -> None:
+        """Delete the shards that exceed the limits. Partial ones count too, because a donor can break off each download."""
+        if self._peer == self._manifest.organiser:  # other peers may not have these shards
+            return
+        room_bytes = stored_shards_bytes(self._manifest)
+        with suppress(UserError):  # the disk cannot be written
+            files = self._store.files(self._listed)
+            for number, shard in enumerate(sorted(files, key=lambda shard: -files[shard].st_mtime)):
+                room_bytes -= files[shard].st_size
+                if room_bytes < 0 or number >= MAX_SHARDS:
+                    self._store.remove(shard)
+
+    def _stored_shards(self) -> list[BlobId]:
+        stored = set(self._store.blobs())  # lists the folder only once, because there may be thousands of shards
+        return [shard for shard in self._shards if shard in stored]
+
+
+def stored_shards_bytes(manifest: Manifest) -> int:
+    """The total size of the shards that a peer keeps. It is never more than the manifest says that the data has."""
+    return min(MAX_STORED_BYTES, manifest.data.train_tokens * token_dtype(manifest.model.vocab_size).itemsize)
+
+
+def listed_shards(store: BlobStore, index: BlobId) -> set[str]:
+    """The shards that an index lists; empty if it is not here or cannot be used. A damaged index stays as it is."""
+    with suppress(OSError, UserError):
+        if store.path(index).stat().st_size <= MAX_INDEX_BYTES:
+            return {shard for shard, _ in ShardIndex.unpack(store.path(index).read_bytes()).entries}
+    return set()

@@ -1,0 +1,44 @@
+"""What a peer receives in a day. It sends about as much. The activations of a pipeline are not included."""
+
+from typing import NamedTuple
+
+from model.data.shards import token_dtype
+from model.training.speed_trial import FLOPS_PER_WEIGHT
+from protocol.run.manifest import Manifest
+
+DIRECTORY_BYTES_PER_DAY = 9e9
+"""The estimated traffic of the DHT with 32 peers, which fill one bucket. With 3 nodes it is 2 GB (docs/decisions.md)."""
+FAST_GPU_FLOPS = 75e12
+"""The speed that is assumed if a peer's own is not known: that of an RTX 4090 with a large model, 45 % of its peak."""
+
+
+class DailyTraffic(NamedTuple):
+    """Bytes per day in each direction. The total includes snapshots, the directory and the training text."""
+
+    per_partner_bytes: float
+    text_bytes: float
+    total_bytes: float
+
+
+def daily_traffic(manifest: Manifest, *, tokens_per_s: float | None = None) -> DailyTraffic:
+    """The traffic of a peer that has as many partners as the run allows.
+
+    Args:
+        tokens_per_s: the speed at which the peer reads text; None for that of a fast GPU.
+    """
+    rounds_per_day = 86_400 / manifest.sync.round_s
+    per_partner = manifest.payload_bytes * rounds_per_day
+    # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers take turns to send it.
+    snapshots = 4 * manifest.num_trained / manifest.pipeline.stages * rounds_per_day / manifest.sync.snapshot_rounds
+    if tokens_per_s is None:
+        tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.num_parameters)
+    text = _text_bytes(manifest, 86_400 * tokens_per_s)
+    total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY + text
+    return DailyTraffic(per_partner, text, total)
+
+
+def _text_bytes(manifest: Manifest, num_tokens: float) -> float:
+    """The download for training on this many tokens. It is at most the whole dataset, if its size is known."""
+    if manifest.custom or (data := manifest.data).kind == "local":
+        return 0.0
+    return min(num_tokens, data.train_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize

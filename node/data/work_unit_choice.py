@@ -1,0 +1,123 @@
+"""Chooses the lots that a peer reads (protocol/run/work_units.py).
+
+Other peers see a mark in the ledger only after a few seconds. So each trusted peer first takes the lots of its own share
+of the block, and then helps with the rest. It takes both in a random order of its own, so that two peers rarely choose
+the same lot in these seconds.
+
+The marks of a public peer do not count. It has a private ledger without end, and its own order of the shards.
+"""
+
+import dataclasses
+import functools
+import hashlib
+import itertools
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from node.swarm.session import Session
+from protocol.run.ledger import Ledger
+from protocol.run.records import MAX_ROUND, LedgerState, reads_data
+
+END_NOTICE_HEARTBEATS = 3
+"""A proposed end is at least this far away, so that all peers learn of it in time."""
+
+
+class Lot(NamedTuple):
+    """One part of one shard in one epoch."""
+
+    epoch: int
+    shard: int
+    part: int
+
+
+class LotChoice:
+    """One peer's choice of lots."""
+
+    def __init__(self, session: Session) -> None:
+        self.lots = session.ledger.lots
+        self._session = session
+        self._peer = session.identity.peer_id
+        self._is_trusted = session.member.is_trusted
+        run = session.service.membership.run
+        self.seed = run if self._is_trusted else f"{run}/{self._peer}"
+        """Determines the order of the data. It is the same on all trusted peers."""
+        self._private = Ledger(dataclasses.replace(self.lots, total=0))
+
+    @property
+    def _ledger(self) -> Ledger:
+        return self._session.ledger if self._is_trusted else self._private
+
+    def take(self) -> Lot | None:
+        """Mark the next free lot and return it; None if all lots of the run are marked."""
+        if self._session.ledger.is_used_up:
+            return None
+        ledger = self._ledger
+        place = next(self._free_places())
+        lot = self._lot(ledger.lots.block(ledger.block)[place])
+        ledger.mark(place)
+        return lot
+
+    def upcoming(self, num_lots: int) -> list[Lot]:
+        """The lots that `take` will return, unless other peers take them first. They reach into the next block at most."""
+        ledger = self._ledger
+        current = ledger.lots.block(ledger.block)
+        following = ledger.lots.block(ledger.block + 1)
+        numbers = itertools.chain(
+            (current[place] for place in self._free_places()),
+            (following[place] for place in self._preferred(ledger.block + 1)),
+        )
+        return [self._lot(number) for number in itertools.islice(numbers, num_lots)]
+
+    def propose_end(self) -> None:
+        """Call this when there is nothing left to train on. The run then ends with this round, or with one of the next."""
+        session = self._session
+        if not self._is_trusted or session.ledger.last_round:
+            return
+        notice = END_NOTICE_HEARTBEATS * session.service.heartbeat_s / session.manifest.sync.round_s
+        notice += session.service.directory.level  # in a large swarm, records reach other buckets once per round
+        session.ledger.end_after(min(int(session.clock.position + notice) + 1, MAX_ROUND))
+
+    def state_dict(self) -> dict[str, Any]:
+        """The ledgers, in types that JSON can represent."""
+        return {
+            "ledger": self._session.ledger.state.model_dump_json(),
+            "private": self._private.state.model_dump_json(),
+        }
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Merge the ledgers of a checkpoint into the current ones."""
+        self._session.ledger.merge(LedgerState.model_validate_json(saved["ledger"]))
+        self._private.merge(LedgerState.model_validate_json(saved["private"]))
+
+    def _free_places(self) -> Iterator[int]:
+        return itertools.filterfalse(self._ledger.is_marked, self._preferred(self._ledger.block))
+
+    def _preferred(self, block: int) -> list[int]:
+        trainers = self._session.service.directory.trusted_trainers if self._is_trusted else {}
+        readers = sorted([self._peer, *(peer for peer, record in trainers.items() if reads_data(record.stage))])
+        size = len(self._ledger.lots.block(block))
+        number = readers.index(self._peer)
+        own_share = range(number * size // len(readers), (number + 1) * size // len(readers))
+        return _own_share_first(f"{self._peer}/{block}", size, own_share)
+
+    def _lot(self, number: int) -> Lot:
+        epoch, place = divmod(number, self.lots.num_per_epoch)
+        position, part = divmod(place, self.lots.num_parts)
+        return Lot(epoch, int(_shard_order(f"{self.seed}/{epoch}", self.lots.num_shards)[position]), part)
+
+
+def _permutation(seed: str, size: int) -> npt.NDArray[np.int64]:
+    """It is the same with all versions of numpy, unlike that of `Generator.permutation`."""
+    key = int.from_bytes(hashlib.sha256(f"llm-node:lots\0{seed}".encode()).digest()[:16], "little")
+    return np.argsort(np.random.Philox(key=key).random_raw(size), kind="stable")
+
+
+_shard_order = functools.lru_cache(maxsize=4)(_permutation)
+
+
+@functools.lru_cache(maxsize=16)
+def _own_share_first(seed: str, size: int, own_share: range) -> list[int]:
+    return sorted(_permutation(seed, size).tolist(), key=lambda place: place not in own_share)

@@ -1,0 +1,1 @@
+"""The kinds of learner (node/rounds/learner.py): a full model, a cluster, a pipeline stage and a user's script."""

@@ -1,0 +1,69 @@
+"""How much memory a cluster needs. It assumes that all ranks have as much free memory as rank 0."""
+
+import math
+from dataclasses import dataclass
+
+from model.architectures.language_model import ModelPart
+from model.hardware.devices import has_own_memory
+from model.training.batch_size import largest_step_sequences
+from model.training.initial_model import model_shapes
+from model.training.memory_estimate import MemoryEstimate, frozen_bytes
+from model.training.optimizer import state_bytes
+from model.training.savings import NO_SAVINGS, Savings
+
+_GATHERED_LAYERS = 2
+"""FSDP2 gathers the next layer while it computes one."""
+
+
+@dataclass(frozen=True)
+class ClusterEstimate(MemoryEstimate):
+    """The memory of one GPU, or of rank 0's machine if CPUs train.
+
+    Args:
+        num_local_ranks: the number of ranks on the machine of rank 0.
+        is_sharded: see `Recipe`.
+    """
+
+    num_ranks: int = 1
+    num_local_ranks: int = 1
+    is_sharded: bool = True
+
+    def needed_bytes(
+        self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS
+    ) -> float:
+        model = model_shapes(self.manifest, None)
+        state = state_bytes(model, self.manifest.inner.optimizer, bits=savings.state_bits)
+        per_rank = (4 + 4) * self.manifest.num_trained + state + self._frozen_bytes(model)
+        if self.is_sharded:
+            per_rank = per_rank / self.num_ranks + self._gathered_bytes(model)
+        per_rank += self._step_bytes(model, micro_batch_size, savings)
+        if has_own_memory(self.device):
+            return per_rank
+        return self.num_local_ranks * per_rank + self.bytes_beside_gpu(None)
+
+    def bytes_beside_gpu(self, stage: int | None) -> float:
+        """The main memory of rank 0. It holds the whole optimizer state while it saves a checkpoint, and all frozen
+        weights while it loads the model."""
+        model = model_shapes(self.manifest, None)
+        state = state_bytes(model, self.manifest.inner.optimizer)
+        return super().bytes_beside_gpu(None) + state + self._frozen_bytes(model)
+
+    def possible_savings(self, stage: int | None) -> list[Savings]:
+        return [each for each in super().possible_savings(stage) if not each.small_weights]
+
+    def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
+        most = math.ceil(largest_step_sequences(self.manifest) / self.num_ranks)
+        return min(most, super().micro_batch_size(savings))
+
+    def _converts_weights(self, savings: Savings) -> bool:
+        return not self.is_sharded and super()._converts_weights(savings)  # FSDP2 gathers them in the right dtype
+
+    def _gathered_bytes(self, model: ModelPart) -> float:
+        """The layers in use need their weights, their gradient, and the buffer in which the ranks sum that."""
+        num_all = sum(parameter.numel() for parameter in model.parameters())
+        num_in_layer = sum(parameter.numel() for parameter in model.layers[-1].parameters())
+        num_gathered = min(num_all, num_all - (len(model.layers) - _GATHERED_LAYERS) * num_in_layer)
+        return (2 * self.precision.dtype.itemsize + 4) * num_gathered
+
+    def _frozen_bytes(self, model: ModelPart) -> float:
+        return frozen_bytes(model, bits=16, is_cpu=True)  # rank 0 loads them into main memory

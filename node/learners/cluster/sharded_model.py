@@ -1,0 +1,113 @@
+"""One rank's share of a model: some rows of each parameter, of its gradient and of its optimizer state.
+
+FSDP2 gathers the weights of a layer just before they are used, and frees them afterwards. It sums the layer's gradient
+over all ranks, and leaves each rank its rows. The embedding and the head stay gathered during a micro-batch.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor
+
+from model.architectures.language_model import LanguageModel
+from model.training.optimizer import parameter_groups
+from node.learners.cluster.optimizer import ShardedOptimizer
+from node.learners.cluster.rank_model import GroupSettings, OptimizerState, RankModel
+from node.learners.cluster.rows import gather_rows, scatter_rows
+from protocol.errors import UserError
+
+
+class _LossModule(nn.Module):
+    """FSDP2 gathers weights around `forward`, but the model uses its embedding and head outside of its own."""
+
+    def __init__(self, model: LanguageModel) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.model.loss(tokens)
+
+
+class ShardedModel(RankModel):
+    """This rank's share of the model and of its optimizer."""
+
+    def _allocate(self) -> Callable[[Tensor], Tensor]:
+        self._loss = _LossModule(self._model)
+        mesh = DeviceMesh.from_group(self._group, self._device.type)
+        # With autocast alone, autograd would keep a 16-bit copy of all weights on each rank.
+        dtype = None if self._plan.precision.dtype == torch.float32 else self._plan.precision.dtype
+        policy = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32, cast_forward_inputs=False)
+        for module in (*self._model.layers, self._loss):
+            sharded = fully_shard(module, mesh=mesh, mp_policy=policy)
+            # Sum the gradients. Their mean would be wrong, because the ranks have different numbers of trained tokens.
+            sharded.set_gradient_divide_factor(1.0)
+            sharded.set_force_sum_reduction_for_comms(True)
+        self._loss.to_empty(device=self._device)
+        self._parameters = dict(self._model.named_parameters())
+        self._rows = {parameter: _own_rows(parameter) for parameter in self._parameters.values()}
+        return self._loss
+
+    def end_gradient(self, num_tokens: int) -> bool:
+        is_done = super().end_gradient(num_tokens)
+        if self._mixed.precision != self._plan.precision:  # the dtype of the gathered weights cannot change
+            raise UserError("this model's values are too large for fp16; join with --precision fp32")
+        return is_done
+
+    def summed_loss(self, sequences: Tensor) -> float:
+        with self._mixed.autocast():  # the gathered weights have this dtype
+            loss = super().summed_loss(sequences)
+        cast(FSDPModule, self._loss).reshard()  # otherwise the next pass would use this embedding, even if it is old
+        return loss
+
+    def _summed_gradients(self) -> list[Tensor]:
+        for parameter, rows in self._rows.items():
+            rows.grad = None if parameter.grad is None else _own_rows(parameter.grad)
+        return [rows.grad for rows in self._rows.values() if rows.grad is not None]
+
+    def clear_gradient(self) -> None:
+        for parameter, rows in self._rows.items():
+            parameter.grad = rows.grad = None
+
+    def take_step(self, settings: GroupSettings) -> None:
+        for group, values in zip(self._optimizer.param_groups, settings, strict=True):
+            group.update(values)
+        self._optimizer.step()
+
+    def reset_optimizer(self) -> None:
+        inner = self._plan.manifest.inner
+        groups = parameter_groups(self._model, inner.optimizer, weight_decay=inner.weight_decay)
+        self._optimizer = ShardedOptimizer(
+            [group | {"params": [self._rows[each] for each in group["params"]]} for group in groups],
+            shapes={rows: parameter.shape for parameter, rows in self._rows.items()},
+            ranks=self._group,
+            muon_dtype=self._plan.precision.dtype,
+            state_bits=self._plan.savings.state_bits,
+        )
+
+    def gather_optimizer(self) -> OptimizerState:
+        return self._optimizer.gather_state()
+
+    def scatter_optimizer(self, indices: Sequence[int], *, saved: OptimizerState | None = None) -> None:
+        self._optimizer.scatter_state(indices, saved)
+
+    def gather_weights(self, names: Sequence[str], *, into: Mapping[str, Tensor] | None = None) -> None:
+        for name in names:
+            parameter = self._parameters[name]
+            whole = gather_rows(self._rows[parameter], len(parameter), target=0, group=self._group)
+            if into is not None and whole is not None:
+                into[name].copy_(whole)
+
+    def scatter_weights(self, names: Sequence[str], *, weights: Mapping[str, Tensor] | None = None) -> None:
+        for name in names:
+            parameter = self._parameters[name]
+            whole = None if weights is None else weights[name].detach()
+            scatter_rows(self._rows[parameter], len(parameter), whole=whole, source=0, group=self._group)
+
+
+def _own_rows(sharded: Tensor) -> Tensor:
+    """This rank's rows of a tensor of FSDP2, which share its memory."""
+    return cast(DTensor, sharded).to_local().detach()

@@ -1,0 +1,94 @@
+"""The learner of a whole language model on one device."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+
+import torch
+from torch import Tensor
+
+from kernels.threads import in_threads
+from model.architectures.layers.precision import Precision
+from model.architectures.transformer import trained_parameters
+from model.data.shards import Tokens
+from model.evaluate import LossSum
+from model.training.gradients import Gradients
+from model.training.initial_model import initial_model
+from model.training.mixed_precision import MixedPrecision
+from model.training.privacy import NoisyGradient
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from node.data.batches import BatchSource
+from node.learners.whole_learner import WholeLearner
+from protocol.blobs.store import BlobStore
+from protocol.run.manifest import Manifest
+
+
+class DeviceLearner(WholeLearner):
+    """Trains a whole model on one device. See `WholeLearner` for the other arguments.
+
+    Args:
+        store: has the files with the initial weights, if the run continues from a published model.
+    """
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        *,
+        heldout: Tokens,
+        store: BlobStore | None = None,
+        recipe: Recipe = PLAIN_RECIPE,
+        source: BatchSource | None = None,
+    ) -> None:
+        self._device = recipe.device
+        self.model = initial_model(manifest, None, store, recipe=recipe)
+        super().__init__(manifest, self.model, heldout=heldout, recipe=recipe, source=source)
+        trained = [*trained_parameters(self.model).values()]
+        self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
+        self._mixed = MixedPrecision(self.model, recipe.precision, compiles=recipe.compiles_layers)
+        micro_batch_size = recipe.micro_batch_size or manifest.inner.step_sequences
+        self.gradients = Gradients(self.model, self.flat, mixed=self._mixed, micro_batch_size=micro_batch_size)
+
+    @property
+    def _batch_sequences(self) -> int:
+        return self.gradients.part_sequences
+
+    def _compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
+        if self._noisy is None:
+            return (yield from self.gradients.compute_in_parts(sequences, must_pause=must_pause))
+        for number, sequence in enumerate(sequences):
+            if number:
+                yield
+            self.gradients.compute(sequence[None])
+            self._noisy.add()
+        self._noisy.finish(self.manifest.inner.step_sequences)
+        return math.nan  # the loss would tell others something about the text
+
+    def _loss(self, batches: Iterable[Tensor]) -> LossSum:
+        most = self.gradients.micro_batch_size // self.gradients.part_sequences
+        with self._mixed.for_evaluation():
+            return LossSum.total(in_threads(self._summed_loss, [*batches], most=most))
+
+    @torch.no_grad()  # in each thread
+    def _summed_loss(self, batch: Tensor) -> LossSum:
+        with Precision(self.flat.theta.dtype).autocast(self._device):
+            return LossSum.of_batch(self.model.loss(batch.to(self._device)), batch)
+
+    @contextlib.contextmanager
+    def _using(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
+        """On a GPU the weights are copied into the model, and its own weights are
+        kept in main memory. A CPU needs no copies."""
+        own = {name: parameter.data.cpu() for name, parameter in trained_parameters(self.model).items()}
+        try:
+            self._put(weights)
+            yield
+        finally:
+            self._put(own)
+
+    def _put(self, weights: Mapping[str, Tensor]) -> None:
+        for name, parameter in trained_parameters(self.model).items():
+            if parameter.is_cpu:
+                parameter.data = weights[name]
+            else:
+                parameter.data.copy_(weights[name])

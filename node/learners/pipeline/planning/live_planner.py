@@ -1,0 +1,100 @@
+"""Makes the plan of a live swarm when it is this peer's turn. There is no coordinator.
+
+A hash draws three planners for each plan (plan_book.py). The first makes the plan; if it does not,
+the second and the third try later. The planner builds the problem from the peers' signed records
+(live_problem.py), searches in a separate process (live_search.py), and signs the result
+(plan_document.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from statistics import median
+
+from node.learners.pipeline.planning.live_problem import live_case
+from node.learners.pipeline.planning.live_search import make_plan
+from node.learners.pipeline.planning.plan_book import PLAN_ITERATIONS, PlanBook, plan_number, planners
+from node.learners.pipeline.planning.plan_document import MAX_PLAN_BYTES, PlanDocument
+from node.learners.pipeline.stage_records import Records
+from node.swarm.session import Session
+from protocol.errors import UserError
+
+MIN_ITERATIONS = 3
+"""Measured iterations that are needed before their times influence the next plan."""
+
+
+class LivePlanner(PlanBook):
+    """Holds a stage peer's newest plan, and makes a plan when this peer is drawn as planner.
+
+    Args:
+        payload_bytes: mean size of a micro-batch's activations and their gradient.
+        judges: whether to refuse slow plans. This is needed only at stage 0, whose peers choose the paths.
+    """
+
+    def __init__(self, session: Session, *, payload_bytes: int, judges: bool) -> None:
+        super().__init__(
+            session.manifest,
+            payload_bytes=payload_bytes if judges else 0,
+            transport=session.service.transport,
+            events=session.events,
+        )
+        self._identity = session.identity
+        self._compute = session.compute
+        self._own_payload_bytes = payload_bytes
+        self._took_s: tuple[int, list[float]] = 0, []
+        """Number of a plan, and the seconds that each iteration with it took."""
+
+    def note_iteration(self, number: int, seconds: float, *, iteration: int) -> None:
+        """Record how long an iteration with plan `number` (0 for none) took, without the inner step."""
+        if self.newest is not None and not self.newest.is_followed_in(iteration, self._spec):
+            return
+        if number != self._took_s[0]:
+            self._took_s = number, []
+        self._took_s[1].append(seconds)
+
+    async def poll(self, records: Records, iteration: int) -> None:
+        """Fetch a newer plan, or make one if it is this peer's turn. `records` include this peer's own."""
+        number = plan_number(iteration)
+        await self.fetch(records, at_most=number)
+        drawn = planners(records, run=self._run, number=number)
+        if self.number < number and self._identity.peer_id in drawn:
+            # Wait before planning: the iterations with the last plan show how long transfers take.
+            turn = drawn.index(self._identity.peer_id) + 1
+            if iteration % PLAN_ITERATIONS >= turn * PLAN_ITERATIONS // (len(drawn) + 1):
+                await self._make(records, number)
+
+    async def _make(self, records: Records, number: int) -> None:
+        problem = live_case(records, spec=self._spec, payload_bytes=self._own_payload_bytes)
+        if problem is None:
+            return
+        case, members = problem
+        stages = [records[peer].stage or 0 for peer in members]
+        incumbent = None
+        if self.newest is not None and (self.newest.members, self.newest.stages) == (members, stages):
+            incumbent = self.newest.in_case(case, members)
+        # An origin that refused the plan uses other paths. Then the iteration times say nothing about the plan.
+        is_followed = all(record.plan == self.number for record in records.values() if record.stage == 0)
+        plan_of_times, times_s = self._took_s
+        is_known = is_followed and plan_of_times == self.number > 0 and len(times_s) >= MIN_ITERATIONS
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        try:
+            plan, iteration_s = await self._compute.run_in_process(
+                make_plan, case, incumbent, seed=number, took_s=median(times_s) if is_known else None
+            )
+        except (UserError, TimeoutError, OSError):
+            return  # without a plan, micro-batches take greedy paths
+        if iteration_s == math.inf or number <= self.number:
+            return
+        document = PlanDocument(
+            run=self._run,
+            number=number,
+            planner=self._identity.peer_id,
+            members=[*members],
+            stages=stages,
+            paths=[list(path) for path in plan.paths],
+            iteration_s=iteration_s,
+        )
+        if len(data := document.sign(self._identity)) <= MAX_PLAN_BYTES:
+            self.keep(document, data, search_s=round(loop.time() - started_s, 2))

@@ -1,0 +1,106 @@
+"""Searches for a good plan.
+
+`search` improves several initial plans (initial_plan.py) by simulated annealing (annealing.py).
+`solve` runs it on all cores, and adds a lower bound (bounds.py). Its worker processes import this
+module, so it must not import torch.
+"""
+
+import math
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from multiprocessing import get_context
+
+from node.learners.pipeline.planning.annealing import UNLIMITED, improve
+from node.learners.pipeline.planning.bounds import lower_bound
+from node.learners.pipeline.planning.initial_plan import construct
+from node.learners.pipeline.planning.problem import Case, Plan
+from node.learners.pipeline.planning.simulate import Done, simulate
+from node.learners.pipeline.planning.variants import expected_s
+from protocol.errors import UserError
+
+NUM_STARTS = 3
+"""Number of initial plans per process."""
+SHORT_SEARCH_SHARE = 0.3
+"""Share of the time for short searches from several initial plans; the best result gets the rest of the time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Solution:
+    """The result of a search.
+
+    Args:
+        bound_s: a lower bound on `iteration_s` for all plans with the same partition.
+        solver_s: wall time of the search, without the computation of the bound.
+        num_evaluations: number of simulated iterations.
+    """
+
+    plan: Plan
+    iteration_s: float
+    bound_s: float
+    solver_s: float
+    num_evaluations: int
+    timeline: list[Done]
+
+    @property
+    def gap(self) -> float:
+        """How much longer than the shortest possible iteration this one is at most, as a share of the bound."""
+        return self.iteration_s / self.bound_s - 1.0
+
+
+def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
+    """Search for a good plan, with one process per CPU core.
+
+    Args:
+        seconds: wall time of the search.
+
+    Raises:
+        UserError: no plan is possible, or micro-batches wait for each other forever in every plan found.
+    """
+    started_s = time.perf_counter()
+    ends_at_s = time.time() + seconds
+    number = os.cpu_count() or 1
+    starts = [construct(case, seed=seed + index) for index in range(NUM_STARTS * number)]
+    jobs = [(case, starts[index::number], ends_at_s, seed + index) for index in range(number)]
+    if number == 1:
+        found = [search(*jobs[0])]
+    else:
+        with ProcessPoolExecutor(number, mp_context=get_context("spawn")) as pool:
+            found = list(pool.map(search, *zip(*jobs, strict=True)))
+    solver_s = time.perf_counter() - started_s
+    plan, _ = min(found, key=lambda each: expected_s(case, each[0]))
+    iteration_s = expected_s(case, plan)
+    if iteration_s == math.inf:
+        raise UserError(
+            f"{case.name}: in every plan found, micro-batches wait for each other's slots forever; raise slots_per_node"
+        )
+    return Solution(
+        plan=plan,
+        iteration_s=iteration_s,
+        bound_s=lower_bound(case, plan),
+        solver_s=solver_s,
+        num_evaluations=sum(count for _, count in found),
+        timeline=simulate(case, plan)[1],
+    )
+
+
+def search(
+    case: Case, starts: Sequence[Plan], ends_at_s: float, seed: int, max_moves: int = UNLIMITED
+) -> tuple[Plan, int]:
+    """Improve several initial plans for a short time, then the best result for the rest of the time. See `improve`.
+
+    Args:
+        ends_at_s: Unix time of the end. Not a duration, because a new process may take a while to start.
+    """
+    seconds = max(0.0, ends_at_s - time.time())
+    share = SHORT_SEARCH_SHARE / len(starts)
+    found = [
+        improve(case, plan, seconds=share * seconds, seed=seed + number, max_moves=int(share * max_moves))
+        for number, plan in enumerate(starts)
+    ]
+    best = min((plan for plan, _ in found), key=lambda plan: simulate(case, plan)[0])
+    rest = 1.0 - SHORT_SEARCH_SHARE
+    last, count = improve(case, best, seconds=rest * seconds, seed=seed + len(starts), max_moves=int(rest * max_moves))
+    return last, count + sum(each for _, each in found)

@@ -1,0 +1,148 @@
+"""Rebuilds a stage that has lost all its peers. It continues from the first of these that is available:
+
+1. the newest copy that another node has (node/checkpoints/archive.py). All peers of a split model are trusted;
+2. the weights of the published model, if the run began with one;
+3. the mean of the layers of the neighbouring stages. Each layer adds to the residual stream, and neighbouring layers
+   learn similar functions, so this is far better than random weights (CheckFree, arXiv 2506.15461);
+4. the random initial weights.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from model.architectures.transformer import stage_layers
+from node.checkpoints.archive import ask_for_copy, decode_stage, read_copy, swarm_round
+from node.checkpoints.offers import vouched_snapshots
+from node.events.pipeline import RebuiltFrom, StageLost, StageRebuilt
+from node.events.weights import SnapshotRefused
+from node.learners.pipeline.stage_records import stage_peers
+from node.rounds.training_state import TrainingState
+from node.swarm.session import Session
+from protocol.blobs.transfer import fetch_blob
+from protocol.errors import CheckpointError, LlmNodeError
+from protocol.identity import BlobId, PeerId
+from protocol.run.records import SnapshotRef
+
+NUM_TRIES = 5
+TRY_AGAIN_S = 3.0
+MAX_ASKED = 32
+"""Number of nodes that are asked for a copy."""
+
+
+class StageRebuilder:
+    """Finds a state for the learner's stage when no live peer holds this stage."""
+
+    def __init__(self, session: Session, state: TrainingState, *, stage: int) -> None:
+        self._session, self._state, self._manifest = session, state, session.manifest
+        self._directory, self._resources = session.service.directory, session.service.resources
+        self._stage = stage
+        self._own = read_copy(session.folder, stage, session.control)
+
+    def swarm_round(self) -> int:
+        """The median round of all stages' peers; 0 if there are none."""
+        return swarm_round(self._directory.peers)
+
+    async def rebuild(self, *, newer_than: int | None, has_checkpoint: bool) -> bool:
+        """Load a state into the learner, and set its round to that of the other stages.
+
+        Args:
+            newer_than: the round of this peer's own checkpoint, if it is recent. Only a later copy replaces it.
+            has_checkpoint: whether this peer has any checkpoint of this stage, which may be old.
+
+        Returns:
+            False if the learner keeps its state, because the swarm is new or nothing suitable was found.
+        """
+        round, stage = self.swarm_round(), self._stage
+        if round == 0:
+            return False
+        for _ in range(NUM_TRIES):
+            copies = await self._find_copies(newest=round + 1, newer_than=newer_than)
+            for ref, donors in copies:
+                if (weights := await self._fetch(stage, ref, donors)) is not None:
+                    await self._adopt(weights, round, source="snapshot", of_round=ref.round)
+                    return True
+            if not copies:
+                break
+            await asyncio.sleep(TRY_AGAIN_S)  # the peers that have the copies may be unreachable only for a moment
+        if newer_than is not None:
+            return False
+        own = {name: tensor.clone() for name, tensor in self._state.flat.views(self._state.replica.base).items()}
+        if self._manifest.initial_state.files:  # published weights are better than those of other layers
+            if has_checkpoint:
+                return False
+            await self._adopt(own, round, source="published", of_round=0)
+            return True
+        around = [each for each in (stage - 1, stage + 1) if 0 <= each < self._manifest.pipeline.stages]
+        found = [weights for each in around if (weights := await self._fetch_newest(each)) is not None]
+        if not found:
+            self._session.events.emit(StageLost(stage=stage, round=round))
+            return False
+        layers = stage_layers(self._manifest.model.num_layers, self._manifest.pipeline.stages)[stage]
+        await self._adopt(mean_of_neighbours(own, found, layers), round, source="neighbours", of_round=round)
+        return True
+
+    async def _adopt(self, weights: dict[str, Tensor], round: int, *, source: RebuiltFrom, of_round: int) -> None:
+        await self._session.compute.run(self._state.adopt, weights, round)
+        self._session.events.emit(StageRebuilt(stage=self._stage, round=of_round, source=source))
+
+    async def _find_copies(self, *, newest: int, newer_than: int | None) -> list[tuple[SnapshotRef, list[PeerId]]]:
+        """Copies of this stage up to round `newest`, and the peers that have them; the newest copy first."""
+        records, transport = self._directory.peers, self._resources.transport
+        asked = sorted(records, key=lambda peer: records[peer].role != "bootstrap")[:MAX_ASKED]
+        stage, run = self._stage, self._manifest.run_id
+        holders: dict[SnapshotRef, list[PeerId]] = {} if self._own is None else {self._own: []}
+        answers = await asyncio.gather(*(ask_for_copy(peer, stage, run, transport) for peer in asked))
+        for peer, answer in zip(asked, answers, strict=True):
+            if answer is not None:
+                holders.setdefault(answer, []).append(peer)
+        oldest = -1 if newer_than is None else newer_than
+        copies = [(ref, peers) for ref, peers in holders.items() if oldest < ref.round <= newest]
+        return sorted(copies, key=lambda each: -each[0].round)
+
+    async def _fetch_newest(self, stage: int) -> dict[str, Tensor] | None:
+        """The newest weights of a stage that has peers. They may replace their snapshots during a download, so the
+        directory is read again before each attempt."""
+        tried: set[SnapshotRef] = set()
+        for _ in range(NUM_TRIES):
+            offered = vouched_snapshots(stage_peers(await self._directory.refresh(), stage))
+            for ref, holders in [(ref, holders) for ref, holders in offered.items() if ref not in tried]:
+                tried.add(ref)
+                if (weights := await self._fetch(stage, ref, holders)) is not None:
+                    return weights
+        return None
+
+    async def _fetch(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> dict[str, Tensor] | None:
+        """A stage's weights from a snapshot that these peers offer; None if they are invalid or no peer delivers them."""
+        blob, limit, resources = BlobId(ref.root), self._manifest.max_snapshot_bytes, self._resources
+        was_here = resources.store.has(blob)
+        with contextlib.suppress(LlmNodeError):
+            await fetch_blob(blob, transport=resources.transport, store=resources.store, donors=donors, max_bytes=limit)
+            try:
+                found = await asyncio.to_thread(lambda: decode_stage(self._manifest, stage, resources.store.read(blob)))
+                if not was_here:
+                    resources.store.remove(blob)
+                return found
+            except CheckpointError as error:  # the blob stays, so that it is not downloaded again
+                resources.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=str(error)))
+        return None
+
+
+def mean_of_neighbours(
+    own: dict[str, Tensor], neighbours: Sequence[dict[str, Tensor]], layers: range
+) -> dict[str, Tensor]:
+    """A stage's weights, with each layer replaced by the mean of the layers at the same place in its neighbours."""
+    found = dict(own)
+    for place, layer in enumerate(layers):
+        prefix = f"model.layers.{layer}."
+        for name in [each for each in own if each.startswith(prefix)]:
+            alike = []
+            for weights in neighbours:
+                numbers = sorted({int(key.split(".")[2]) for key in weights if key.startswith("model.layers.")})
+                other = numbers[min(place, len(numbers) - 1)]
+                alike.append(weights[f"model.layers.{other}.{name.removeprefix(prefix)}"].to(own[name]))
+            found[name] = torch.stack(alike).mean(0)
+    return found

@@ -1,0 +1,331 @@
+"""The inner steps of a stage peer, which connect the pipeline to the round loop.
+
+Each step that the round loop asks for is one iteration (node/learners/pipeline/iterations.py). Rounds follow
+the clock, and iterations are counted separately. A peer waits while there is no path through the
+model. The deadline of an iteration is never later than the end of the run.
+"""
+
+import asyncio
+import hashlib
+import math
+from collections.abc import Callable, Coroutine
+from statistics import median_low
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from model.data.batch_format import packed_positions
+from model.data.batches import heldout_batches
+from model.data.shards import Tokens
+from model.evaluate import LossSum
+from node.data.batches import BatchSource
+from node.events.pipeline import IterationDone
+from node.learners.pipeline.codec import ActivationCodec
+from node.learners.pipeline.iterations import Iterations
+from node.learners.pipeline.messages import EVALUATION_PROTOCOL, EvaluationRequest, Reply
+from node.learners.pipeline.microbatches import MAX_LEAD, MicrobatchLostError
+from node.learners.pipeline.planning.live_planner import LivePlanner
+from node.learners.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
+from node.learners.pipeline.routing import Holder, StageMap
+from node.learners.pipeline.server import StageServer
+from node.learners.pipeline.stage_records import speeds, stage_peers
+from node.learners.pipeline.terms import StageTerms
+from node.learners.pipeline.worker import StageWorker
+from node.rounds.learner import StepStats
+from node.swarm.session import Session
+from protocol.errors import LlmNodeError
+from protocol.identity import PeerId
+from protocol.run.records import PeerRecord
+from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
+
+POLL_INTERVAL_S = 0.5
+SETTLING_S = 7.0
+"""Time until all peers have read a new peer's record: a little more than two heartbeats."""
+PASSES = 5.0
+"""A micro-batch takes a peer of stage 0 about as long as this many forward passes."""
+NUM_HELDOUT = 4
+"""Micro-batches that measure the held-out loss."""
+
+
+class PipelineSteps:
+    """The inner steps of a peer that holds one stage.
+
+    Args:
+        source: provides the sequences at stage 0.
+        heldout: token ids of the held-out set.
+        step_optimizer: see `Iterations`.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        *,
+        worker: StageWorker,
+        step_optimizer: Callable[[], int],
+        source: BatchSource,
+        heldout: Tokens,
+        codec: ActivationCodec,
+    ) -> None:
+        manifest = session.manifest
+        service = session.service
+        spec = manifest.pipeline
+        inner = manifest.inner
+        round_s = manifest.sync.round_s
+        self._session = session
+        self._worker = worker
+        self._source = source
+        self._spec = spec
+        self._directory = service.directory
+        self._progress = session.progress
+        self._peer = service.transport.peer_id
+        self._codec = codec
+        self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
+        self._terms = StageTerms(
+            run=manifest.run_id,
+            codec=self._codec,
+            slots=spec.slots,
+            per_origin=spec.microbatches,
+            hop_timeout_s=round_s / 2,
+        )
+        self._server = StageServer(
+            self._terms,
+            transport=service.transport,
+            compute=session.compute,
+            worker=worker,
+            stages=self._stages,
+            events=session.events,
+        )
+        self._iterations = Iterations(
+            self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._choose_paths
+        )
+        self._reads_data = worker.stage.number == 0
+        self._plans = LivePlanner(session, payload_bytes=self._codec.mean_bytes, judges=self._reads_data)
+        self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
+        self._iterating = asyncio.Lock()
+        self._is_measured = True
+        self._seen_at_s: dict[tuple[PeerId, int], float] = {}
+        """Loop time at which each peer was first seen with its stage."""
+
+    def enter(self) -> None:
+        """Begin with the current iteration of the swarm, according to the peers' records."""
+        self.poll()
+        iterations = [record.iteration for record in self._other_records().values()]
+        # After a move to another stage, old records must not set this peer back to an earlier iteration.
+        self._server.microbatches.begin(max(median_low(iterations or [0]), self._progress.iteration))
+        self._progress.iteration = self._server.microbatches.iteration
+
+    def poll(self) -> None:
+        """Read from the directory which peer holds which stage, and which iterations have ended."""
+        now_s = asyncio.get_running_loop().time()
+        seen = self._seen_at_s
+        holders = dict[PeerId, Holder]()
+        self._seen_at_s = {}
+        for peer, record in self._other_records().items():
+            assert record.stage is not None
+            since_s = self._seen_at_s[peer, record.stage] = seen.get((peer, record.stage), now_s)
+            is_new = now_s - since_s < SETTLING_S
+            holders[peer] = Holder(stage=record.stage, forward_s=record.forward_s, is_new=is_new)
+            if record.stage == 0 and record.iteration > 0:
+                self._server.microbatches.note_end(peer, record.iteration - 1, by_record=True)
+        holders[self._peer] = Holder(stage=self._worker.stage.number, forward_s=self._progress.forward_s)
+        self._stages.update(holders)
+        self._stages.records = self._directory.all_records
+        stage_speeds = speeds(stage_peers(self._directory.neighbourhood), range(self._spec.stages))
+        slowest = min((sum(held.values()) for held in stage_speeds.values() if held), default=1.0)
+        expected_s = PASSES * self._spec.microbatches * len(self._stages.holders(0)) / slowest  # time of an iteration
+        # All peers compare the same published speeds, so the fastest peer of stage 0 always starts all its micro-batches.
+        own_speed = stage_speeds[0].get(self._peer, math.inf)
+        self._num_microbatches = int(min(self._spec.microbatches, 1.1 * expected_s * own_speed / PASSES))
+        """As many as this peer can compute in an iteration, so that no peer waits for a slow one; only at stage 0."""
+        # Add the time to upload all micro-batches, and to send the last one along its path and back.
+        num_transfers = 2 * (self._spec.microbatches + self._spec.path_length)
+        expected_s += num_transfers * self._codec.mean_bytes / self._session.manifest.sync.uplink_bytes_per_s
+        self._iteration_timeout_s = max(2 * self._session.manifest.sync.round_s, 4 * expected_s)
+        self._terms.hop_timeout_s = self._iteration_timeout_s / 4
+        self._server.microbatches.wake_waiting()
+
+    def _other_records(self) -> dict[PeerId, PeerRecord]:
+        """The records of the other live peers in this peer's pipeline."""
+        return stage_peers(self._directory.neighbours)
+
+    @property
+    def watchers(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+        """Functions to call after every update of the directory. A slow function does not delay the others."""
+        return [self._poll_directory, self._measure_link, self._measure_speed, self._update_plan]
+
+    async def _poll_directory(self) -> None:
+        self.poll()
+
+    async def _measure_link(self) -> None:
+        await self._server.links.probe_next(self._stages.peers)
+        self._progress.links = self._server.links.notes()
+
+    async def _measure_speed(self) -> None:
+        # A peer that seemed slow for a moment may get no micro-batches. Without this, it would never be measured again.
+        if not self._is_measured:
+            self._is_measured = True
+            await self._server.measure_speed()
+
+    async def _update_plan(self) -> None:
+        await self._plans.poll(stage_peers(self._directory.neighbourhood), self._server.microbatches.iteration)
+        self._session.announcement.plan = self._plans.number
+
+    # ---- steps
+
+    async def step(self) -> tuple[StepStats, float]:
+        """Run one iteration, once there is a path through the model. The result has no tokens if the run is over by then."""
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(self._server.raise_when_out_of_memory())
+            result = await self._iterate()
+            watching.cancel()
+        return result
+
+    async def _iterate(self) -> tuple[StepStats, float]:
+        await self._wait_for_path()
+        own = await self._own_microbatches()
+        total = self._session.total_rounds
+        left_s = self._session.clock.left_s(total - 1) if total else math.inf
+        if left_s <= 0.0:
+            return StepStats(loss=math.nan, tokens=0), 0.0
+        plan = self._plans.number
+        started_s = asyncio.get_running_loop().time()
+        async with self._iterating:
+            stats = await self._iterations.run(own, timeout_s=min(self._iteration_timeout_s, left_s))
+        seconds = asyncio.get_running_loop().time() - started_s
+        if stats.is_complete:
+            self._plans.note_iteration(plan, stats.seconds, iteration=stats.number)
+        self._is_measured = stats.tokens > 0
+        self._update_progress()
+        self._session.events.emit(
+            IterationDone(
+                number=stats.number,
+                tokens=stats.tokens,
+                returned=stats.returned,
+                lost=stats.lost,
+                complete=stats.is_complete,
+                seconds=round(seconds, 3),
+            )
+        )
+        return StepStats(loss=stats.loss, tokens=stats.tokens), seconds
+
+    async def _own_microbatches(self) -> list[Tensor]:
+        """All have the same shape, so the last few sequences of a run may be left out."""
+        if not self._reads_data:
+            return []
+        size = self._spec.microbatch_sequences
+        sequences = await self._source.next(size * self._num_microbatches)
+        if 0 < len(sequences) < size:  # this peer has trained on all that it can, so it may propose the end now
+            await self._source.next(size)
+        return [batch for batch in torch.split(sequences, size) if len(batch) == size]
+
+    @property
+    def _has_path(self) -> bool:
+        """Whether stage 0 and enough other stages have peers. Training with fewer stages would harm the model."""
+        return bool(self._iterations.awaited()) and self._stages.has_paths
+
+    async def _wait_for_path(self) -> None:
+        self.poll()
+        while not self._has_path:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self.poll()
+
+    def _choose_paths(self, iteration: int, count: int) -> list[list[PeerId]]:
+        """The paths of the newest plan, or greedy ones if there is no plan with this peer's micro-batches."""
+        newest = self._plans.newest
+        planned = newest.paths_from(self._peer) if newest and newest.is_followed_in(iteration, self._spec) else []
+        return [
+            self._stages.path(self._peer, seed=f"{self._peer}/{iteration}/{number}", planned=path)
+            for number, path in enumerate(planned[:count] or [None] * count)
+        ]
+
+    def _update_progress(self) -> None:
+        progress = self._progress
+        pass_s = self._server.pass_s
+        progress.iteration = self._server.microbatches.iteration
+        progress.forward_s = pass_s.get(FORWARD, progress.forward_s)
+        progress.backward_s = pass_s.get(BACKWARD, 0.0)
+        progress.loss_s = pass_s.get(LOSS, 0.0)
+
+    @property
+    def is_left_behind(self) -> bool:
+        """Whether most origins are more than MAX_LEAD iterations ahead, so that this peer ignores their messages."""
+        iterations = [record.iteration for record in self._other_records().values() if record.stage == 0]
+        return bool(iterations) and median_low(iterations) > self._server.microbatches.iteration + MAX_LEAD
+
+    async def end_of_iteration(self) -> None:
+        """Wait until no iteration is in progress."""
+        async with self._iterating:
+            pass
+
+    async def close(self) -> None:
+        """Accept no more requests from other peers."""
+        await self._server.close()
+
+    # ---- the held-out loss of a model that no peer holds
+
+    async def evaluate(self, round: int) -> float | None:
+        """The held-out loss in nats per token; None if this peer does not measure it in this round, or fails to.
+
+        After each round, one random peer of stage 0 sends a few held-out micro-batches through all stages in order.
+        It asks one stage after the other, so that no peer has to store anything, and skips replicas that fail.
+        It passes each payload on unchanged, so the activations are rounded once per stage, as in training.
+        """
+        run = self._session.manifest.run_id
+        drawn = {p: hashlib.sha256(f"llm-node:measure\0{run}\0{round}\0{p}".encode()) for p in self._stages.holders(0)}
+        if not self._heldout or self._peer != min(drawn, key=lambda peer: drawn[peer].digest(), default=None):
+            return None
+        compute = self._session.compute
+        worker = self._worker
+        losses = list[LossSum]()
+        failed: set[PeerId] = set()
+        try:
+            async with asyncio.timeout(self._iteration_timeout_s):
+                for tokens in self._heldout:
+                    positions = packed_positions(tokens[:, :-1])
+                    hidden = await compute.run(worker.infer, tokens, positions)
+                    payload = await compute.run(self._codec.activations.encode, hidden, positions)
+                    for stage in range(1, self._spec.stages):
+                        payload, hidden = await self._send_through(stage, payload, failed)
+                    losses.append(LossSum.of_batch(await compute.run(worker.evaluate, hidden, tokens), tokens))
+        except (LlmNodeError, TimeoutError):
+            return None
+        mean = LossSum.total(losses).mean
+        return mean if math.isfinite(mean) else None
+
+    async def _send_through(self, stage: int, payload: memoryview, failed: set[PeerId]) -> tuple[memoryview, Tensor]:
+        """The hidden states after a stage, as a payload and decoded [B, T, W], from the first of its replicas that answers.
+
+        Args:
+            failed: replicas to skip; those that fail now are added.
+
+        Raises:
+            MicrobatchLostError: no replica answers.
+        """
+        compute = self._session.compute
+        transport = self._session.service.transport
+        format = self._codec.activations
+        for peer in self._stages.holders(stage):
+            if peer not in failed:
+                try:
+                    async with asyncio.timeout(self._terms.hop_timeout_s):
+                        async with await transport.open(peer, EVALUATION_PROTOCOL) as stream:
+                            await write_message(stream, EvaluationRequest(run=self._session.manifest.run_id))
+                            if (await read_message(stream, Reply)).ok:
+                                await write_bulk(stream, payload)
+                                result = await read_bulk(stream, format.num_bytes)
+                                return result, await compute.run(format.decode, result)
+                except (LlmNodeError, TimeoutError):
+                    pass
+                failed.add(peer)
+        raise MicrobatchLostError(f"no peer of stage {stage} answers")
+
+
+def heldout_microbatches(tokens: Tokens, sequences: int, sequence_tokens: int) -> list[Tensor]:
+    """A few micro-batches, int64 [B, T + 1], spread evenly over the held-out set; the same at every peer."""
+    if tokens.size <= sequence_tokens:
+        return []
+    windows = list(heldout_batches(tokens, sequence_tokens=sequence_tokens, num_sequences=1))
+    wanted = NUM_HELDOUT * sequences
+    rows = torch.cat([windows[number * len(windows) // wanted] for number in range(wanted)])
+    return list(rows.view(NUM_HELDOUT, sequences, -1).unbind())

@@ -1,0 +1,49 @@
+"""The weights of a custom model. The run's file of initial weights defines their names, shapes and order."""
+
+import torch
+from torch import Tensor
+
+from model.formats.weights import Buffer, decode_tensors, decode_weights
+from model.training.flat_parameters import FlatWeights
+from node.learners.script.shared_memory import RUNNING_STATISTICS
+from node.swarm.service import Service
+from protocol.blobs.store import BlobStore
+from protocol.blobs.transfer import fetch_blob
+from protocol.errors import CheckpointError
+from protocol.identity import BlobId
+from protocol.run.manifest import Manifest
+
+
+async def fetch_custom_weights(manifest: Manifest, service: Service) -> None:
+    """Download the initial weights, unless they are here. Raises TransportError if no peer provides them now."""
+    await fetch_blob(
+        BlobId(manifest.initial_state.files[0]),
+        transport=service.transport,
+        store=service.store,
+        donors=service.donors,
+        max_bytes=manifest.max_snapshot_bytes,
+    )
+
+
+def initial_weights(manifest: Manifest, store: BlobStore) -> FlatWeights:
+    """The initial weights as one vector: in the order of their names, but with BatchNorm's statistics at the end.
+
+    Raises:
+        CheckpointError: the file is damaged, or does not fit the manifest.
+    """
+    tensors = decode_tensors(store.read(BlobId(manifest.initial_state.files[0])))
+    names = sorted(tensors, key=lambda name: (name.endswith(RUNNING_STATISTICS), name))
+    if sum(tensor.numel() for tensor in tensors.values()) != manifest.num_trained:
+        raise CheckpointError(
+            "the run's initial weights do not fit its manifest; the organiser must run llm-node init again"
+        )
+    return FlatWeights(
+        {name: tensors[name].shape for name in names},
+        torch.cat([tensors[name].flatten().float() for name in names]),
+        num_buffer_values=sum(tensors[name].numel() for name in names if name.endswith(RUNNING_STATISTICS)),
+    )
+
+
+def decode_snapshot(manifest: Manifest, store: BlobStore, data: Buffer) -> dict[str, Tensor]:
+    """The weights in a snapshot. Raises CheckpointError if names or shapes are wrong, or values are not finite."""
+    return decode_weights(data, initial_weights(manifest, store).shapes)

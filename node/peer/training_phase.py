@@ -1,0 +1,153 @@
+"""One stint of training, with one learner: load its weights, run the rounds, and make the final model.
+
+A peer begins a new stint after each pause, rollback, lack of memory, or move to another stage.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from node.checkpoints.catching_up import CatchUp
+from node.checkpoints.joining import Joining, Start
+from node.checkpoints.own_checkpoints import Checkpoints
+from node.checkpoints.sharing import Sharing
+from node.checkpoints.snapshots import Snapshots
+from node.events.disk import CheckpointFailed
+from node.events.rounds import RunFinished
+from node.learners.pipeline.assignment import Assignment
+from node.peer.final_model import FinalModel
+from node.peer.lifecycle import Lifecycle, PeerState, Trigger
+from node.peer.workload import Workload
+from node.rounds.divergence import LossHistory, report_divergence
+from node.rounds.learner import Learner
+from node.rounds.loop import RoundLoop
+from node.rounds.training_state import TrainingState
+from node.runtime.compute import out_of_memory_cause
+from node.swarm.session import Session
+from protocol.errors import OutOfMemoryError, UserError
+
+SAVE_AGAIN_S = 10.0
+"""Pause between two attempts to save the final model."""
+
+
+class Stint:
+    """The training of the whole model or of one stage.
+
+    Args:
+        assignment: which part to train.
+        lifecycle: the peer's state, which tells this object when to stop.
+        must_pause: whether the owner's limits ask for a pause now.
+        max_rounds: see `RoundLoop.run`.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        *,
+        assignment: Assignment,
+        lifecycle: Lifecycle,
+        must_pause: Callable[[], bool],
+        max_rounds: int,
+    ) -> None:
+        self._session = session
+        self._assignment = assignment
+        self._lifecycle = lifecycle
+        self._must_pause = must_pause
+        self._max_rounds = max_rounds
+        self._checkpoints = Checkpoints(assignment.checkpoints, compute=session.compute, events=session.events)
+        self.learner: Learner | None = None
+        """None until its weights are loaded."""
+        self.agreed: bool | None = None
+        """Whether this peer has the same final model as the others; None if it has not trained until the run ended."""
+
+    async def run(self, workload: Workload) -> None:
+        """Train until the run ends or the lifecycle says so, then save a checkpoint. Call this only once.
+
+        Raises:
+            OutOfMemoryError: memory ran out. It may be inside an exception group.
+            UserError: the owner must fix something, such as a damaged checkpoint or the manifest.
+            TransportError: no other peer provides the weights that are needed to start.
+        """
+        session = self._session
+        num_rollbacks = session.control.num_rollbacks
+        if num_rollbacks != session.announcement.num_rollbacks:
+            session.announcement.num_rollbacks = num_rollbacks
+            session.announcement.run_started_at_s = None
+            session.progress.forget_losses()
+            report_divergence(session, LossHistory())
+        learner = await workload.new_learner()
+        learner.state.num_rollbacks = num_rollbacks
+        learner.state.tokens = session.progress.tokens  # counted over all stints
+        snapshots = Snapshots(session, learner=learner, view=self._assignment.view)
+        start = await Joining(snapshots, self._checkpoints).start(rebuilder=await learner.connect(session))
+        self.learner = learner
+        try:
+            async with learner.running(start.data):
+                await self._run_rounds(snapshots, start, workload)
+        finally:
+            await self._try_to_save(learner.state, final=True)
+            snapshots.delete_all()
+
+    async def _run_rounds(self, snapshots: Snapshots, start: Start, workload: Workload) -> None:
+        session, learner = self._session, snapshots.learner
+        sharing = Sharing(snapshots)
+        catch_up = CatchUp(snapshots, resumed_round=start.resumed_round)
+
+        async def after_round(round: int) -> None:
+            await catch_up.after_round(round)
+            await sharing.after_round(round)
+            await self._checkpoints.save(learner.state)
+
+        async def save_if_overdue() -> None:
+            """The end of a round may be hours away, and a slow exchange or a download delays `after_round`."""
+            if self._lifecycle.state is PeerState.TRAINING and self._checkpoints.is_overdue():
+                await self._try_to_save(learner.state, final=False)
+
+        async def pause_if_asked() -> None:
+            if self._must_pause() and self._lifecycle.state is PeerState.TRAINING:
+                await rounds.wind_down()
+                self._lifecycle.advance(Trigger.LIMIT_REACHED)
+
+        rounds = RoundLoop(session, learner=learner, view=self._assignment.view, after_round=after_round)
+        with session.service.watching([sharing.keep_copies, save_if_overdue, pause_if_asked, *workload.watchers()]):
+            self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
+            session.events.emit(learner.started())
+            await self._lifecycle.work(lambda: self._train(rounds, snapshots))
+
+    async def _try_to_save(self, state: TrainingState, *, final: bool) -> None:
+        try:
+            await self._checkpoints.save(state, final=final)
+        except OutOfMemoryError as error:  # the previous checkpoint remains
+            self._session.events.emit(CheckpointFailed(reason=out_of_memory_cause(error)))
+        except UserError as error:  # a user's script has been killed
+            self._session.events.emit(CheckpointFailed(reason=str(error)))
+
+    async def _train(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
+        state = snapshots.state
+        async with rounds.partners.averager:
+            await rounds.run(max_rounds=self._max_rounds)
+            if not 0 < self._session.total_rounds <= state.round:
+                return
+            self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
+            self.agreed = False  # in case the owner stops this peer now
+            final = FinalModel(snapshots, rounds.partners)
+            await final.agree()
+        self.agreed = final.agreement().is_common
+        await self._save_final_model(state)
+        if await final.hand_over():
+            await self._save_final_model(state)
+        agreement = final.agreement()
+        self.agreed = agreement.is_common
+        self._session.events.emit(
+            RunFinished(
+                loss=final.loss,
+                agreed=agreement.is_common,
+                holders=agreement.num_holders,
+                peers=agreement.num_peers,
+                sees_all=self._session.service.directory.level == 0,
+            )
+        )
+
+    async def _save_final_model(self, state: TrainingState) -> None:
+        """This waits while the disk is full, because soon only this peer may have the model."""
+        while not await self._checkpoints.save(state, final=True):  # noqa: ASYNC110
+            await asyncio.sleep(SAVE_AGAIN_S)

@@ -1,0 +1,37 @@
+"""Judges whether a finished run has taught its model anything."""
+
+from protocol.run.manifest import Manifest
+
+FEW_STEPS = 20
+"""A few steps can lower the loss a lot without changing the model's answers."""
+LEAST_FALL = 0.02
+"""The held-out loss must fall by this share of its initial value, or the user gets a warning."""
+
+
+def little_change_warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int = 0) -> str:
+    """A sentence with the remedy if the run has hardly improved the model; otherwise empty.
+
+    Args:
+        before, after: the held-out loss of the initial and of the final weights; None if it is unknown.
+        num_steps: see `Ledger.num_steps`; 0 if it is unknown.
+    """
+    if manifest.custom:  # a script counts its own steps, and its loss may have any scale
+        return ""
+    longer = "more --days" if manifest.sync.total_rounds else "more --epochs or --tokens"
+    if 0 < num_steps < FEW_STEPS:
+        other = "more data" if manifest.inner.steps_grow else "a lower inner.step_sequences"
+        return (
+            f"The run took only {num_steps} step{'s' * (num_steps > 1)}, so it has hardly changed the model; "
+            f"train again with {longer}, or with {other}."
+        )
+    if before is None or after is None or after <= (1 - LEAST_FALL) * before:
+        return ""
+    if after > (1 + LEAST_FALL) * before:
+        return (
+            "The run has made the model worse on held-out data; train again with more data, fewer --epochs, or "
+            f"--set inner.lr={manifest.inner.lr / 3:.1g}."
+        )
+    return (
+        f"The run has hardly changed the model: the held-out loss moved by less than {100 * LEAST_FALL:.0f} %; train "
+        f"again with {longer}, an inner.lr above {manifest.inner.lr:g}, or data that the model does not know yet."
+    )

@@ -1,0 +1,253 @@
+"""The folder in which a node stores its files.
+
+    <home>/identity.key            the peer's Ed25519 key, 0600 (see `llm-node identity`)
+    <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
+    <home>/prepared/               the blobs that `llm-node init` has made; never served from here
+    <home>/train/                  the manifests that `llm-node train` has made (bootstrap/saved_run.py)
+    <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, compiled/, peers.json, events.jsonl, status.db
+
+Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).
+The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node. Sockets are in another private folder with a short path,
+because the path of a Unix socket may not exceed 107 bytes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from protocol.blobs.store import BlobStore
+from protocol.errors import UserError, VersionError
+from protocol.helpers.state_files import load_state, read_state, write_state
+from protocol.identity import RunId
+from protocol.run.invitations import Certificate
+from protocol.run.manifest import InitialStateSpec, Manifest
+from protocol.run.signed_manifest import SignedManifest
+from protocol.wire.messages import decode_message, encode_message
+
+_MAX_RUNTIME_BYTES = 80
+"""Leaves room for the name of a socket. On macOS, its whole path may have only 103 bytes."""
+_STRINGS = TypeAdapter(list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class Home:
+    """The home folder of one node."""
+
+    root: Path
+
+    @classmethod
+    def named(cls, root: Path | None) -> Home:
+        """The home at `root`, or at the default path if that is None. It may not exist.
+
+        Raises:
+            UserError: the path begins with `~`, and this user has no home folder.
+        """
+        chosen = root or Path(os.environ.get("LLM_NODE_HOME") or "~/.llm-node")  # Path("") would be the current folder
+        try:
+            return cls(chosen.expanduser().absolute())
+        except RuntimeError:  # HOME is not set, and the machine has no account for this user id
+            raise UserError(
+                f"cannot use {chosen} as home: this user has no home folder; set HOME or choose another with --home"
+            ) from None
+
+    @classmethod
+    def at(cls, root: Path | None) -> Home:
+        """Like `named`, but the folder is created with mode 0700 if it is missing.
+
+        Raises:
+            UserError: the folder cannot be created or written.
+        """
+        path = cls.named(root).root
+        try:
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (path / "runs").mkdir(exist_ok=True)
+        except OSError as error:
+            raise UserError(f"cannot use {path} as home: {error.strerror}; choose another with --home") from None
+        if not os.access(path, os.W_OK):
+            raise UserError(f"home {path} is not writable; choose another with --home")
+        return cls(path)
+
+    @property
+    def identity(self) -> Path:
+        """The key file."""
+        return self.root / "identity.key"
+
+    @property
+    def prepared(self) -> Path:
+        """The folder of the blobs that `init` makes. The run's id is not known until its manifest is published."""
+        return self.root / "prepared"
+
+    @property
+    def limits(self) -> Path:
+        """The file with the owner's limits."""
+        return self.root / "limits.toml"
+
+    @property
+    def pause(self) -> Path:
+        """The file that exists while the owner has paused the peer."""
+        return self.root / "pause"
+
+    @property
+    def traffic(self) -> Path:
+        """The file with the traffic of each month."""
+        return self.root / "traffic.json"
+
+    @property
+    def runtime(self) -> Path:
+        """Private folder for sockets. Its path depends only on the home, so that files left by a crash are found and
+        removed. It is in TMPDIR, or in /tmp if the path of a socket would be too long there."""
+        digest = hashlib.sha256(os.fsencode(self.root)).hexdigest()[:16]
+        name = f"llm-node-{os.getuid()}-{digest}"
+        folder = Path(tempfile.gettempdir()) / name
+        return folder if len(os.fsencode(folder)) <= _MAX_RUNTIME_BYTES else Path("/tmp") / name
+
+    def organiser_folder(self) -> Path:
+        """The folder for an organiser's secrets, created if missing.
+
+        Raises:
+            UserError: the folder cannot be created.
+        """
+        path = self.root / "organiser"
+        try:
+            path.mkdir(mode=0o700, exist_ok=True)
+        except OSError as error:
+            raise _unwritable(path, error) from None
+        return path
+
+    def run(self, run: RunId) -> Path:
+        """The folder of one run, created if missing.
+
+        Raises:
+            UserError: the folder cannot be created.
+        """
+        path = self.root / "runs" / run
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise _unwritable(path, error) from None
+        return path
+
+    def runs(self) -> list[Path]:
+        """Folders of all runs in this home, the most recently used last."""
+        found = [path for path in self.root.glob("runs/*") if (path / "manifest.bin").is_file()]
+        return sorted(found, key=lambda path: (path / "manifest.bin").stat().st_mtime)
+
+
+def blobs_of(folder: Path) -> BlobStore:
+    """The blobs of the run in this folder.
+
+    Runs never share a store. A member can ask for any blob, and an organiser can name any blob in a manifest, so either
+    could get the files of another run.
+    """
+    return BlobStore(folder / "blobs")
+
+
+def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
+    """The file in the organiser's `folder` that has the absolute path or the Hub name of the model with these weights."""
+    return folder / f"{hashlib.sha256(' '.join(state.blobs).encode()).hexdigest()}.path"
+
+
+def keep_manifest(folder: Path, signed: SignedManifest) -> None:
+    """Write the manifest into the folder of its run, and mark this run as the latest one of the home.
+
+    If the file already holds this manifest, only its time is updated, so that a full disk cannot destroy it.
+
+    Raises:
+        UserError: the file cannot be written.
+    """
+    path = folder / "manifest.bin"
+    try:
+        write_state(path, signed.pack())
+        os.utime(path)
+    except OSError as error:
+        raise _unwritable(folder, error) from None
+
+
+def kept_manifest(folder: Path) -> SignedManifest:
+    """Read the manifest from the folder of a run, and check its signature.
+
+    Raises:
+        UserError: the file is damaged, cannot be read, or is of a version that this one does not understand.
+    """
+    path = folder / "manifest.bin"
+    remedy = "join the run again with --peer LINK to repair it"
+    try:
+        return SignedManifest.unpack(read_state(path))
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}; {remedy}") from None
+    except VersionError:
+        raise
+    except UserError as error:
+        raise UserError(f"{path} is damaged ({error}); {remedy}") from None
+
+
+def keep_certificate(folder: Path, certificate: Certificate) -> None:
+    """Store this node's certificate in the folder of a run. It needs no secret of the link.
+
+    Raises:
+        UserError: the file cannot be written.
+    """
+    try:
+        write_state(folder / "certificate.bin", encode_message(certificate))
+    except OSError as error:
+        raise _unwritable(folder, error) from None
+
+
+def read_certificate(folder: Path) -> Certificate | None:
+    """This node's certificate for a run; None if the file is missing or damaged."""
+    try:
+        return load_state(
+            folder / "certificate.bin",
+            lambda data: decode_message(data, Certificate),
+            consequence="this peer needs its link again",
+        )
+    except OSError:
+        return None
+
+
+def read_list(path: Path) -> list[str]:
+    """The addresses in a file; empty if the file is missing or damaged."""
+    try:
+        return load_state(path, _STRINGS.validate_json, consequence="these addresses are forgotten") or []
+    except OSError:
+        return []
+
+
+def _unwritable(path: Path, error: OSError) -> UserError:
+    return UserError(f"cannot write {path}: {error.strerror}; free some space or choose another --home")
+
+
+def load_run(home: Home, run: str | None) -> tuple[Manifest, Path]:
+    """The manifest and folder of a run in this home.
+
+    Args:
+        run: name of the run or beginning of its id; None for the latest run.
+
+    Raises:
+        UserError: no run fits, or several do.
+    """
+    fitting: list[tuple[Manifest, Path]] = []
+    damaged: list[UserError] = []
+    for folder in home.runs():
+        try:
+            manifest = kept_manifest(folder).manifest
+        except UserError as error:
+            damaged.append(error)
+            continue
+        if run is None or manifest.name == run or manifest.run_id.startswith(run):
+            fitting.append((manifest, folder))
+    if len({manifest.run_id for manifest, _ in fitting}) > 1 and run is not None:
+        ids = ", ".join(manifest.run_id[:12] for manifest, _ in fitting)
+        raise UserError(f"several runs fit {run!r}; choose one of {ids} with --run")
+    if fitting:
+        return fitting[-1]
+    if damaged:
+        raise damaged[-1]
+    named = "" if run is None else f" {run!r}"
+    raise UserError(f"no run{named} in {home.root}; join one first, or choose another home with --home")

@@ -1,0 +1,393 @@
+"""The status document. The page, `/api/v1/status`, `/metrics` and the stream `/llm-node/status/5` all show its content.
+
+node/status/summary.py builds the document, and `parse_document` checks a document from another peer. Both use the same
+schema, which ignores the fields of later versions. An example of a program that reads it is llm_node/status_client/fetch.py.
+All lists have a maximum length, so that the document stays below MAX_DOCUMENT_BYTES in a very large swarm. Peers choose
+their own names, which are shown in browsers and terminals, so characters that are not printable are replaced.
+"""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Callable
+from typing import Annotated, Any, Literal, NamedTuple, Self
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
+
+from node.status.store import ValRound
+from protocol.errors import DeadlineError, ProtocolError, VersionError
+from protocol.helpers.safe_text import printable
+from protocol.identity import PeerId
+from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.records import ExchangeOutcome, Loss, PauseReason
+from protocol.version import VERSION, checked_version, is_older, upgrade_here
+from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
+from protocol.wire.transport import Stream, Transport
+
+STATUS_PROTOCOL = "/llm-node/status/5"
+MAX_DOCUMENT_BYTES = 2 << 20
+MAX_PEERS = 500
+"""Largest number of peers in the list. The totals include all peers."""
+MAX_STAGES = 64
+MAX_EXCHANGES = 50
+MAX_POINTS = 600
+"""Largest number of points in a curve. Longer curves are thinned evenly."""
+MAX_MARKS = 200
+MAX_CONTRIBUTORS = 100
+MAX_INVITATIONS = 100
+MAX_SAMPLE_SETS = 12
+MAX_PROMPTS = 3
+MAX_SAMPLE_CHARS = 400
+MAX_WARNINGS = 20
+_TIMEOUT_S = 30.0
+
+PeerState = Literal["joining", "training", "paused", "leaving", "serving", "silent"]
+"""The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`."""
+Reason = Literal[PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow"]
+"""Why a peer adds less than the others. node/status/reasons.py has a sentence for each."""
+
+
+def _printable_lines(text: str) -> str:
+    return "\n".join("\t".join(map(printable, line.split("\t"))) for line in text.split("\n"))
+
+
+def display_name(name: str, peer: str) -> str:
+    """A peer's name, or the last eight characters of its id if it has no name. All ids begin with the same letters."""
+    return name.strip() or f"…{peer[-8:]}"
+
+
+Text = Annotated[str, Field(max_length=256), AfterValidator(printable)]
+ShortText = Annotated[str, Field(max_length=32), AfterValidator(printable)]
+Lines = Annotated[str, Field(max_length=MAX_SAMPLE_CHARS), AfterValidator(_printable_lines)]
+Version = Annotated[str, Field(max_length=256), AfterValidator(checked_version)]
+"""Of llm-node; empty if it is unknown."""
+Count = Annotated[int, Field(ge=0, lt=2**80)]
+"""The limit allows the sum of 63-bit counts over all peers in a store."""
+Seconds = Annotated[float, Field(ge=0.0, le=1e11)]
+Rate = Annotated[float, Field(ge=0.0, le=1e18)]
+
+
+class _Strict(BaseModel):
+    model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
+
+
+class RunStatus(_Strict):
+    """The run, as its signed manifest describes it."""
+
+    id: Hash
+    name: Text
+    organiser: PeerIdText
+    partners: Text
+    """Number of peers that each peer averages with in a round, or `all`."""
+    data: Text
+    parameters: Count
+    total_rounds: Count
+    """0 if the run has no end, or its last round is not known yet."""
+    epochs: Rate | None
+    """The length of the run in epochs, if it has one."""
+    round_s: Seconds
+    is_open: bool
+    """Whether strangers can join."""
+    is_custom: bool
+    """Whether the peers train the organiser's own model in a script. Otherwise losses are in nats per token."""
+    unit: ShortText
+    """What all fields with `tokens` in their name count, in the plural."""
+    has_loss: bool
+    """Whether the peers measure a held-out loss."""
+
+
+class StageStatus(_Strict):
+    """One stage of a pipeline."""
+
+    stage: Count
+    peers: Count
+    """Number of peers that train this stage."""
+    microbatches_per_s: Rate
+    """Forward passes per second that these peers can do together, by their own measurements."""
+
+
+class SwarmStatus(_Strict):
+    """The whole swarm. Totals include all known peers; rates and numbers of peers only those with a recent record.
+    Public peers count for the round and the losses only if no trusted peer does."""
+
+    peers: Count
+    """Trainers with a recent record, including those that are joining."""
+    training: Count
+    paused: Count
+    """Paused trainers. They are not included in `peers`."""
+    round: Count
+    """The round that at least half of the training peers have reached. If no peer is training, all known ones count."""
+    round_left_s: Seconds | None
+    """Seconds until the exchange at the end of the round; None if no peer is training."""
+    run_left_s: Annotated[float, Field(ge=0.0, le=1e15)] | None
+    """Seconds of training until the run ends; None for a run without end, or if no trusted peer trains its tokens."""
+    done_share: Annotated[float, Field(ge=0.0, le=1.0)] | None
+    """How much of the run is done; None for a run without end."""
+    epochs: Rate | None
+    """How often the trusted peers have used the data; None with local data."""
+    tokens_per_s: Rate
+    tokens: Count
+    train_loss: Loss | None
+    """Median over the training peers."""
+    val_loss: Loss | None
+    """Mean over peers at the newest round that at least half of them have measured."""
+    val_round: Count | None
+    has_diverged: bool
+    """Whether most trusted peers say so. The losses are then their medians, however high."""
+    exchanges_ok: Count
+    exchanges_failed: Count
+    sent_bytes: Count
+    received_bytes: Count
+
+
+class PeerStatus(_Strict):
+    """One peer as its newest signed record describes it."""
+
+    peer: PeerIdText
+    name: Text
+    role: Literal["trainer", "bootstrap"]
+    state: PeerState
+    version: Version
+    stage: Count | None
+    """The pipeline stage that the peer trains; None if it trains the whole model."""
+    round: Count
+    step: Count
+    tokens: Count
+    tokens_per_s: Rate
+    train_loss: Loss | None
+    val_loss: Loss | None
+    val_round: Count | None
+    sent_bytes: Count
+    received_bytes: Count
+    exchanges_ok: Count
+    exchanges_failed: Count
+    num_relayed: Count = 0
+    """The number of nodes that the peer reaches only through a relay; 0 if all its connections are direct."""
+    age_s: Seconds
+    """Seconds since the newest record arrived, by the collector's clock."""
+    reason: Reason | None = None
+    why: Text = ""
+    """The reason as a sentence."""
+
+
+class Contributor(_Strict):
+    """All peers, present or gone, that use one name and one invitation. The name and the tokens are their own claims."""
+
+    name: ShortText
+    invitation: ShortText
+    """The name that the organiser has given the invitation."""
+    is_trusted: bool
+    peers: Count
+    tokens: Count
+
+
+class InvitationStatus(_Strict):
+    """What became of an invitation's recent updates, as the trusted peers report it (node/status/reports.py)."""
+
+    key: ShortText
+    """The last 8 characters of its key."""
+    name: ShortText
+    is_trusted: bool
+    used: Count
+    refused: Count
+    waited: Count
+    """Updates that a trusted peer waited for, but that did not arrive."""
+    is_harmful: bool
+
+    @property
+    def num_updates(self) -> int:
+        """The sum of the three counts."""
+        return self.used + self.refused + self.waited
+
+
+class ExchangeStatus(_Strict):
+    """How one exchange ended, as `peer` reports it."""
+
+    peer: PeerIdText
+    name: Text
+    partner: PeerIdText | None
+    partner_name: Text
+    round: Count
+    outcome: ExchangeOutcome
+    seconds: Annotated[float, Field(ge=0.0, le=1e6)]
+
+
+class CurvePoint(NamedTuple):
+    """Some fields of `SwarmStatus` at the Unix time `at_s`."""
+
+    at_s: Seconds
+    round: Count
+    tokens: Count
+    tokens_per_s: Rate
+    training: Count
+    train_loss: Loss | None
+    val_loss: Loss | None
+    val_round: Count | None
+
+
+class CurveMark(_Strict):
+    """Something that happened at the Unix time `at_s`, and may explain a change in the curve."""
+
+    at_s: Seconds
+    kind: Literal["joined", "left", "rollback"]
+    name: ShortText
+    """The name of the peer; for a rollback, the round from which the run goes on."""
+
+
+class Curve(_Strict):
+    """The course of the run, oldest first."""
+
+    points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = []
+    marks: Annotated[list[CurveMark], Field(max_length=MAX_MARKS)] = []
+
+
+class Sample(_Strict):
+    """What the model wrote after a prompt."""
+
+    prompt: Lines
+    text: Lines
+
+
+class SampleSet(_Strict):
+    """The samples of one approved checkpoint."""
+
+    round: Count
+    checkpoint: Hash
+    """SHA-256 of the ids of its snapshots."""
+    is_chat: bool
+    """Whether the prompts are questions. Otherwise each text continues its prompt."""
+    samples: Annotated[list[Sample], Field(min_length=1, max_length=MAX_PROMPTS)]
+
+
+SampleSets = Annotated[list[SampleSet], Field(max_length=MAX_SAMPLE_SETS)]
+
+
+class JoinOffer(_Strict):
+    """How to join an open run, and what a peer needs for it."""
+
+    link: Annotated[str, Field(pattern=f"^{PREFIX}[0-9A-Za-z]+$", max_length=4096)]
+    """The run's public link. Visitors paste it into a shell, so only letters and digits are allowed."""
+    memory_bytes: Count
+    disk_bytes: Count
+    download_bytes: Count
+    """What a peer downloads before its first step."""
+    daily_bytes: Count
+    """The most traffic in a day, in each direction."""
+
+
+class StatusDocument(_Strict):
+    """The whole document."""
+
+    format: Literal[1] = 1
+    version: Version = ""
+    """Of the node that has built this document."""
+    generated_at_s: Seconds
+    """Unix time by the collector's clock."""
+    run: RunStatus
+    swarm: SwarmStatus
+    stages: Annotated[list[StageStatus], Field(max_length=MAX_STAGES)]
+    """In order; empty if every peer trains the whole model."""
+    peers: Annotated[list[PeerStatus], Field(max_length=MAX_PEERS)]
+    exchanges: Annotated[list[ExchangeStatus], Field(max_length=MAX_EXCHANGES)]
+    """Newest first."""
+    val_loss: Annotated[list[ValRound], Field(max_length=MAX_POINTS)]
+    """By round, oldest first."""
+    notices: Annotated[list[Text], Field(max_length=MAX_WARNINGS)] = []
+    """About the whole run (node/status/notices.py)."""
+    warnings: Annotated[list[Text], Field(max_length=MAX_WARNINGS)]
+    contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)]
+    """Most tokens first."""
+    invitations: Annotated[list[InvitationStatus], Field(max_length=MAX_INVITATIONS)]
+    """Harmful ones first."""
+    curve: Curve = Curve()
+    samples: SampleSets = []
+    """Oldest first."""
+    join: JoinOffer | None = None
+    """None unless the run is open."""
+
+    @model_validator(mode="after")
+    def _check_link(self) -> Self:
+        """Peers show the leader's link on their own pages, so it must not lead to another run or grant trust."""
+        if self.join is not None:
+            try:
+                link = Link.decode(self.join.link)
+            except ProtocolError as error:
+                raise ValueError(str(error)) from None
+            if link.run != self.run.id or link.ticket.invitation.kind != "public":
+                raise ValueError("not a public link of this run")
+        return self
+
+
+class _AnyDocument(_Strict):
+    """What the documents of all versions have."""
+
+    version: Version
+
+
+def encode_document(document: dict[str, Any]) -> bytes:
+    """UTF-8 JSON of a document that `swarm_status` has built."""
+    data = json.dumps(document, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+    assert len(data) <= MAX_DOCUMENT_BYTES, "the status document is too large; its lists need lower limits"
+    return data
+
+
+def parse_document(data: bytes) -> dict[str, Any]:
+    """Check a document that a peer sent.
+
+    Returns:
+        The document as a dictionary, in types that JSON can represent.
+
+    Raises:
+        VersionError: not in this schema, and of another version.
+        ProtocolError: too large, not JSON, or not in this schema.
+    """
+    if len(data) > MAX_DOCUMENT_BYTES:
+        raise ProtocolError(f"status document exceeds {MAX_DOCUMENT_BYTES} bytes")
+    try:
+        return StatusDocument.model_validate_json(data).model_dump(mode="json")
+    except ValidationError as error:
+        _check_same_version(data)
+        problem = error.errors(include_url=False, include_input=False, include_context=False)[0]
+        where = ".".join(part if isinstance(part, str) and part.isidentifier() else "#" for part in problem["loc"][:4])
+        raise ProtocolError(f"status document: {where or 'document'}: {problem['type']}") from None
+
+
+def _check_same_version(data: bytes) -> None:
+    """Raise VersionError if a document that cannot be read is of another version."""
+    version = ""
+    with contextlib.suppress(ValidationError):
+        version = _AnyDocument.model_validate_json(data).version
+    if is_older(VERSION, version):
+        raise VersionError(upgrade_here(f"that node's status is of version {version}"))
+    if version and is_older(version, VERSION):
+        raise VersionError(
+            f"that node has llm-node {version}, whose status {VERSION} cannot read; its owner must upgrade, and "
+            "llm-node upgrade shows the command there"
+        )
+
+
+def serve_status(transport: Transport, get_document: Callable[[], dict[str, Any]]) -> None:
+    """Send the current document as one frame on each stream `STATUS_PROTOCOL`. The other side sends nothing."""
+
+    async def handle(stream: Stream) -> None:
+        payload = encode_document(get_document())
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                await write_frame(stream, payload)
+        except TimeoutError:
+            raise DeadlineError(f"the peer did not read the status document within {_TIMEOUT_S:.0f} s") from None
+
+    transport.handle(STATUS_PROTOCOL, handle, is_open=True)
+
+
+async def ask_for_status(transport: Transport, peer: PeerId) -> dict[str, Any]:
+    """The checked status document of another node.
+
+    Raises:
+        LlmNodeError: the node cannot be reached, is too slow, or has sent an invalid document.
+    """
+    try:
+        async with asyncio.timeout(_TIMEOUT_S), await transport.open(peer, STATUS_PROTOCOL) as stream:
+            return parse_document(await read_frame(stream, max_bytes=MAX_DOCUMENT_BYTES))
+    except TimeoutError:
+        raise DeadlineError(f"the peer did not send its status document within {_TIMEOUT_S:.0f} s") from None

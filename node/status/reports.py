@@ -1,0 +1,81 @@
+"""What the trusted peers report: whether the run has diverged, and what each invitation does.
+
+Reports of public peers never count, because one person can create any number of them.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from node.status.document import MAX_INVITATIONS, InvitationStatus
+from node.status.store import SeenRecord
+from protocol.run.control import Control
+from protocol.run.invitations import Invitation
+from protocol.run.records import InvitationNote, PeerRecord
+
+MAX_AGE_S = 600.0
+"""A report is ignored if it is this much older than the newest one. So the last reports remain after a run has ended."""
+MAX_LAG_ROUNDS = 2
+MIN_REFUSED = 12
+"""Fewer refusals can be chance."""
+MIN_SILENT = 64
+"""Honest peers on slow links often answer too late, but not this often without a single answer in time."""
+
+
+def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRecord]:
+    """The newest records of trusted trainers, without revoked ones and those from before the last rollback."""
+    revoked = set(control.revoked)
+    trusted = [
+        each
+        for each in seen
+        if each.record.is_trusted
+        and each.record.role == "trainer"
+        and each.record.num_rollbacks == control.num_rollbacks
+        and not {each.record.peer, each.record.invitation} & revoked
+    ]
+    newest_s = max((each.seen_at_s for each in trusted), default=0.0)
+    return [each.record for each in trusted if each.seen_at_s >= newest_s - MAX_AGE_S]
+
+
+def diverged_majority(reports: Sequence[PeerRecord]) -> list[PeerRecord]:
+    """The diverged peers if they are a majority; otherwise none. Only up-to-date peers with a measured loss count."""
+    measured = [record for record in reports if record.has_diverged or record.val_loss is not None]
+    last_round = max((record.round for record in measured), default=0)
+    voters = [record for record in measured if record.round >= last_round - MAX_LAG_ROUNDS]
+    diverged = [record for record in voters if record.has_diverged]
+    return diverged if 2 * len(diverged) > len(voters) else []
+
+
+def invitation_statuses(invitations: Iterable[Invitation], reports: Sequence[PeerRecord]) -> list[InvitationStatus]:
+    """Those of the invitations that the reports mention: harmful ones first, then those with the most exchanges."""
+    notes: dict[str, list[tuple[PeerRecord, InvitationNote]]] = {}
+    for record in reports:
+        for note in record.invitations:
+            notes.setdefault(note.key, []).append((record, note))
+    known = {each.key[-8:]: each for each in invitations}
+    statuses = [_status(known[key], own) for key, own in notes.items() if key in known]
+    statuses = [each for each in statuses if each.num_updates]
+    statuses.sort(key=lambda each: (not each.is_harmful, -each.num_updates, each.key))
+    return statuses[:MAX_INVITATIONS]
+
+
+def _status(invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote]]) -> InvitationStatus:
+    # A diverged peer refuses good updates too. Peers of the same invitation would be revoked with it.
+    evidence = [note for record, note in notes if not record.has_diverged and record.invitation != invitation.key]
+    return InvitationStatus(
+        key=invitation.key[-8:],
+        name=invitation.name,
+        is_trusted=invitation.kind == "trusted",
+        used=sum(note.used for _, note in notes),
+        refused=sum(note.refused for _, note in notes),
+        waited=sum(note.broken + note.silent for _, note in notes),
+        is_harmful=_is_harmful(evidence),
+    )
+
+
+def _is_harmful(notes: list[InvitationNote]) -> bool:
+    """Whether most updates are refused, or the peers never answer. A broken transfer may be that of a slow link."""
+    num_refused = sum(note.refused for note in notes)
+    num_silent = sum(note.silent for note in notes)
+    num_others = sum(note.used + note.broken for note in notes)
+    if num_refused >= MIN_REFUSED and num_refused > sum(note.used for note in notes):
+        return True
+    return num_silent >= MIN_SILENT and num_silent > num_others

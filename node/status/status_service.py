@@ -1,0 +1,172 @@
+"""The service of a node that also keeps the swarm's history and serves the status document and page.
+
+Only the leader's node has samples, the offer to join, and the curve from the beginning of the run. Another node copies these
+from the leader's document, but only while its own page is open, because that costs traffic.
+"""
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any
+
+from node.events.disk import HistoryUnusable
+from node.events.network import WebPageStarted
+from node.status.document import ask_for_status, serve_status
+from node.status.notices import leader_version_notice
+from node.status.own_node import OwnNode
+from node.status.store import StatusStore, set_aside_if_damaged
+from node.status.summary import swarm_status
+from node.status.timeline import Timeline
+from node.status.web import serve_web
+from node.swarm.service import Resources, Service
+from protocol.errors import LlmNodeError, UserError, VersionError
+from protocol.run.records import PeerRecord
+from protocol.run.signed_manifest import SignedManifest
+from protocol.version import VERSION, is_older
+
+STATUS_AGE_S = 1.0
+"""Requests within this time get the same status document."""
+ASK_LEADER_S = 20.0
+ASK_LEADER_S_PER_PEER = 0.5
+"""A large swarm has a larger document and more open pages, so each node asks less often."""
+LEADER_LATE_S = 60.0
+"""If the leader's next answer is this late, a node shows its own curve."""
+
+
+class StatusService(Service):
+    """A service that also stores the history of the swarm and serves a status document made from it.
+
+    Args:
+        signed, resources, record: see `Service`.
+        http: address of the status page, or None for no page.
+        node: what the page shows to the owner; None on a bootstrap node.
+    """
+
+    def __init__(
+        self,
+        signed: SignedManifest,
+        resources: Resources,
+        *,
+        record: Callable[[Sequence[str]], PeerRecord],
+        http: tuple[str, int] | None = None,
+        node: OwnNode | None = None,
+    ) -> None:
+        super().__init__(signed, resources, record=record)
+        self._http = http
+        self._history = self._open_history()
+        self._node = node
+        self._timeline = Timeline(None if self._folder is None else self._folder / "timeline.json")
+        self._shown: dict[str, Any] = {}
+        self._leader_curve: dict[str, Any] = {}
+        self._leader_curve_until_s = -math.inf
+        self._leader_notices: list[str] = []
+        self._is_page_open = False
+        self._status: dict[str, Any] | None = None
+        self._closed = False
+        self._num_rollbacks = self.membership.control.num_rollbacks
+        if http is not None or self.transport.peer_id == self.membership.leader:
+            self.on_heartbeat(self._survey)
+            self.on_heartbeat(self._extend_timeline)
+        if http is not None:
+            self.on_heartbeat(self._ask_leader)
+
+    def show(self, **fields: Any) -> None:
+        """Set `samples` or `join` in the status document, in types that JSON can represent."""
+        self._shown |= fields
+
+    def status(self) -> dict[str, Any]:
+        """The status document, which the status page and `llm-node status` show."""
+        now_s = time.time()
+        fresh = self._status is not None and abs(now_s - self._status["generated_at_s"]) <= STATUS_AGE_S
+        if self._status is None or not (fresh or self._closed):  # requests may arrive after closing
+            self._status = swarm_status(
+                self._history,
+                self._signed.manifest,
+                now_s=now_s,
+                total_rounds=self.membership.total_rounds,
+                ledger=self.membership.ledger,
+                control=self.membership.control,
+            )
+            is_leaders = now_s <= self._leader_curve_until_s
+            self._status |= self._shown | {"curve": self._leader_curve if is_leaders else self._timeline.curve()}
+            self._status["notices"] += self._leader_notices
+            if not self.membership.control.admits_strangers:  # the organiser may have revoked the open invitation
+                self._status["run"]["is_open"] = False
+                self._status["join"] = None
+        return self._status
+
+    def _status_for_page(self) -> dict[str, Any]:
+        self._is_page_open = True
+        return self.status()
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        serve_status(self.transport, self.status)
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self._close_history)
+            if self._http is not None:
+                address = await stack.enter_async_context(
+                    serve_web(*self._http, self._status_for_page, node=self._node)
+                )
+                self.events.emit(WebPageStarted(url=address))
+            await stack.enter_async_context(super().running())
+            yield
+
+    async def _read_directory(self) -> None:
+        await super()._read_directory()
+        control = self.membership.control
+        if control.num_rollbacks != self._num_rollbacks and control.approved is not None:
+            self._history.forget_rounds_after(control.approved.round)
+        if control.approved is not None:
+            self._timeline.note_rollbacks(control.num_rollbacks, to_round=control.approved.round, now_s=time.time())
+        self._num_rollbacks = control.num_rollbacks
+        self._history.observe(self.directory.all_records.values(), now_s=time.time())
+        if self._folder is not None:
+            self.events.note_disk(self._folder / "status.db", self._history.problem)
+
+    async def _survey(self) -> None:
+        """Add the peers in other parts of the directory to the history."""
+        self._history.observe(await self.directory.survey(), now_s=time.time())
+
+    async def _extend_timeline(self) -> None:
+        self._timeline.note_peers(self._history.latest, now_s=time.time())
+        self._timeline.add_point(self.status()["swarm"], now_s=time.time())
+
+    async def _ask_leader(self) -> None:
+        leader = self.membership.leader
+        if not self._is_page_open or leader == self.transport.peer_id or leader not in self.directory.peers:
+            return
+        self._is_page_open = False
+        wait_s = ASK_LEADER_S
+        is_newer = is_older(VERSION, self.directory.peers[leader].version)
+        try:
+            document = await ask_for_status(self.transport, leader)
+        except LlmNodeError as error:
+            self._leader_notices = [leader_version_notice(is_newer=is_newer)] if isinstance(error, VersionError) else []
+        else:
+            self._leader_notices = []
+            wait_s = max(wait_s, ASK_LEADER_S_PER_PEER * len(document["peers"]))
+            if document["run"]["id"] == self.membership.run:
+                self.show(samples=document["samples"], join=document["join"])
+                self._leader_curve = document["curve"]
+                self._leader_curve_until_s = time.time() + wait_s + LEADER_LATE_S
+        await asyncio.sleep(wait_s)
+
+    def _open_history(self) -> StatusStore:
+        """The history on disk, or in memory if the disk is full."""
+        if self._folder is None:
+            return StatusStore(":memory:")
+        set_aside_if_damaged(self._folder / "status.db")
+        try:
+            return StatusStore(self._folder / "status.db")
+        except UserError as error:
+            self.events.emit(HistoryUnusable(reason=str(error)))
+            return StatusStore(":memory:")
+
+    def _close_history(self) -> None:
+        self.status()
+        self._closed = True
+        self._history.close()
+        self._timeline.save()

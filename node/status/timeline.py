@@ -1,0 +1,120 @@
+"""The course of a run as one node sees it: a point of the loss curve per heartbeat, and joins, departures and rollbacks.
+
+When the curve is full, every second point is dropped, and from then on only half as many are kept. So it covers a run of any
+length evenly. It is kept in memory and saved once a minute, so a crash loses at most that minute.
+"""
+
+import contextlib
+import csv
+import io
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+
+from node.status.document import MAX_MARKS, MAX_POINTS, Curve, CurveMark, CurvePoint, display_name
+from node.status.store import SeenRecord
+from protocol.discovery.directory import GONE_AFTER_S
+from protocol.helpers.state_files import load_state, write_state
+from protocol.identity import PeerId
+
+SAVE_EVERY_S = 60.0
+MAX_ROLLBACKS = 20
+"""This many rollbacks are kept, however many peers come and go."""
+
+
+class _SavedTimeline(BaseModel):
+    points: dict[int, CurvePoint] = {}
+    """The key of a point is its position in the curve before any thinning."""
+    changes: list[CurveMark] = []
+    rollbacks: list[CurveMark] = []
+    num_rollbacks: int = 0
+    present: dict[str, str] = {}
+    """The names of the trainers that have joined and not left, by peer id."""
+
+
+class Timeline:
+    """One run's curve. All times are Unix times.
+
+    Args:
+        path: its file, or None for no file.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._state = _SavedTimeline()
+        self._saved_at_s = 0.0
+        self._watching_since_s: float | None = None
+        if path is not None:
+            with contextlib.suppress(OSError):
+                saved = load_state(path, _SavedTimeline.model_validate_json, consequence="the curve begins again")
+                self._state = saved or self._state
+
+    def curve(self) -> dict[str, Any]:
+        """A dictionary with the schema `Curve`, in types that JSON can represent."""
+        state = self._state
+        marks = sorted([*state.changes, *state.rollbacks], key=lambda mark: mark.at_s)
+        return Curve.model_construct(points=list(state.points.values()), marks=marks).model_dump(mode="json")
+
+    def add_point(self, swarm: Mapping[str, Any], *, now_s: float) -> None:
+        """Add the numbers of a `SwarmStatus`, if a peer trains and a loss is known, or if the held-out loss is new."""
+        points = self._state.points
+        last = max(points, default=-1)
+        is_measured = swarm["val_round"] != (points[last].val_round if points else None)
+        if swarm["train_loss"] is not None or is_measured:
+            number = last + 1
+            stride = 1 << (number // (MAX_POINTS - 1)).bit_length()
+            self._state.points = {key: point for key, point in points.items() if key % stride == 0}
+            numbers: list[Any] = [swarm[name] and _rounded(swarm[name]) for name in CurvePoint._fields[1:]]
+            self._state.points[number] = CurvePoint(round(now_s, 1), *numbers)
+        if abs(now_s - self._saved_at_s) >= SAVE_EVERY_S:
+            self._saved_at_s = now_s
+            self.save()
+
+    def note_peers(self, latest: Mapping[PeerId, SeenRecord], *, now_s: float) -> None:
+        """Mark the trainers that have joined or left since the last call."""
+        state = self._state
+        if self._watching_since_s is None:
+            self._watching_since_s = now_s
+        present: dict[str, str] = {}
+        for peer, seen in latest.items():
+            # After a restart of this node, the peers need some time to find it again.
+            heard_at_s = max(seen.seen_at_s, self._watching_since_s if peer in state.present else 0.0)
+            if seen.record.role == "trainer" and seen.record.state != "leaving" and now_s - heard_at_s <= GONE_AFTER_S:
+                present[peer] = display_name(seen.record.name, peer)
+        joined = [CurveMark(at_s=now_s, kind="joined", name=n) for p, n in present.items() if p not in state.present]
+        left = [CurveMark(at_s=now_s, kind="left", name=n) for p, n in state.present.items() if p not in present]
+        state.changes = [*state.changes, *joined, *left][MAX_ROLLBACKS - MAX_MARKS :]
+        state.present = present
+
+    def note_rollbacks(self, num_rollbacks: int, *, to_round: int, now_s: float) -> None:
+        """Mark a rollback if their number has grown since the curve began. The points before it stay, because they show why
+        it was needed."""
+        state = self._state
+        if num_rollbacks > state.num_rollbacks and state.points:
+            mark = CurveMark(at_s=now_s, kind="rollback", name=f"round {to_round}")
+            state.rollbacks = [*state.rollbacks, mark][-MAX_ROLLBACKS:]
+        state.num_rollbacks = max(num_rollbacks, state.num_rollbacks)
+
+    def save(self) -> None:
+        """Write the file. Errors are ignored, because the node already warns of a full disk."""
+        if self._path is not None and (self._state.points or self._state.changes):
+            with contextlib.suppress(OSError):
+                write_state(self._path, self._state.model_dump_json().encode(), is_cache=True)
+
+
+def _rounded(number: float) -> float:
+    """Four decimals, or four digits of a small number. The loss of a custom model may be tiny."""
+    return round(number, 4) if abs(number) >= 1 else float(f"{number:.4g}")
+
+
+def encode_csv(document: Mapping[str, Any]) -> str:
+    """The curve of a status document as CSV. It has no names, because a spreadsheet could run them as formulas."""
+    text = io.StringIO()
+    writer = csv.writer(text)
+    writer.writerow(["time", *CurvePoint._fields[1:]])
+    for at_s, *numbers in document["curve"]["points"]:
+        writer.writerow([datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds"), *numbers])
+    return text.getvalue()

@@ -1,0 +1,1 @@
+"""Files that are named by the hash of their content. store.py keeps them, and transfer.py sends them."""

@@ -1,0 +1,72 @@
+"""Finds peers of similar speed in swarms so large that a peer sees only a part of the directory.
+
+Fast peers must average with each other regularly (averaging/matchmaking/pairing.py). If they are rare, they seldom share
+a bucket of the directory. So a peer with few neighbours of similar speed also publishes its record in two *speed groups*,
+and reads them. A speed group is a directory of its own for the peers within a factor of four in speed. Neighbouring groups
+overlap by half, so two peers that differ by less than a factor of two always share a group.
+"""
+
+import asyncio
+import math
+
+from protocol.discovery.directory import GONE_AFTER_S, Directory, bucket_to_visit, speed_groups_of
+from protocol.identity import Identity, PeerId, RunId
+from protocol.run.records import PeerRecord
+from protocol.wire.transport import Dht
+
+ENOUGH_NEIGHBOURS = 4
+"""A peer with this many neighbours of similar speed does not use the speed groups."""
+UPDATE_S = GONE_AFTER_S / 3
+"""Time between two updates. It is longer than a heartbeat, to limit the load on the DHT."""
+
+
+class SpeedGroups:
+    """The speed groups of one peer.
+
+    Args:
+        directory: the peer's directory of the whole run.
+    """
+
+    def __init__(self, directory: Directory, *, dht: Dht, identity: Identity) -> None:
+        self._directory = directory
+        self._dht = dht
+        self._identity = identity
+        self._groups: dict[str, Directory] = {}
+        self._next_update_s = -math.inf
+
+    @property
+    def trainers(self) -> dict[PeerId, PeerRecord]:
+        """The training peers that were found in our groups; empty if this peer uses none."""
+        found = {peer: record for group in self._groups.values() for peer, record in group.trainers.items()}
+        leaving = {peer for peer, record in self._directory.all_records.items() if record.state == "leaving"}
+        return {peer: record for peer, record in found.items() if peer not in leaving}
+
+    async def update(self) -> bool:
+        """Publish our last record in our groups and read them, if that is due; returns whether it was.
+
+        Network failures are not raised.
+        """
+        now_s = asyncio.get_running_loop().time()
+        own = self._directory.all_records.get(self._identity.peer_id)
+        if own is None or now_s < self._next_update_s:
+            return False
+        self._next_update_s = now_s + UPDATE_S
+        run = RunId(own.run)
+        names = speed_groups_of(own) if self._needs_groups(own) else []
+        self._groups = {
+            name: self._groups.get(name)
+            or Directory(
+                dht=self._dht, identity=self._identity, run=run, group=name, membership=self._directory.membership
+            )
+            for name in names
+        }
+        await asyncio.gather(*(group.publish(own) for group in self._groups.values()))  # before the record gets old
+        for group in self._groups.values():
+            await group.refresh(extra=bucket_to_visit(run, own.round, self._identity.peer_id))
+        return True
+
+    def _needs_groups(self, own: PeerRecord) -> bool:
+        if self._directory.level == 0 or own.state != "training":  # at level 0, a peer sees the whole swarm
+            return False
+        speeds = [record.tokens_per_s for record in self._directory.neighbours.values() if record.stage == own.stage]
+        return sum(own.tokens_per_s / 2 < speed < 2 * own.tokens_per_s for speed in speeds) < ENOUGH_NEIGHBOURS

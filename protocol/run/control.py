@@ -1,0 +1,154 @@
+"""The control record: everything about a run that its organiser can change.
+
+The manifest never changes. The control record is numbered and signed, and every node stores and passes on the newest one
+(node/swarm/control_gossip.py). While the organiser is offline, the last record stays valid.
+
+The organiser can name a successor, who may then sign records too. The signer of the newest record *leads* the run. Records
+of the successor outrank those of the organiser, until the organiser names a successor anew.
+"""
+
+from typing import Annotated, Self
+
+from pydantic import Field
+
+from protocol.errors import ProtocolError, VersionError
+from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
+from protocol.run.invitations import Signature, Ticket
+from protocol.run.manifest import Manifest
+from protocol.run.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
+from protocol.version import FIRST_VERSION, VERSION, VERSION_PATTERN, is_older, upgrade_here
+from protocol.wire.messages import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, encode_message, pack
+
+MAX_REVOKED = 900
+"""With this many revoked invitations and peers, a record still fits into one message."""
+MAX_CONTROL_BYTES = SIGNATURE_BYTES + MAX_MESSAGE_BYTES
+_DOMAIN = "control"
+_SUCCESSION_DOMAIN = "succession"
+_NUMBER_BITS = 40
+
+
+class Succession(Message):
+    """The organiser's statement of who may take over the run."""
+
+    number: Annotated[int, Field(ge=1, lt=1 << 20)]
+    """Grows each time the organiser names a successor."""
+    successor: PeerIdText | None
+    """None if the organiser has withdrawn an earlier name."""
+    signature: Signature
+
+    @classmethod
+    def sign(cls, organiser: Identity, *, run: str, number: int, successor: str | None) -> Self:
+        """Name a successor."""
+        signature = organiser.sign(_SUCCESSION_DOMAIN, pack([run, number, successor]))
+        return cls(number=number, successor=successor, signature=signature)
+
+    def is_valid_for(self, manifest: Manifest) -> bool:
+        """Whether the organiser has signed this for the run of `manifest`."""
+        content = pack([manifest.run_id, self.number, self.successor])
+        return verify(PeerId(manifest.organiser), _SUCCESSION_DOMAIN, content, self.signature)
+
+
+class Approved(Message):
+    """Weights of the whole model that the leader's node has read and checked."""
+
+    parts: Annotated[list[SnapshotRef], Field(min_length=1, max_length=64)]
+    """One snapshot for each stage; a single one if the model is not split."""
+    loss: Loss | None
+    """On the leader's private text, in nats per token; None if its machine has too little memory to measure it."""
+    ledger: LedgerState = LedgerState()
+    """The data that was used until about the time of these weights."""
+
+    @property
+    def round(self) -> int:
+        """The round of the oldest part."""
+        return min(part.round for part in self.parts)
+
+
+class Control(Message):
+    """One version of the control record."""
+
+    run: Hash
+    number: Annotated[int, Field(ge=0, lt=1 << _NUMBER_BITS)] = 0
+    """Grows with every change, and restarts with each new `succession`. It is 0 until a node has received a record."""
+    leader: PeerIdText
+    """The signer: the organiser or its successor."""
+    succession: Succession | None = None
+    started_at_s: UnixTime | None = None
+    """When round 0 began. Pauses move this later, so no peer may count from an earlier time (averaging/clock.py)."""
+    is_paused: bool = False
+    """Whether the leader's node sees no training peer."""
+    last_round: Round = 0
+    """After `llm-node finish`, the number of rounds after which the run ends; otherwise 0."""
+    fall_from_round: Round = 0
+    """After `llm-node finish`, the round in which the learning rate begins to fall."""
+    data_end_round: Round = 0
+    """`LedgerState.last_round`, for nodes that see no trusted trainer."""
+    revoked: list[PeerIdText] = Field(default=[], max_length=MAX_REVOKED)
+    """Keys of invitations, and ids of peers."""
+    approved: Approved | None = None
+    """The newest approved checkpoint."""
+    num_rollbacks: Round = 0
+    """When this grows, all peers continue from `approved`."""
+    open_ticket: Ticket | None = None
+    """In an open run, the public invitation that every node hands out."""
+    min_version: Annotated[str, Field(pattern=VERSION_PATTERN)] = FIRST_VERSION
+    """Nodes with an older llm-node leave the run. A later version raises this when it uses a field that must not be ignored."""
+
+    @classmethod
+    def initial(cls, manifest: Manifest) -> Self:
+        """What holds before any record has arrived."""
+        return cls(run=manifest.run_id, leader=manifest.organiser)
+
+    @property
+    def is_understood(self) -> bool:
+        """Whether this version of llm-node may take part in the run."""
+        return not is_older(VERSION, self.min_version)
+
+    def check_understood(self) -> None:
+        """Raise VersionError unless `is_understood`."""
+        if not self.is_understood:
+            raise VersionError(upgrade_here(f"the run now needs version {self.min_version}"))
+
+    @property
+    def admits_strangers(self) -> bool:
+        """Whether the run is open, and its open invitation has not been revoked."""
+        return self.open_ticket is not None and self.open_ticket.invitation.key not in self.revoked
+
+    @property
+    def version(self) -> int:
+        """Of two records, the one with the higher version counts. It orders them by the number of the succession, then by
+        whether the successor has signed, and then by `number`."""
+        if self.succession is None:
+            return self.number
+        rank = 2 * self.succession.number + (self.leader == self.succession.successor)
+        return rank << _NUMBER_BITS | self.number
+
+
+def pack_control(control: Control, leader: Identity) -> bytes:
+    """The signed record: 64 bytes of signature, then the record as a msgpack map."""
+    assert control.leader == leader.peer_id
+    body = encode_message(control)
+    return leader.sign(_DOMAIN, body) + body
+
+
+def unpack_control(data: bytes, manifest: Manifest) -> Control:
+    """Decode a control record and check its signatures.
+
+    Raises:
+        ProtocolError: the record is malformed, of another run, or signed by neither the organiser nor its successor.
+    """
+    signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+    control = decode_message(body, Control)
+    if control.run != manifest.run_id:
+        raise ProtocolError("control record of another run")
+    succession = control.succession
+    if succession is not None and not succession.is_valid_for(manifest):
+        raise ProtocolError("the organiser has not named this successor")
+    may_sign = control.leader == manifest.organiser or (
+        succession is not None and control.leader == succession.successor
+    )
+    if not may_sign or not verify(PeerId(control.leader), _DOMAIN, body, signature):
+        raise ProtocolError("control record not signed by the organiser")
+    if control.approved is not None and len(control.approved.parts) != manifest.pipeline.stages:
+        raise ProtocolError("the approved checkpoint has another number of stages")
+    return control

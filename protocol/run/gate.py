@@ -1,0 +1,116 @@
+"""Keeps peers without a certificate away from a node's streams, DHT and relay.
+
+Most certificates arrive in the peers' records. If an unknown peer calls, the gate asks it for its certificate on a stream
+`/llm-node/certificate/1`, and the call waits meanwhile. The caller cannot send it along instead, because calls of the DHT
+and the relay have no room for it.
+"""
+
+import asyncio
+import contextlib
+
+from protocol.errors import LlmNodeError, ProtocolError
+from protocol.identity import PeerId
+from protocol.run.invitations import Certificate
+from protocol.run.membership import Membership
+from protocol.run.records import unpack_record
+from protocol.wire.messages import Message, read_message, write_message
+from protocol.wire.slots import Member
+from protocol.wire.transport import Gatekeeper, Stream, Transport
+
+CERTIFICATE_PROTOCOL = "/llm-node/certificate/1"
+ASK_TIMEOUT_S = 8.0
+ASK_AGAIN_S = 5.0
+"""A peer that has shown no valid certificate is refused for this long before it is asked again."""
+MAX_QUESTIONS = 256
+"""Peers that are asked at the same time. A further one replaces the oldest, so silent strangers block no newcomer."""
+_MAX_REFUSED = 4096
+_QUESTIONS = "questions"
+"""The name under which the traffic of our own questions to strangers is counted."""
+
+
+class CertificateReply(Message):
+    """The sender's certificate; None if it is the organiser."""
+
+    certificate: Certificate | None
+
+
+class Gate(Gatekeeper):
+    """Guards a transport from now on, in place of any earlier gate.
+
+    Args:
+        membership: None while a joining node does not know the run yet. Then every peer is refused.
+    """
+
+    def __init__(self, transport: Transport, membership: Membership | None = None) -> None:
+        self._transport = transport
+        self._membership = membership
+        self._certificate: Certificate | None = None
+        self._has_certificate = asyncio.Event()
+        self._questions: dict[PeerId, asyncio.Task[None]] = {}
+        self._refused_until_s: dict[PeerId, float] = {}
+        transport.guard(self)
+        transport.handle(CERTIFICATE_PROTOCOL, self._serve, is_open=True)
+
+    def present(self, certificate: Certificate | None) -> None:
+        """Show this certificate to nodes that ask. Until this is called, their questions wait."""
+        self._certificate = certificate
+        self._has_certificate.set()
+
+    @property
+    def knows_run(self) -> bool:
+        return self._membership is not None
+
+    @property
+    def is_trusted(self) -> bool:
+        return self._certificate is None or self._certificate.invitation.kind == "trusted"
+
+    def member(self, peer: PeerId) -> Member | None:
+        return None if self._membership is None else self._membership.member(peer)
+
+    def trusted_peers(self) -> list[PeerId]:
+        return [] if self._membership is None else self._membership.trusted_peers()
+
+    async def identify(self, peer: PeerId) -> Member | None:
+        is_refused = self._refused_until_s.get(peer, -1.0) > asyncio.get_running_loop().time()
+        if self._membership is None or is_refused or self.member(peer) is not None:
+            return self.member(peer)
+        if peer not in self._questions:
+            if not self._transport.incoming.has_traffic_for_strangers(_QUESTIONS):
+                return None
+            if len(self._questions) >= MAX_QUESTIONS:
+                oldest = next(iter(self._questions))
+                self._questions.pop(oldest).cancel()
+                self._refuse(oldest)  # or it could call again at once, and replace the next one
+            self._questions[peer] = self._transport.incoming.tasks.spawn(self._ask(peer, self._membership))
+        await asyncio.wait([self._questions[peer]])
+        return self.member(peer)
+
+    def author_of(self, record: bytes) -> Member | None:
+        if self._membership is None:
+            return None
+        try:
+            found = unpack_record(record, run=self._membership.run)
+            return self._membership.admit(PeerId(found.peer), found.certificate)
+        except ProtocolError:
+            return None
+
+    async def _ask(self, peer: PeerId, membership: Membership) -> None:
+        with contextlib.suppress(LlmNodeError, TimeoutError):
+            async with asyncio.timeout(ASK_TIMEOUT_S), await self._transport.open(peer, CERTIFICATE_PROTOCOL) as stream:
+                try:
+                    membership.admit(peer, (await read_message(stream, CertificateReply)).certificate)
+                finally:
+                    self._transport.incoming.count_if_stranger(_QUESTIONS, stream)
+        self._questions.pop(peer, None)
+        if membership.member(peer) is None:
+            self._refuse(peer)
+
+    def _refuse(self, peer: PeerId) -> None:
+        if len(self._refused_until_s) >= _MAX_REFUSED:
+            self._refused_until_s.clear()
+        self._refused_until_s[peer] = asyncio.get_running_loop().time() + ASK_AGAIN_S
+
+    async def _serve(self, stream: Stream) -> None:
+        async with asyncio.timeout(ASK_TIMEOUT_S):
+            await self._has_certificate.wait()
+            await write_message(stream, CertificateReply(certificate=self._certificate))

@@ -1,0 +1,118 @@
+"""Invitations, and the certificates that peers make from them.
+
+    organiser's key ──signs──► invitation (a fresh public key, name, kind, expiry)
+    invitation's secret key ──signs──► the id of a peer that joins
+
+A certificate contains both signatures, so any node can check it while the organiser is offline. The secret travels only in
+the link (protocol/run/invitation_link.py). Any number of peers can use one link, so limits and influence are
+counted per invitation.
+"""
+
+import functools
+import secrets
+from typing import Annotated, Literal, Self
+
+from pydantic import ConfigDict, Field
+
+from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
+from protocol.wire.messages import Hash, Message, PeerIdText, pack
+from protocol.wire.slots import Member
+
+SECRET_BYTES = 32
+MAX_NAME_CHARS = 32
+_INVITATION_DOMAIN = "invitation"
+_CERTIFICATE_DOMAIN = "certificate"
+
+Kind = Literal["trusted", "public"]
+"""trusted: for people that the organiser knows. public: may be posted anywhere. SECURITY.md lists their rights."""
+Signature = Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
+
+
+class _Signed(Message):
+    """A message with bytes that can also be stored as JSON."""
+
+    model_config = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex")
+
+
+class Invitation(_Signed):
+    """The public part of an invitation, signed by the organiser."""
+
+    key: PeerIdText
+    """The invitation's public key, written like a peer id. It identifies the invitation."""
+    name: Annotated[str, Field(max_length=MAX_NAME_CHARS)]
+    """Chosen by the organiser. All peers of the run can read it."""
+    kind: Kind
+    expires_at_s: Annotated[int, Field(ge=0, le=10**11)]
+    """Unix time after which its peers are refused; 0 for never."""
+    run: Hash | None
+    """The only run for which a public invitation is valid. None for a trusted one, which is also valid for the organiser's
+    later runs."""
+    signature: Signature
+
+    def is_signed_by(self, organiser: str) -> bool:
+        """Whether the node with this peer id has issued the invitation."""
+        return verify(PeerId(organiser), _INVITATION_DOMAIN, _content(self), self.signature)
+
+
+def _content(invitation: Invitation) -> bytes:
+    """What is signed. A later version may append a restriction where it is used. Older nodes then refuse that invitation."""
+    return pack([invitation.key, invitation.name, invitation.kind, invitation.expires_at_s, invitation.run])
+
+
+class Certificate(_Signed):
+    """The proof that a peer was invited."""
+
+    invitation: Invitation
+    signature: Signature
+    """Of the peer's id, by the invitation's key."""
+
+
+class Ticket(_Signed):
+    """An invitation with its secret. Anyone who has it can join."""
+
+    invitation: Invitation
+    secret: Annotated[bytes, Field(min_length=SECRET_BYTES, max_length=SECRET_BYTES, repr=False)]
+
+    @classmethod
+    def issue(
+        cls,
+        organiser: Identity,
+        *,
+        run: str,
+        kind: Kind,
+        name: str = "",
+        expires_at_s: int = 0,
+        secret: bytes | None = None,
+    ) -> Self:
+        """Make a new invitation. `secret` is random by default; tests and simulations give one."""
+        secret = secret or secrets.token_bytes(SECRET_BYTES)
+        unsigned = Invitation(
+            key=Identity.generate(secret).peer_id,
+            name=name,
+            kind=kind,
+            expires_at_s=expires_at_s,
+            run=run if kind == "public" else None,
+            signature=bytes(SIGNATURE_BYTES),
+        )
+        signature = organiser.sign(_INVITATION_DOMAIN, _content(unsigned))
+        return cls(invitation=unsigned.model_copy(update={"signature": signature}), secret=secret)
+
+    def certify(self, peer: PeerId) -> Certificate:
+        """The certificate of a peer that joins with this ticket."""
+        signature = Identity.generate(self.secret).sign(_CERTIFICATE_DOMAIN, peer.encode())
+        return Certificate(invitation=self.invitation, signature=signature)
+
+
+@functools.lru_cache(maxsize=16384)  # every record of a peer contains the same certificate
+def is_genuine(certificate: Certificate, *, peer: str, organiser: str) -> bool:
+    """Whether both signatures are right. `Membership` also checks expiry and revocation."""
+    invitation = certificate.invitation
+    is_for_peer = verify(PeerId(invitation.key), _CERTIFICATE_DOMAIN, peer.encode(), certificate.signature)
+    return is_for_peer and invitation.is_signed_by(organiser)
+
+
+def member_of(peer: str, certificate: Certificate | None) -> Member:
+    """What a valid certificate says about its peer. The organiser has none, and counts as an invitation of its own."""
+    if certificate is None:
+        return Member(invitation=peer, is_trusted=True)
+    return Member(invitation=certificate.invitation.key, is_trusted=certificate.invitation.kind == "trusted")

@@ -1,0 +1,723 @@
+"""The run manifest: the settings that must be the same for all peers of a run.
+
+The organiser edits a TOML file that `llm-node init` creates. The file is checked strictly and then converted to one
+canonical form: JSON with sorted keys and no spaces. The run id is the SHA-256 of these bytes, and the organiser's key signs
+them (protocol/run/signed_manifest.py). The manifest never changes. The sizes of weights and activations follow from it, so peers
+need not trust sizes that other peers send.
+
+Fields that have their default are left out. So a new field changes no run's id, and older versions can join all runs that do
+not use it. This also means that a default must never change. If new runs need another value, let `init` set it.
+
+`llm-node init --help` and the TOML file show the description of each field from this file.
+"""
+
+import hashlib
+import itertools
+import json
+import math
+import re
+import tomllib
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, Literal, Self, TypeVar, get_args
+
+import tomlkit
+from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, ValidationError, model_validator
+from pydantic.fields import FieldInfo
+from tomlkit.items import Table
+
+from protocol.errors import UserError, first_problem
+from protocol.helpers.safe_text import escaped
+from protocol.identity import BlobId, RunId
+from protocol.wire.messages import Hash, PeerIdText
+
+FORMAT: Final = 13
+"""Changes only with the major version. New fields need no new format."""
+OLDER_FORMAT = (
+    "the run was made before version 1.0; its organiser must upgrade (see llm-node upgrade), and create the run again with "
+    "llm-node init"
+)
+MAX_SOURCES = 32
+MAX_SEQUENCE_TOKENS = 131_072
+MAX_WEIGHT_FILES = 257
+MAX_TOTAL_TOKENS = 10**15
+MAX_PARTNERS = 16
+"""Maximum number of partners per round. Each peer sends its weights to every partner."""
+UPLINK_BYTES_PER_S = 2.5e6
+"""Upload speed of a typical home connection."""
+UPLINK_SHARE = 0.5
+"""Slices are so small that sending one to the partners takes at most this share of a round."""
+MAX_SLICES = 4096
+MAX_EXCHANGE_ROUNDS = 4
+"""On a slow link, an exchange may last this many rounds, but it ends before its slice's next turn."""
+MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
+"""Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
+OPTIONAL_PARTNERS_SHARE = 0.25
+"""With "auto", a peer takes more than two partners only if all transfers fit into this share of a round. Otherwise the delay of
+the average raises the loss more than the further partners lower it (docs/decisions.md)."""
+PAYLOAD_BYTES_PER_WEIGHT = 132 / 256
+"""Size of a weight in an exchange: 4 bits, and its share of a block's header (kernels/lattice.py)."""
+_TOML_HEADING = (
+    "Manifest of an llm-node run. Edit it before you publish the run; afterwards it is signed and cannot change."
+)
+
+Name = Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")]
+Family = Literal["llama", "mistral", "qwen2", "qwen3"]
+"""llama and mistral are computed in the same way. qwen2 adds biases to queries, keys and values, and qwen3 normalises queries
+and keys."""
+Dtype = Literal["float32", "float16", "bfloat16"]
+HUB_NAME = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}/[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}"
+
+
+class Section(BaseModel):
+    """One table of the manifest."""
+
+    model_config = ConfigDict(
+        strict=True,
+        frozen=True,
+        extra="forbid",
+        allow_inf_nan=False,
+        use_attribute_docstrings=True,
+        serialize_by_alias=True,
+    )
+
+
+class ModelSpec(Section):
+    """Shape of the model. Most names are those of Hugging Face's config.json."""
+
+    family: Family = "llama"
+    """Kind of decoder. New models learn most with qwen3; a published model keeps its own."""
+    vocab_size: int = Field(ge=258, le=262_144)
+    """Number of tokens in the tokenizer's vocabulary."""
+    hidden_size: int = Field(ge=16, le=16_384)
+    """Width of the residual stream."""
+    intermediate_size: int = Field(ge=16, le=65_536)
+    """Width of the feed-forward layer."""
+    num_layers: int = Field(ge=1, le=256)
+    """Number of decoder layers."""
+    num_heads: int = Field(ge=1, le=256)
+    """Number of query heads."""
+    num_kv_heads: int = Field(ge=1, le=256)
+    """Number of key/value heads; divides num_heads."""
+    head_size: int = Field(default=0, ge=0, le=1024)
+    """Width of an attention head; 0 for hidden_size / num_heads."""
+    max_sequence_tokens: int = Field(default=2048, ge=16, le=MAX_SEQUENCE_TOKENS)
+    """Longest context, in tokens."""
+    sliding_window: int = Field(default=0, ge=0, le=131_072)
+    """In each layer, a token attends to at most this many tokens, including itself; 0 for no limit. Only for mistral."""
+    rope_theta: float = Field(default=10_000.0, gt=1.0, le=1e10)
+    """Base of the rotary position embedding."""
+    rope_factor: float = Field(default=1.0, ge=1.0, le=1024.0)
+    """How far the rotary position embedding is stretched for longer contexts, as in Llama 3.1; 1 for not at all."""
+    norm_eps: float = Field(default=1e-5, gt=0.0, le=1e-2)
+    """Epsilon of RMSNorm."""
+    tie_embeddings: bool = True
+    """Whether the output head shares the embedding matrix."""
+
+    @model_validator(mode="after")
+    def _shape_is_possible(self) -> Self:
+        if self.hidden_size % self.num_heads and not self.head_size:
+            raise ValueError(f"hidden_size {self.hidden_size} is not divisible by num_heads {self.num_heads}")
+        if self.head_dim % 2:
+            raise ValueError("the width of an attention head must be even, since rotary embedding rotates pairs")
+        if self.num_heads % self.num_kv_heads:
+            raise ValueError(f"num_heads {self.num_heads} is not divisible by num_kv_heads {self.num_kv_heads}")
+        if self.sliding_window and self.family != "mistral":
+            raise ValueError(f"sliding_window is only for the family mistral, not for {self.family}")
+        return self
+
+    @property
+    def head_dim(self) -> int:
+        """Width of one attention head."""
+        return self.head_size or self.hidden_size // self.num_heads
+
+    @property
+    def num_parameters(self) -> int:
+        """Number of parameters; tied embeddings count once."""
+        attention = 2 * self.hidden_size * self.head_dim * (self.num_heads + self.num_kv_heads)
+        if self.family == "qwen2":
+            attention += self.head_dim * (self.num_heads + 2 * self.num_kv_heads)
+        elif self.family == "qwen3":
+            attention += 2 * self.head_dim
+        layer = attention + 3 * self.hidden_size * self.intermediate_size + 2 * self.hidden_size
+        embeddings = self.vocab_size * self.hidden_size * (1 if self.tie_embeddings else 2)
+        return embeddings + self.num_layers * layer + self.hidden_size
+
+    @property
+    def linear_widths(self) -> int:
+        """Sum of the input and output widths of all linear layers but the head."""
+        attention = 4 * self.hidden_size + 2 * self.head_dim * (self.num_heads + self.num_kv_heads)
+        return self.num_layers * (attention + 3 * (self.hidden_size + self.intermediate_size))
+
+
+class TransformersSpec(Section):
+    """A model that the package transformers computes. It replaces [model]; do not edit it."""
+
+    family: str = Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")
+    """The model_type of its text part."""
+    version: str = Field(pattern=r"^[0-9]{1,4}\.[0-9]{1,4}$")
+    """The organiser's version of transformers. Peers need this one or a newer one."""
+    settings: str = Field(max_length=32768)
+    """The configuration of the text part, as JSON. Each peer checks that the sizes below follow from it."""
+    layout: Hash
+    """SHA-256 of the names and shapes of the parameters."""
+    vocab_size: int = Field(ge=258, le=1 << 20)
+    """Number of tokens in the model's vocabulary."""
+    hidden_size: int = Field(ge=1, le=65_536)
+    """Width of the head's input."""
+    num_layers: int = Field(ge=1, le=1024)
+    """Number of decoder layers."""
+    max_sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
+    """Longest context, in tokens."""
+    num_parameters: int = Field(ge=1, le=2 * 10**11)
+    """Number of parameters of the text part."""
+    linear_widths: int = Field(ge=0, le=10**9)
+    """Sum of the input and output widths of the linear layers that can get adapters."""
+    stored_bytes: int = Field(ge=1, le=10**12)
+    """Size of all initial_state.files together."""
+
+
+class TokenizerSpec(Section):
+    """The tokenizer that every peer uses."""
+
+    blob: Hash
+    """Merkle root of the `tokenizer.json` file."""
+    end_of_text: str = Field(default="<|endoftext|>", min_length=1, max_length=64)
+    """Token that ends a text."""
+    end_of_turn: str = Field(default="", max_length=64)
+    """Token that ends an answer; empty if it is the same."""
+    chat_template: str = Field(default="", max_length=32768)
+    """How the model writes conversations; empty for a model of plain text. Exported models have it too."""
+
+
+class SourceSpec(Section):
+    """One `--data` of the run."""
+
+    name: str = Field(pattern=r"^[^\x00-\x1f\x7f-\x9f]{1,128}$")
+    """Name of the file, the folder, or the dataset on the Hugging Face Hub."""
+    train_tokens: int = Field(ge=0, lt=2**63)
+    """Number of its tokens in all shards."""
+    heldout_tokens: int = Field(ge=0, le=4_194_304)
+    """Number of its tokens in the held-out set, where they follow those of the source before it."""
+
+
+class DataSpec(Section):
+    """What the model is trained on."""
+
+    kind: Literal["files", "stdlib", "local"]
+    """files: text that the organiser has named; stdlib: the source code of Python's standard library; local: each
+    volunteer's own files, which never leave the volunteer's machine. Peers fetch files and stdlib from each other."""
+    index: Hash | None = None
+    """Merkle root of the list of data shards; only for kind files and stdlib."""
+    heldout: Hash
+    """Merkle root of the held-out tokens on which every peer measures the loss."""
+    heldout_tokens: int = Field(ge=17, le=4_194_304)
+    """Number of held-out tokens."""
+    train_tokens: int = Field(ge=0, lt=2**63)
+    """Number of training tokens in all shards; 0 when kind is local."""
+    num_shards: int = Field(default=1, ge=1, le=1 << 20)
+    """Number of shards; not used when kind is local."""
+    train_on: Literal["answers", "all"] = "answers"
+    """Which tokens of a conversation count in the loss: those of the assistant's answers, or all."""
+    sources: list[SourceSpec] = Field(default=[], max_length=MAX_SOURCES)
+    """Where the tokens come from. For kind local, this is the source of the held-out set."""
+
+    @model_validator(mode="after")
+    def _index_fits_kind(self) -> Self:
+        if (self.index is None) != (self.kind == "local"):
+            raise ValueError("data.index must be given for kind files or stdlib, and left out for kind local")
+        return self
+
+
+class InnerSpec(Section):
+    """How each peer trains between two exchanges of weights."""
+
+    optimizer: Literal["adamw", "muon"] = "muon"
+    """muon learns most per token."""
+    lr: float = Field(gt=0.0, le=1.0)
+    """Peak learning rate of a peer that trains alone, with steps of step_sequences. Peers raise it by themselves for larger
+    steps, and when others join."""
+    warmup_steps: int = Field(default=16, ge=0, le=1_000_000)
+    """Steps over which the learning rate rises to lr, but at most a tenth of the run. In the last two fifths of a run with
+    an end, it falls to a tenth of lr."""
+    weight_decay: float = Field(default=0.1, ge=0.0, le=1.0)
+    """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
+    lora_rank: int = Field(default=0, ge=0, le=1024)
+    """Train only adapters of this rank (LoRA) instead of a published model's own weights; 0 trains all weights."""
+    sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
+    """Tokens per training sequence."""
+    step_sequences: int = Field(ge=1, le=65_536)
+    """Sequences per training step on a slow peer. Not used in a pipeline, where `pipeline.microbatches` sets the size of a
+    step."""
+    steps_grow: bool = False
+    """Whether each peer fits the batch size to its speed and its share of the run. `init` turns this on, unless
+    step_sequences is set."""
+
+
+class SyncSpec(Section):
+    """How peers average their weights (averaging/rule/replica.py)."""
+
+    partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"
+    """Number of peers that each peer averages with in a round. With more, the model learns faster, but peers send more.
+    "auto": 2, and up to 4 if the uplink can serve them in a quarter of a round; "all": every other peer, as in
+    DiLoCo, for runs of up to 16 peers; 0: no averaging. A peer on a slow link takes fewer."""
+    round_s: float = Field(default=60.0, ge=1.0, le=86_400.0)
+    """Seconds per round. At its end all peers exchange one slice of their weights, however many steps they have taken."""
+    uplink_mbit: float = Field(default=8e-6 * UPLINK_BYTES_PER_S, ge=0.001, le=1e6)
+    """Upload speed of a typical peer, in Mbit/s. The size of a slice follows from it. With a higher value the model learns
+    more, but peers send more. Slower peers take part in fewer rounds."""
+    total_rounds: int = Field(default=0, ge=0, le=1_000_000_000)
+    """Rounds after which the run ends (`--days`); 0 for no such limit. Rounds pass only while a peer trains."""
+    total_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
+    """Tokens after which the run ends (`--epochs`, `--tokens`); 0 for no such limit. Only trusted peers' tokens count."""
+    snapshot_rounds: int = Field(default=4, ge=1, le=100_000)
+    """Rounds between two snapshots of the weights for peers that join. A random peer publishes each."""
+
+    @property
+    def uplink_bytes_per_s(self) -> float:
+        """`uplink_mbit` in other units."""
+        return self.uplink_mbit * 1e6 / 8
+
+
+class PipelineSpec(Section):
+    """How a model that is too large for one peer is split (docs/pipeline.md)."""
+
+    stages: int = Field(default=1, ge=1, le=64)
+    """Number of pipeline stages; with 1 every peer trains the whole model."""
+    skip_ratio: float = Field(default=0.25, ge=0.0, le=0.5)
+    """Share of the stages that a micro-batch skips."""
+    codec: Literal["q4", "bf16"] = "q4"
+    """Format of the data sent between stages. q4: about 4 bits per value; bf16: 16 bits, for links that are not the limit."""
+    microbatch_sequences: int = Field(default=4, ge=1, le=1024)
+    """Sequences per micro-batch."""
+    microbatches: int = Field(default=6, ge=1, le=1024)
+    """Micro-batches that a peer of stage 0 starts per iteration."""
+    slots: int = Field(default=6, ge=1, le=1024)
+    """Maximum number of micro-batches that a peer keeps between their forward and backward pass."""
+
+    @property
+    def path_length(self) -> int:
+        """Number of stages that a micro-batch visits; at least 2 if the model is split."""
+        return max(min(self.stages, 2), self.stages - round(self.stages * self.skip_ratio))
+
+    @property
+    def fixed_stages(self) -> int:
+        """Number of first stages that no micro-batch skips, because that would cost much loss. Each later stage gets at
+        least a quarter of the micro-batches."""
+        return max(1, self.path_length - (self.stages - self.path_length + 2) // 3)
+
+    def visit_share(self, stage: int) -> float:
+        """The share of all micro-batches that visit a stage."""
+        fixed = self.fixed_stages
+        return 1.0 if stage < fixed else (self.path_length - fixed) / (self.stages - fixed)
+
+
+class PublishedSpec(Section):
+    """The published model that the weights come from."""
+
+    name: str = Field(default="", pattern=f"^({HUB_NAME})?$")
+    """Its name on the Hugging Face Hub; empty if it came from a folder."""
+    dtype: Dtype
+    """Precision of its weights."""
+    licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")
+    """The licence that its model card names; empty if that is unknown."""
+    blob: Hash
+    """Merkle root of its configuration, tokenizer and licence files (model/formats/published_files.py)."""
+
+
+class InitialStateSpec(Section):
+    """The weights that the first peers start from."""
+
+    seed: int = Field(default=0, ge=0, lt=2**63)
+    """Seed of random initial weights."""
+    sha256: Hash | None = None
+    """SHA-256 of random initial weights (see model/architectures/initial_weights.py)."""
+    files: list[Hash] = Field(default=[], max_length=MAX_WEIGHT_FILES)
+    """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
+    Empty for random weights. A custom model has one file, and a model in [transformers] has at least three."""
+    published: PublishedSpec | None = None
+    """Name, precision and other files of the published model. Exports keep them."""
+
+    @property
+    def blobs(self) -> list[str]:
+        """All blobs of the published model."""
+        return [*self.files, *([self.published.blob] if self.published else [])]
+
+    @model_validator(mode="after")
+    def _has_one_source(self) -> Self:
+        if (self.sha256 is None) != bool(self.files):
+            raise ValueError("give either initial_state.sha256 or initial_state.files")
+        if self.published and not self.files:
+            raise ValueError("initial_state.published needs initial_state.files; remove it")
+        return self
+
+
+class CustomSpec(Section):
+    """The organiser's own model, which the peers train in their own scripts (docs/library.md)."""
+
+    num_values: int = Field(ge=1, le=10**11)
+    """Number of values in the tensors of initial_state.files, which the peers average."""
+    unit: str = Field(default="samples", pattern=r"^[a-z][a-z -]{0,23}$")
+    """What the scripts count, in the plural. It replaces tokens."""
+    has_loss: bool = True
+    """Whether every script measures a held-out loss. Without it, partners cannot be checked, so all must be trusted."""
+
+
+S = TypeVar("S", bound=Section)
+
+
+class Manifest(Section):
+    """A validated run manifest.
+
+    A run trains either a language model or a `custom` one. Only the first has `model`, `tokenizer`, `data` and `inner`. For
+    the second, these properties raise UserError.
+    """
+
+    format: Literal[13] = FORMAT
+    """Version of this file format."""
+    name: Name
+    """Name of the run: lower-case letters, digits, - and _, at most 64."""
+    organiser: PeerIdText
+    """Peer id of the organiser, whose key signs the manifest."""
+    is_open: bool = False
+    """Whether anyone who knows an address of the run can join it, with the rights of a public invitation."""
+    optional_model: ModelSpec | None = Field(default=None, alias="model")
+    transformers: TransformersSpec | None = None
+    optional_tokenizer: TokenizerSpec | None = Field(default=None, alias="tokenizer")
+    optional_data: DataSpec | None = Field(default=None, alias="data")
+    optional_inner: InnerSpec | None = Field(default=None, alias="inner")
+    custom: CustomSpec | None = None
+    sync: SyncSpec = SyncSpec()
+    pipeline: PipelineSpec = PipelineSpec()
+    initial_state: InitialStateSpec
+    _received: bytes = PrivateAttr(default=b"")
+    """The canonical form as it was received, if this version would have written other bytes."""
+
+    @property
+    def model(self) -> ModelSpec | TransformersSpec:
+        return self.transformers or self.decoder
+
+    @property
+    def decoder(self) -> ModelSpec:
+        """The shape of our own decoder. Only for runs without `transformers`, such as those with stages."""
+        assert self.transformers is None
+        return self._required(self.optional_model)
+
+    @property
+    def tokenizer(self) -> TokenizerSpec:
+        return self._required(self.optional_tokenizer)
+
+    @property
+    def data(self) -> DataSpec:
+        return self._required(self.optional_data)
+
+    @property
+    def inner(self) -> InnerSpec:
+        return self._required(self.optional_inner)
+
+    def _required(self, section: S | None) -> S:
+        if section is None:
+            raise UserError(
+                f"{self.name} trains its organiser's own model, which this command cannot compute; take part with "
+                "llm_node.Swarm in the organiser's script, or get the weights with `llm-node export FOLDER`"
+            )
+        return section
+
+    @property
+    def is_fine_tuning(self) -> bool:
+        """Whether the run continues from given weights. A wrapped model has files even if it starts from scratch."""
+        return bool(self.initial_state.published if self.transformers else self.initial_state.files)
+
+    @property
+    def unit(self) -> str:
+        """What the peers count, in the plural. The code calls it tokens in either case."""
+        return "tokens" if self.custom is None else self.custom.unit
+
+    @property
+    def train_tokens(self) -> int:
+        """The size of the run's dataset; 0 if each peer has its own data."""
+        return 0 if self.optional_data is None else self.optional_data.train_tokens
+
+    @property
+    def guessing_loss(self) -> float:
+        """The loss of random guessing; infinite for a custom model, about whose loss nothing is known."""
+        return math.inf if self.custom else math.log(self.model.vocab_size)
+
+    def loss_margin(self, nats: float, *, at: float) -> float:
+        """A tolerance for comparing with the loss `at`. A custom loss may have any size, so the tolerance grows with it."""
+        return nats * max(1.0, abs(at)) if self.custom else nats
+
+    @property
+    def max_snapshot_bytes(self) -> int:
+        """Size limit of a snapshot: 4 bytes per trained parameter, and 1 MiB for the header."""
+        return 4 * self.num_trained + (1 << 20)
+
+    @property
+    def num_parameters(self) -> int:
+        """The size of the model, as far as it is known."""
+        return self.custom.num_values if self.custom else self.model.num_parameters
+
+    @property
+    def num_trained(self) -> int:
+        """Number of parameters that are trained and sent: those of the adapters if there are any, else all."""
+        if self.custom:
+            return self.custom.num_values
+        return self.inner.lora_rank * self.model.linear_widths or self.model.num_parameters
+
+    @property
+    def num_trained_per_peer(self) -> int:
+        """The part of `num_trained` that one peer has. If the model is split, that of the largest stage."""
+        if self.pipeline.stages == 1:
+            return self.num_trained
+        model, num_stages = self.decoder, self.pipeline.stages
+        num_matrices = 1 if model.tie_embeddings else 2
+        outside_layers = 0 if self.inner.lora_rank else (num_matrices * model.vocab_size + 1) * model.hidden_size
+        per_layer = (self.num_trained - outside_layers) // model.num_layers
+        first_stage = outside_layers + model.num_layers // num_stages * per_layer
+        return max(first_stage, math.ceil(model.num_layers / num_stages) * per_layer)
+
+    @property
+    def num_slices(self) -> int:
+        """The number of slices that take turns in the exchanges (averaging/rule/replica.py)."""
+        sync = self.sync
+        num_partners = MIN_AUTO_PARTNERS if sync.partners == "auto" else self.num_partners
+        all_bytes = num_partners * PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer
+        return min(max(math.ceil(all_bytes / (UPLINK_SHARE * sync.round_s * sync.uplink_bytes_per_s)), 1), MAX_SLICES)
+
+    @property
+    def period_s(self) -> float:
+        """The time in which every slice is exchanged once."""
+        return self.num_slices * self.sync.round_s
+
+    @property
+    def exchange_rounds(self) -> int:
+        """The number of rounds after which an exchange is given up."""
+        return min(self.num_slices, MAX_EXCHANGE_ROUNDS)
+
+    @property
+    def payload_bytes(self) -> float:
+        """About how many bytes a peer sends to one partner in a round."""
+        return PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer / self.num_slices
+
+    @property
+    def num_partners(self) -> int:
+        """The largest number of partners that a peer has in a round: `sync.partners` as a number."""
+        sync = self.sync
+        if sync.partners == "auto":
+            num_fitting = int(OPTIONAL_PARTNERS_SHARE * sync.round_s * sync.uplink_bytes_per_s / self.payload_bytes)
+            return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
+        return MAX_PARTNERS if sync.partners == "all" else sync.partners
+
+    @property
+    def may_have_conversations(self) -> bool:
+        """Whether the data may contain conversations. They need a chat template."""
+        return bool(self.tokenizer.chat_template)
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run has a length, in rounds or in tokens."""
+        return bool(self.sync.total_rounds or self.sync.total_tokens)
+
+    @property
+    def num_epochs(self) -> float | None:
+        """The length of the run in epochs; None if it has no length in tokens, or the size of the data is unknown."""
+        return self.sync.total_tokens / self.train_tokens if self.sync.total_tokens and self.train_tokens else None
+
+    @property
+    def why_only_trusted(self) -> str:
+        """Why this run cannot have peers with public invitations; empty if it can."""
+        if self.custom:
+            return (
+                ""
+                if self.custom.has_loss
+                else "its scripts measure no loss with which a stranger's work could be checked"
+            )
+        if self.data.kind == "local":
+            return "strangers could learn about the volunteers' local data from the weights"
+        if self.pipeline.stages > 1:
+            return "the work of a stranger on one stage cannot be checked"
+        return ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _format_is_known(cls, data: Any) -> Any:
+        found = data.get("format", FORMAT) if isinstance(data, dict) else FORMAT
+        if isinstance(found, int) and found < FORMAT:
+            raise ValueError(OLDER_FORMAT)
+        if isinstance(found, int) and found > FORMAT:
+            raise ValueError("this machine is too old for this format and must upgrade; `llm-node upgrade` shows how")
+        return data
+
+    @model_validator(mode="after")
+    def _sections_agree(self) -> Self:
+        sections = {name: getattr(self, f"optional_{name}") for name in ("model", "tokenizer", "data", "inner")}
+        if self.transformers and self.optional_model:
+            raise ValueError("[transformers] excludes [model]; remove one")
+        for name, section in (sections | {"model": self.transformers or self.optional_model}).items():
+            if (section is None) == (self.custom is None):
+                raise ValueError(f"[{name}] is missing; add it" if section is None else f"[custom] excludes [{name}]")
+        if self.custom is None:
+            self._check_language_model()
+        elif len(self.initial_state.files) != 1 or self.pipeline.stages > 1:
+            raise ValueError("a custom model needs one file in initial_state.files, and cannot be split into stages")
+        if self.sync.total_rounds and self.sync.total_tokens:
+            raise ValueError("sync.total_rounds and sync.total_tokens both set the length of the run; set one to 0")
+        if self.is_open and self.why_only_trusted:
+            raise ValueError(f"this run cannot be open, because {self.why_only_trusted}; leave out --open")
+        return self
+
+    def _check_language_model(self) -> None:
+        if self.transformers:
+            self._check_transformers_model(self.transformers)
+        elif len(self.initial_state.files) not in (0, 1 + self.model.num_layers):
+            raise ValueError("initial_state.files must have one file for embedding and head, and one per layer")
+        if self.inner.lora_rank and not self.is_fine_tuning:
+            raise ValueError(
+                "inner.lora_rank needs the weights of a published model; name one with --model, without --from-scratch"
+            )
+        if self.inner.sequence_tokens > self.model.max_sequence_tokens:
+            raise ValueError("inner.sequence_tokens must not exceed model.max_sequence_tokens")
+        if self.data.heldout_tokens <= self.inner.sequence_tokens:
+            raise ValueError("inner.sequence_tokens must be less than data.heldout_tokens (`init --heldout-tokens`)")
+        if self.pipeline.stages > self.model.num_layers:
+            raise ValueError(
+                f"pipeline.stages {self.pipeline.stages} is more than the model's {self.model.num_layers} layers; "
+                "lower it"
+            )
+        if self.data.kind == "local" and self.pipeline.stages > 1:
+            raise ValueError(
+                "--data local cannot be used with stages, because other peers could read the text from the activations; "
+                "use one stage, or --lora"
+            )
+
+    def _check_transformers_model(self, model: TransformersSpec) -> None:
+        if len(self.initial_state.files) < 3:
+            raise ValueError(
+                "initial_state.files must have the buffers, the parameters and the other parts of the model"
+            )
+        if self.pipeline.stages > 1:
+            raise ValueError(
+                f"transformers computes this {model.family} model, and cannot run its layers on different peers; leave out "
+                "--stages and use --lora, or choose a plain Llama, Mistral, Qwen 2 or Qwen 3 model"
+            )
+        if self.inner.lora_rank and not model.linear_widths:
+            raise ValueError(f"this {model.family} model has no linear layers that can get adapters; leave out --lora")
+
+    @classmethod
+    def from_toml(cls, text: str) -> Self:
+        """Parse and check the organiser's file.
+
+        Raises:
+            UserError: `text` is not TOML, or a key or value is wrong; the message names the field.
+        """
+        try:
+            return cls.model_validate(tomllib.loads(text))
+        except ValidationError as error:
+            raise UserError(first_problem(error, "manifest")) from None
+        except RecursionError:
+            raise UserError("manifest is not valid TOML: nested too deeply; remove the nesting") from None
+        except ValueError as error:  # TOMLDecodeError, or an integer of thousands of digits
+            raise UserError(escaped(f"manifest is not valid TOML: {error}; correct that line")) from None
+
+    @classmethod
+    def from_canonical(cls, data: bytes) -> Self:
+        """Parse the canonical form. The run's id is the hash of exactly these bytes.
+
+        Raises:
+            UserError: this version does not understand a field or its value.
+        """
+        try:
+            manifest = cls.model_validate_json(data)
+        except ValidationError as error:
+            raise UserError(f"unknown {_setting_of(error)}") from None
+        if manifest.canonical() != data:
+            manifest._received = data
+        return manifest
+
+    def canonical(self) -> bytes:
+        """The canonical form: the bytes that are hashed and signed."""
+        return self._received or canonical_json(
+            self.model_dump(mode="json", exclude_defaults=True) | {"format": FORMAT}
+        )
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """A changed copy is another run, so it does not keep the received bytes."""
+        copy = super().model_copy(update=update, deep=deep)
+        if update:
+            copy._received = b""
+        return copy
+
+    def to_toml(self) -> str:
+        """A TOML file with each field's description as a comment. `from_toml` reads it back to an equal manifest."""
+        document = tomlkit.document()
+        document.add(tomlkit.comment(_TOML_HEADING))
+        _add_fields(document, self)
+        return tomlkit.dumps(document)
+
+    @property
+    def run_id(self) -> RunId:
+        """SHA-256 of the canonical form."""
+        return RunId(hashlib.sha256(self.canonical()).hexdigest())
+
+    @property
+    def blobs(self) -> list[str]:
+        """All blobs that the manifest names."""
+        of_text = [] if self.custom else [self.tokenizer.blob, self.data.heldout, self.data.index]
+        return [*filter(None, of_text), *self.initial_state.blobs]
+
+    @property
+    def tokenizer_blob(self) -> BlobId:
+        """The blob id of the tokenizer."""
+        return BlobId(self.tokenizer.blob)
+
+
+def _setting_of(error: ValidationError) -> str:
+    """Names the first refused field. The manifest's author chooses the keys, and the message will contain a command to run.
+    So only plain names are shown."""
+    parts = map(str, error.errors(include_input=False)[0]["loc"])
+    name = ".".join(itertools.takewhile(re.compile(r"[a-z0-9_]{1,32}").fullmatch, parts))
+    return f"setting or value in {name}" if name else "settings"
+
+
+def canonical_json(fields: object) -> bytes:
+    """JSON with sorted keys, no spaces and only ASCII. Raises ValueError for numbers that are not finite."""
+    return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False).encode()
+
+
+def describe_fields() -> str:
+    """Every field of the manifest with its default and meaning, as Markdown."""
+    lines = [
+        "**What the manifest holds** (`--set section.field=value`; `init` replaces some defaults to fit the model):"
+    ]
+    for name, field in Manifest.model_fields.items():
+        section, name = (*get_args(field.annotation), field.annotation)[0], field.alias or name
+        if isinstance(section, type) and issubclass(section, Section):
+            lines.append(f"**[{name}]** {(section.__doc__ or '').strip()}")
+            lines += [_describe(key, sub) for key, sub in section.model_fields.items()]
+        else:
+            lines.append(_describe(name, field))
+    return "\n\n".join(lines)
+
+
+def _describe(name: str, field: FieldInfo) -> str:
+    default = "" if field.is_required() or field.default is None else f" [{field.default}]"
+    return f"`{name}`{default}: {' '.join((field.description or '').split())}"
+
+
+def _add_fields(table: tomlkit.TOMLDocument | Table, section: Section) -> None:
+    """Add the fields of `section` that have a value, each below its description."""
+    for name, field in type(section).model_fields.items():
+        value, name = getattr(section, name), field.alias or name
+        if isinstance(value, Section):
+            inner = tomlkit.table()
+            _add_fields(inner, value)
+            table.add(tomlkit.nl())
+            table.add(tomlkit.comment((value.__doc__ or "").strip().splitlines()[0]))
+            table.add(name, inner)
+            inner.trivia.indent = ""  # tomlkit would put an empty line between the comment and the table
+        elif isinstance(value, list) and value and isinstance(value[0], Section):
+            table.add(tomlkit.comment(" ".join((field.description or "").split())))
+            table.add(name, [each.model_dump() for each in value])
+        elif value is not None:
+            if field.description:
+                table.add(tomlkit.comment(" ".join(field.description.split())))
+            table.add(name, value)

@@ -1,0 +1,56 @@
+"""Sending the signed manifest to other peers, on streams `/llm-node/manifest/1`."""
+
+import asyncio
+
+from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, UserError
+from protocol.identity import PeerId
+from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
+from protocol.wire.messages import MAX_MESSAGE_BYTES, read_frame, write_frame
+from protocol.wire.transport import Stream, Transport
+
+MANIFEST_PROTOCOL = "/llm-node/manifest/1"
+FETCH_TIMEOUT_S = 20.0
+TRY_AGAIN_S = 1.0
+NUM_TRIES = 3
+"""A new connection sometimes breaks at once, for example when many peers join together."""
+
+
+def publish_manifest(transport: Transport, signed: SignedManifest) -> None:
+    """Send `signed` to every peer that asks for it."""
+    data = signed.pack()
+
+    async def serve(stream: Stream) -> None:
+        await write_frame(stream, data)
+
+    transport.handle(MANIFEST_PROTOCOL, serve, is_open=True)
+
+
+async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
+    """Get the manifest of the run that `peer` takes part in, and check its signature. Tries again if a stream breaks.
+
+    Raises:
+        UnreadableRunError: another version has made the manifest.
+        ProtocolError: the peer sent no valid, signed manifest.
+        PeerUnreachableError: the peer cannot be reached or serves no manifest.
+        StreamClosedError: the stream ended early each time.
+        DeadlineError: it took longer than FETCH_TIMEOUT_S.
+    """
+    try:
+        async with asyncio.timeout(FETCH_TIMEOUT_S):
+            for tries_left in reversed(range(NUM_TRIES)):
+                try:
+                    async with await transport.open(peer, MANIFEST_PROTOCOL, timeout_s=FETCH_TIMEOUT_S) as stream:
+                        data = await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES)
+                        break
+                except StreamClosedError:
+                    if not tries_left:
+                        raise
+                    await asyncio.sleep(TRY_AGAIN_S)
+    except TimeoutError:
+        raise DeadlineError(f"the peer did not send its manifest within {FETCH_TIMEOUT_S:g} s") from None
+    try:
+        return SignedManifest.unpack(data)
+    except UnreadableRunError:
+        raise
+    except UserError as error:
+        raise ProtocolError(str(error), peer=peer) from None

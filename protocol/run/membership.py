@@ -1,0 +1,152 @@
+"""Decides which peers belong to a run, from their certificates and the newest control record."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from protocol.errors import ProtocolError
+from protocol.identity import PeerId
+from protocol.run.control import Control, unpack_control
+from protocol.run.invitations import Certificate, is_genuine, member_of
+from protocol.run.ledger import Ledger, earliest_end
+from protocol.run.manifest import Manifest
+from protocol.run.records import PeerRecord
+from protocol.run.work_units import Lots
+from protocol.wire.slots import Member
+
+MAX_REMEMBERED = 2048
+"""Certificates that are remembered per invitation. A forgotten one is asked for again."""
+
+
+class Membership:
+    """One node's knowledge of the members of a run.
+
+    Args:
+        unix_time: returns the time of the machine's clock.
+    """
+
+    def __init__(self, manifest: Manifest, *, unix_time: Callable[[], float]) -> None:
+        self.manifest = manifest
+        self.run = manifest.run_id
+        self.control = Control.initial(manifest)
+        self.signed_control = b""
+        """`control` as it was received; empty until then."""
+        self.ledger = Ledger(Lots.of_run(manifest))
+        """The progress of the run according to its trusted members. A rollback replaces this object."""
+        self.has_public_peers = False
+        """Whether a peer with a public invitation has been admitted."""
+        self._unix_time = unix_time
+        self._revoked: frozenset[str] = frozenset()
+        self._certificates: dict[PeerId, Certificate] = {}
+        self._num_peers: Counter[str] = Counter()
+
+    @property
+    def total_rounds(self) -> int:
+        """The number of rounds after which the run ends; 0 if it has no end, or that is not known yet."""
+        return earliest_end(self.control.last_round, self.manifest.sync.total_rounds, self.ledger.last_round)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the organiser's node has approved the weights of the last round."""
+        approved = self.control.approved
+        return approved is not None and 0 < self.total_rounds <= approved.round
+
+    @property
+    def leader(self) -> PeerId:
+        """The organiser, or the successor after it has taken over."""
+        return PeerId(self.control.leader)
+
+    def update(self, signed_control: bytes) -> bool:
+        """Use a control record if it is newer than ours; returns whether it was.
+
+        Raises:
+            ProtocolError: the record is invalid.
+        """
+        control = unpack_control(signed_control, self.manifest)
+        if control.version <= self.control.version:
+            return False
+        # When a successor stops leading, its invitations are no longer valid. So all certificates are checked again.
+        if self.control.leader not in (control.leader, self.manifest.organiser):
+            self._certificates.clear()
+            self._num_peers.clear()
+        if control.num_rollbacks != self.control.num_rollbacks:
+            self.ledger = Ledger(self.ledger.lots)
+        if control.approved is not None:
+            self.ledger.merge(control.approved.ledger)
+        self.ledger.end_after(control.data_end_round)
+        self.control = control
+        self.signed_control = signed_control
+        self._revoked = frozenset(control.revoked)
+        return True
+
+    def merge_ledgers(self, records: Iterable[PeerRecord]) -> None:
+        """Merge the ledgers in these records of members, unless they are of public peers or from before a rollback."""
+        for record in records:
+            if record.ledger is not None and record.is_trusted and record.num_rollbacks == self.control.num_rollbacks:
+                self.ledger.merge(record.ledger)
+
+    def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
+        """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""
+        if self._needs_no_certificate(peer):
+            return ""
+        if certificate is None:
+            return "this run needs an invitation"
+        invitation = certificate.invitation
+        issuers = (self.manifest.organiser, self.control.leader)
+        if not any(is_genuine(certificate, peer=peer, organiser=issuer) for issuer in issuers):
+            return "the invitation is not from the organiser of this run"
+        if invitation.run not in (None, self.run):
+            return "the invitation is for another run"
+        if invitation.kind == "public" and (reason := self.manifest.why_only_trusted):
+            return f"this run accepts no public invitations, because {reason}"
+        return self._lapse(peer, certificate)
+
+    def admit(self, peer: PeerId, certificate: Certificate | None) -> Member:
+        """Check a certificate that `peer` itself has presented, and remember it.
+
+        Raises:
+            ProtocolError: the peer does not belong to the run.
+        """
+        if problem := self.problem(peer, certificate):
+            raise ProtocolError(problem, peer=peer)
+        if certificate is not None:
+            self._remember(peer, certificate)
+        return member_of(peer, certificate)
+
+    def member(self, peer: PeerId) -> Member | None:
+        """What is known about a peer; None if it was never admitted, or no longer belongs to the run."""
+        if self._needs_no_certificate(peer):
+            return member_of(peer, None)
+        certificate = self._certificates.get(peer)
+        return None if certificate is None or self._lapse(peer, certificate) else member_of(peer, certificate)
+
+    def trusted_peers(self) -> list[PeerId]:
+        """The leader, and all remembered peers with a trusted invitation that is still valid."""
+        members = ((peer, self.member(peer)) for peer in self._certificates)
+        return [self.leader, *(peer for peer, member in members if member is not None and member.is_trusted)]
+
+    def _needs_no_certificate(self, peer: PeerId) -> bool:
+        return peer == self.control.leader or (peer == self.manifest.organiser and peer not in self._revoked)
+
+    def _lapse(self, peer: PeerId, certificate: Certificate) -> str:
+        """Why a genuine certificate no longer counts; empty if it does."""
+        invitation = certificate.invitation
+        if invitation.key in self._revoked:
+            return "the organiser has revoked the invitation"
+        if peer in self._revoked:
+            return "the organiser has excluded this peer"
+        if 0 < invitation.expires_at_s < self._unix_time():
+            return "the invitation has expired"
+        return ""
+
+    def _remember(self, peer: PeerId, certificate: Certificate) -> None:
+        key = certificate.invitation.key
+        self.has_public_peers |= certificate.invitation.kind == "public"
+        self._forget(peer)
+        if self._num_peers[key] >= MAX_REMEMBERED:
+            self._forget(next(other for other, known in self._certificates.items() if known.invitation.key == key))
+        self._certificates[peer] = certificate
+        self._num_peers[key] += 1
+
+    def _forget(self, peer: PeerId) -> None:
+        if (known := self._certificates.pop(peer, None)) is not None:
+            self._num_peers[known.invitation.key] -= 1

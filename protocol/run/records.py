@@ -1,0 +1,226 @@
+"""Peer records: what each peer says about itself, signed with its key.
+
+Peers publish their records in the directory (protocol/discovery/directory.py). The signature proves who made a record, but its
+numbers may still be false.
+"""
+
+import functools
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from protocol.errors import ProtocolError
+from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
+from protocol.run.invitations import Certificate
+from protocol.run.work_units import BLOCK_LOTS
+from protocol.wire.messages import Count, Hash, Message, PeerIdText, decode_message, encode_message
+from protocol.wire.transport import MAX_VALUE_BYTES
+
+MAX_ROUND = 10**9
+"""More rounds than any run has: 30 years at one per second."""
+MAX_BLOCK = 1 << 48
+MAX_LINKS = 24
+"""Maximum number of links in a record. A record with long addresses has room for fewer."""
+MAX_INVITATION_NOTES = 16
+"""Maximum number of invitations about which a record reports. One with long addresses has room for fewer."""
+_DOMAIN = "record"
+
+Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
+Loss = Annotated[float, Field(ge=-1e6, le=1e6)]
+"""The loss of a custom model may be negative."""
+Seconds = Annotated[float, Field(ge=0.0, le=1e6)]
+UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
+Stage = Annotated[int, Field(ge=0, lt=64)]
+
+
+class SnapshotRef(Message):
+    """A complete training state that this peer has checked and serves to joiners."""
+
+    round: Round
+    root: Hash
+    """Blob id of the snapshot."""
+
+
+class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
+    """Which data the swarm has used, as far as one node knows (protocol/run/ledger.py)."""
+
+    block: Annotated[int, Field(ge=0, le=MAX_BLOCK)] = 0
+    """All lots of earlier blocks are used."""
+    marks: Annotated[bytes, Field(max_length=BLOCK_LOTS // 8)] = b""
+    """A little-endian number, in which bit i says that a peer has started lot i of this block."""
+    warmup_steps: Round = 0
+    """The longest chain of steps that peers have taken one after another. Version 1.0 counts only those of the warm-up."""
+    last_round: Round = 0
+    """After all lots of the run were used, the number of rounds after which it ends; until then 0."""
+
+
+ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
+"""averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
+from ours, old, or failed the loss check; alone: no partner was free; timeout: the deadline passed; lost: the stream broke,
+or the partner broke the protocol."""
+
+
+PauseReason = Literal["owner", "schedule", "battery", "load", "quota", "disk", "rate"]
+"""owner: the owner asked for it; schedule: outside the owner's hours; battery: the machine is not plugged in; load: other
+programs need the CPU; quota: the month's traffic is used; disk, rate: the run needs more than the owner allows."""
+
+
+class ExchangeNote(Message):
+    """How one recent exchange ended."""
+
+    round: Round
+    partner: PeerIdText | None
+    """None if no partner was found."""
+    outcome: ExchangeOutcome
+    seconds: Seconds
+    is_silent: bool = False
+    """Whether a short message timed out, such as an answer or an Ack, and not the weights."""
+
+
+class LinkNote(Message):
+    """What a peer has measured of the link from another peer to itself."""
+
+    peer: Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
+    """The last 8 characters of the other peer's id."""
+    latency_s: Annotated[float, Field(ge=0.0, le=60.0)]
+    """Half of the shortest round trip."""
+    bytes_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    """0 if not measured yet."""
+
+
+class InvitationNote(Message):
+    """What became of the recent updates from the peers of one invitation (node/swarm/partner_counts.py)."""
+
+    key: Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
+    """The last 8 characters of the invitation's key."""
+    used: Round
+    refused: Round
+    broken: Round
+    """Updates that did not arrive, which a slow link can explain."""
+    silent: Round
+    """Missing answers and Acks, if all exchanges with this invitation have ended that way."""
+
+
+class PeerRecord(Message):
+    """What one peer says about itself at one moment. Signed, it has at most 4.5 of the 8 KiB that the DHT accepts."""
+
+    run: Hash
+    peer: PeerIdText
+    sequence: Count
+    """Grows with every record of this identity, also after restarts. The record with the higher number is the newer
+    one, whatever their times say."""
+    role: Literal["trainer", "bootstrap"]
+    state: Literal["joining", "training", "paused", "leaving", "serving"]
+    """joining: fetches the model; training; paused: online, but not training; leaving: about to stop; serving: a bootstrap
+    node."""
+    pause_reason: PauseReason | None = None
+    """Why the peer is paused. A peer whose quota is used leaves, with this reason in its last record."""
+    duty: Annotated[int, Field(ge=0, le=100)] = 100
+    """The percentage of the time in which the owner lets the peer compute."""
+    is_throttled: bool = False
+    """Whether the owner limits the peer's upload or download rate."""
+    is_relay: bool = False
+    """Whether the owner's limits allow the peer to relay. It may still be behind a router. A bootstrap node always relays."""
+    num_relayed: Count = 0
+    """The number of nodes to which this one is connected only through a relay."""
+    certificate: Certificate | None = None
+    """None for the organiser. The directory accepts only records with a valid one (protocol/run/membership.py)."""
+    control_version: Count = 0
+    """`Control.version` of the newest control record that this node has."""
+    num_rollbacks: Round = 0
+    """`Control.num_rollbacks` when this peer loaded its weights. Peers with different numbers ignore each other."""
+    name: Annotated[str, Field(max_length=32)] = ""
+    """Chosen by the owner. Show it as plain text only."""
+    version: Annotated[str, Field(max_length=32)] = ""
+    """Of llm-node. Show it only through `checked_version`."""
+    addresses: list[Annotated[str, Field(max_length=256)]] = Field(default=[], max_length=8)
+    """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
+    sent_at_s: UnixTime
+    """When this record was made, by the peer's clock. It also limits the expiry of the DHT entry
+    (`validate_entry` in protocol/discovery/directory.py)."""
+
+    stage: Stage | None = None
+    """The pipeline stage that this peer holds; None for a whole replica."""
+    next_stage: Stage | None = None
+    """The stage that this peer will hold after the current iteration; None if it keeps its stage."""
+    iteration: Round = 0
+    """Current iteration of the pipeline."""
+    forward_s: Seconds = 0.0
+    """Time of this stage's forward pass for one micro-batch; 0 if not measured yet."""
+    backward_s: Seconds = 0.0
+    """The same for the backward pass."""
+    loss_s: Seconds = 0.0
+    """The same for the output head and the loss, at stage 0."""
+    links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
+    plan: Round = 0
+    """Number of the newest pipeline plan that this peer has; 0 for none."""
+    round: Round = 0
+    step: Count = 0
+    """Steps trained in this round."""
+    run_started_at_s: UnixTime | None = None
+    """When round 0 began, as far as this peer knows; None before it trains."""
+    tokens: Count = 0
+    """Tokens that this peer has trained in this run."""
+    tokens_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    ledger: LedgerState | None = None
+    """Only trusted trainers publish one."""
+    train_loss: Loss | None = None
+    val_loss: Loss | None = None
+    """Loss on the held-out data after `val_round` rounds, in nats per token."""
+    val_round: Round | None = None
+    has_diverged: bool = False
+    """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
+    sent_bytes: Count = 0
+    received_bytes: Count = 0
+    exchanges_ok: Count = 0
+    exchanges_failed: Count = 0
+    recent: list[ExchangeNote] = Field(default=[], max_length=4)
+    """The last exchanges, newest last."""
+    invitations: list[InvitationNote] = Field(default=[], max_length=MAX_INVITATION_NOTES)
+    """Only trusted trainers publish these."""
+    snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
+    """Newest last."""
+    wants_state: bool = False
+    """This peer has no model to start from, and asks other peers to publish a snapshot now."""
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether this peer may vouch for snapshots, the time and the final model."""
+        return self.certificate is None or self.certificate.invitation.kind == "trusted"
+
+    @property
+    def invitation(self) -> str:
+        """The key of this peer's invitation. The organiser counts as an invitation of its own."""
+        return self.peer if self.certificate is None else self.certificate.invitation.key
+
+
+def reads_data(stage: int | None) -> bool:
+    """Whether a peer with this stage reads training data: it has the whole model, or stage 0."""
+    return not stage
+
+
+def pack_record(record: PeerRecord, identity: Identity) -> bytes:
+    """Our own record, signed: 64 bytes of signature, then the record as a msgpack map."""
+    assert record.peer == identity.peer_id
+    body = encode_message(record)
+    data = identity.sign(_DOMAIN, body) + body
+    assert len(data) <= MAX_VALUE_BYTES
+    return data
+
+
+@functools.lru_cache(maxsize=4096)  # several peers of the DHT return the same record
+def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
+    """Decode a peer's record and check its signature.
+
+    Raises:
+        ProtocolError: the record is too long, malformed, of another run, or not signed by the peer that it describes.
+    """
+    if len(data) > MAX_VALUE_BYTES:
+        raise ProtocolError(f"record longer than {MAX_VALUE_BYTES} bytes")
+    signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+    record = decode_message(body, PeerRecord)
+    if record.run != run:
+        raise ProtocolError("record of another run")
+    if not verify(PeerId(record.peer), _DOMAIN, body, signature):
+        raise ProtocolError("record not signed by the peer it describes")
+    return record

@@ -1,0 +1,1 @@
+"""Streams between peers (start with transport.py), the messages on them, and their limits."""

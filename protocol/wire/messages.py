@@ -1,0 +1,214 @@
+"""How peers send data on streams: as messages (msgpack within limits), frames and bulk data.
+
+One rule applies everywhere: a length is checked before anything is read. msgpack also has limits for the number of
+entries, because it allocates memory for as many as a list or map claims to have.
+
+A frame is a 32-bit big-endian length and that many bytes. A message is a frame that contains one msgpack map. Bulk data
+(tensors, files) is raw bytes, and both sides know their exact number beforehand. All functions that read or write a
+stream raise StreamClosedError if the stream ends too early.
+"""
+
+import asyncio
+import mmap
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Annotated, TypeVar, cast
+
+import msgpack
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from protocol.errors import DeadlineError, ProtocolError, first_problem
+from protocol.identity import PeerId
+from protocol.wire.transport import Stream
+
+MAX_MESSAGE_BYTES = 1 << 16
+MAX_ITEMS = 1024
+"""Maximum number of entries of one list or map in a message."""
+CHUNK_BYTES = 1 << 20
+"""Bulk data is sent and received in chunks of this size. Each chunk has its own deadline."""
+CHUNK_TIMEOUT_S = 10.0
+"""Time allowed for one chunk, in addition to the time that its transfer takes at MIN_BYTES_PER_S."""
+MIN_BYTES_PER_S = 16_384.0
+"""Slowest transfer that is allowed."""
+
+Value = None | bool | int | float | str | bytes | list["Value"] | dict[str, "Value"]
+"""What a message can contain."""
+Hash = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+"""Type of a field that holds a 256-bit hash as text."""
+PeerIdText = Annotated[str, Field(pattern=r"^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$")]
+"""Type of a field that holds a peer id."""
+Count = Annotated[int, Field(ge=0, lt=2**63)]
+"""Type of a field that counts something."""
+
+
+class Message(BaseModel):
+    """Base class of everything that peers send as a message: exact types, finite numbers, immutable.
+
+    Unknown fields are ignored, so that a later version can add some. So pass on a signed message as the bytes that were
+    received. Subclasses must limit the length of every text and list, and the range of every number.
+    """
+
+    model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
+
+
+M = TypeVar("M", bound=Message)
+
+
+# ---- messages ----
+
+
+def pack(value: Value) -> bytes:
+    """The msgpack bytes of `value`."""
+    return cast(bytes, msgpack.packb(value))
+
+
+def unpack(data: bytes) -> Value:
+    """Decode one msgpack value from a peer.
+
+    Raises:
+        ProtocolError: `data` is not valid msgpack or too long, or contains extension types or a map with equal keys.
+    """
+    if len(data) > MAX_MESSAGE_BYTES:
+        raise ProtocolError(f"bad msgpack: longer than {MAX_MESSAGE_BYTES} bytes")
+    limits = {"max_array_len": MAX_ITEMS, "max_map_len": MAX_ITEMS, "max_ext_len": 0}
+    try:
+        return cast(Value, msgpack.unpackb(data, object_pairs_hook=_map_of, **limits))
+    except ValueError as error:  # the base class of all errors of msgpack
+        raise ProtocolError(f"bad msgpack: {str(error) or type(error).__name__}") from None
+
+
+def _map_of(pairs: list[tuple[str, Value]]) -> dict[str, Value]:
+    if len(found := dict(pairs)) < len(pairs):
+        raise ValueError("a map has the same key twice")
+    return found
+
+
+def encode_message(message: Message) -> bytes:
+    """A message as one msgpack map from field name to value."""
+    data = pack(message.model_dump())
+    assert len(data) <= MAX_MESSAGE_BYTES
+    return data
+
+
+def decode_message(data: bytes, message_type: type[M], *, peer: PeerId | None = None) -> M:
+    """Decode and check a message that `peer` sent.
+
+    Raises:
+        ProtocolError: `data` is not a valid message of this type.
+    """
+    try:
+        return message_type.model_validate(unpack(data), strict=True)
+    except ProtocolError as error:
+        raise ProtocolError(error.reason, peer=peer) from None
+    except ValidationError as error:
+        raise ProtocolError(first_problem(error, f"bad {message_type.__name__}", remedy=""), peer=peer) from None
+
+
+# ---- streams ----
+
+
+async def write_frame(stream: Stream, payload: bytes) -> None:
+    """Write a frame."""
+    await stream.write(len(payload).to_bytes(4) + payload)
+
+
+async def read_frame(stream: Stream, *, max_bytes: int) -> bytes:
+    """Read a frame of at most `max_bytes`.
+
+    Raises:
+        ProtocolError: the peer announces a longer frame.
+    """
+    num_bytes = int.from_bytes(await stream.read_exactly(4))
+    if num_bytes > max_bytes:
+        raise ProtocolError(f"frame of {num_bytes} bytes where {max_bytes} are allowed", peer=stream.peer)
+    return await stream.read_exactly(num_bytes) if num_bytes else b""
+
+
+async def write_message(stream: Stream, message: Message) -> None:
+    """Write `message` as one frame."""
+    await write_frame(stream, encode_message(message))
+
+
+async def read_message(stream: Stream, message_type: type[M]) -> M:
+    """Read one message of this type.
+
+    Raises:
+        ProtocolError: the frame is too long or does not contain a valid message of this type.
+    """
+    return decode_message(await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES), message_type, peer=stream.peer)
+
+
+def chunk_time_s(num_bytes: int) -> float:
+    """The longest time that the first chunk of this much bulk data may take."""
+    return CHUNK_TIMEOUT_S + min(num_bytes, CHUNK_BYTES) / MIN_BYTES_PER_S
+
+
+async def write_bulk(
+    stream: Stream, data: bytes | bytearray | memoryview, *, chunk_timeout_s: float = CHUNK_TIMEOUT_S
+) -> None:
+    """Write all of `data` in chunks.
+
+    Raises:
+        DeadlineError: the peer reads too slowly.
+    """
+    view = memoryview(data).cast("B")
+    for start in range(0, len(view), CHUNK_BYTES):
+        chunk = view[start : start + CHUNK_BYTES]
+        try:
+            async with asyncio.timeout(chunk_timeout_s + len(chunk) / MIN_BYTES_PER_S):
+                await stream.write(chunk)
+        except TimeoutError:
+            raise DeadlineError(f"the peer took too long to read, after {start} of {len(view)} bytes") from None
+
+
+async def read_bulk(stream: Stream, num_bytes: int) -> memoryview:
+    """Read exactly `num_bytes` into a new buffer. If the peer has chosen the number, check it against a limit first.
+
+    Raises the same errors as `read_bulk_into`.
+    """
+    data = bulk_buffer(num_bytes)
+    await read_bulk_into(stream, data)
+    return data
+
+
+async def read_bulk_into(
+    stream: Stream,
+    out: memoryview,
+    *,
+    take_chunk: Callable[[memoryview], object] | None = None,
+    max_pause_s: float = 0.0,
+) -> None:
+    """Fill `out` from the stream, without copies.
+
+    Args:
+        out: one-dimensional, of single bytes. After an error it is partly filled.
+        take_chunk: called with each complete chunk. It blocks the event loop, so it must be quick.
+        max_pause_s: how long the peer may pause before a chunk, in addition to the chunk's own time.
+
+    Raises:
+        DeadlineError: the peer sends too slowly.
+    """
+    for start in range(0, out.nbytes, CHUNK_BYTES):
+        chunk = out[start : start + CHUNK_BYTES]
+        try:
+            async with asyncio.timeout(max_pause_s + chunk_time_s(chunk.nbytes)):
+                await stream.read_into(chunk)
+        except TimeoutError:
+            raise DeadlineError(f"the peer sent too slowly, {start} of {out.nbytes} bytes arrived") from None
+        if take_chunk is not None:
+            take_chunk(chunk)
+
+
+def bulk_buffer(num_bytes: int) -> memoryview:
+    """A writable buffer of zeros. The kernel allocates its memory only when it is written, so a peer that announces
+    much data and sends none does not use up our memory.
+
+    Huge pages are used if the kernel has them: 400 MB in pages of 4 KiB cause a hundred thousand page faults.
+    """
+    if num_bytes < mmap.PAGESIZE:
+        return memoryview(bytearray(num_bytes))
+    pages = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        with suppress(OSError):  # the kernel was built without huge pages
+            pages.madvise(mmap.MADV_HUGEPAGE)
+    return memoryview(pages)

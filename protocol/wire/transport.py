@@ -1,0 +1,381 @@
+"""The interface to the network: streams between peers, and a distributed table (DHT) of small records.
+
+There are two implementations: `protocol.libp2p` (the real network) and `protocol.simulated` (a simulated one in virtual
+time). Both pass the tests in tests/protocol/wire/test_transport.py. Both use `Incoming` and `is_admissible` below, so the
+same limits apply.
+
+A stream has a protocol name like `/llm-node/blob/1` and carries bytes in order, both ways. The transport has verified
+that the other end has the private key of the peer id `stream.peer`.
+
+Every coroutine may be cancelled. After a cancelled read or write the stream is unusable and must be closed. Callers set
+their own deadlines with `asyncio.timeout`; only `open` has a timeout of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, Self, TypeVar
+
+from protocol.errors import ProtocolError, TransportError
+from protocol.helpers.background_tasks import BackgroundTasks
+from protocol.identity import PeerId
+from protocol.wire.guests import Guests, StrangerTraffic, expire
+from protocol.wire.slots import Member, Slots
+from protocol.wire.throttle import Throttle
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+MAX_STREAMS_PER_PEER = 32
+MAX_STREAMS = 256
+MAX_KEY_CHARS = 256
+MAX_VALUE_BYTES = 8192
+"""The largest record of version 1.0 has 4.5 KiB. The rest is for later fields, because old nodes must store them too."""
+MAX_TTL_S = 600.0
+NUM_HOLDERS = 8
+NUM_TRUSTED_HOLDERS = 2
+
+Reach = Literal["direct", "relay", "none"]
+"""How a new connection to a peer can be made."""
+
+
+class Stream(ABC):
+    """One ordered, reliable, authenticated byte stream to a peer. Leaving its `async with` block closes both
+    directions. Reading and writing raise StreamClosedError when the stream has ended."""
+
+    peer: PeerId
+    num_bytes = 0
+    """Read and written so far."""
+
+    @abstractmethod
+    async def read_exactly(self, num_bytes: int) -> bytes:
+        """Read exactly `num_bytes`. The caller must have checked `num_bytes` against a limit."""
+
+    @abstractmethod
+    async def read_into(self, out: memoryview) -> None:
+        """Fill `out` (one-dimensional, of single bytes) without copies. After an error it is partly filled."""
+
+    @abstractmethod
+    async def write(self, data: bytes | memoryview) -> None:
+        """Write all of `data`; waits while the peer reads more slowly than we write."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close both directions. Never raises; a second call does nothing. Data already written is still delivered."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.close()
+
+
+Handler = Callable[[Stream], Awaitable[None]]
+"""Serves one incoming stream. See `Incoming` for what happens when it returns or raises."""
+
+
+class Gatekeeper(ABC):
+    """Tells a transport which peers belong to the run. protocol/run/gate.py implements it."""
+
+    @property
+    @abstractmethod
+    def knows_run(self) -> bool:
+        """Whether certificates can be checked yet."""
+
+    @property
+    @abstractmethod
+    def is_trusted(self) -> bool:
+        """Whether this node itself has a trusted invitation, or is the organiser's."""
+
+    @abstractmethod
+    def member(self, peer: PeerId) -> Member | None:
+        """The peer's membership, if a valid certificate of it is known."""
+
+    @abstractmethod
+    async def identify(self, peer: PeerId) -> Member | None:
+        """Like `member`, but an unknown peer is asked for its certificate. Never raises."""
+
+    @abstractmethod
+    def author_of(self, record: bytes) -> Member | None:
+        """The member that has signed a value in the DHT; None if it is not a valid record of this run."""
+
+    @abstractmethod
+    def trusted_peers(self) -> list[PeerId]:
+        """The known members that are trusted. Some may be offline."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DhtEntry:
+    """One record under a key of the DHT."""
+
+    subkey: str
+    value: bytes
+    expires_at_s: float
+    """Unix time."""
+
+
+class Dht(ABC):
+    """A distributed table of small signed records: key → {subkey: value}.
+
+    The transport's `Validator` checks each record twice: when another peer stores it here, and when we read it from
+    another peer. With a gate, only members hold records, and only those of members.
+
+    Public peers can create identities until these are the nearest ones to a key, and then drop its records. So some holders
+    of each key are trusted nodes (`choose_holders`). A key that is stored and read with `trusted_only` has no others.
+    """
+
+    gate: Gatekeeper | None = None
+
+    @abstractmethod
+    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
+        """Publish a record for `ttl_s` seconds. It replaces our earlier one under the same subkey, if it expires later.
+
+        Returns:
+            Whether at least one peer has stored it; this peer itself counts, too.
+        """
+
+    @abstractmethod
+    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
+        """All valid, unexpired records under `key` on the nearest reachable peers. Nothing is cached."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Traffic:
+    """The bytes that a transport has carried since its start, without headers and encryption, and the limits of their rates.
+
+    Attributes:
+        sent_bytes, received_bytes: those of our streams.
+        dht_bytes: those of the DHT's calls, in both directions.
+        num_relayed_peers: the peers whose bytes now pass through a relay.
+        upload, download: simulated transports ignore them, because their links have rates of their own.
+        quota_left_bytes, quota_renewal_s: what the owner's quota still allows, and the time until it is renewed.
+    """
+
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    dht_bytes: int = 0
+    num_relayed_peers: int = 0
+    upload: Throttle = field(default_factory=Throttle, compare=False)
+    download: Throttle = field(default_factory=Throttle, compare=False)
+    quota_left_bytes: float = math.inf
+    quota_renewal_s: float = 1.0
+
+    @property
+    def total_bytes(self) -> int:
+        """All bytes in both directions."""
+        return self.sent_bytes + self.received_bytes + self.dht_bytes
+
+    def count_dht_call(self, *, sent_bytes: int, received_bytes: int) -> None:
+        """Count a call of the DHT. It is not delayed, because the peer would seem to be offline."""
+        self.dht_bytes += sent_bytes + received_bytes
+        self.upload.charge(sent_bytes)
+        self.download.charge(received_bytes)
+
+
+class Transport(ABC):
+    """One peer's access to the network. Entering its `async with` block starts it. Leaving the block ends all its
+    streams and child processes."""
+
+    peer_id: PeerId
+    dht: Dht
+    traffic: Traffic
+    incoming: Incoming
+
+    @abstractmethod
+    async def addresses(self) -> list[str]:
+        """Multiaddresses ending in `/p2p/<peer id>` at which others can dial us.
+
+        Loopback addresses are included only if there are no others; unspecified ones (0.0.0.0) never.
+        """
+
+    def guard(self, gate: Gatekeeper) -> None:
+        """From now on, serve only the members of a run. Without a gate, a transport serves every peer."""
+        self.incoming.gate = self.dht.gate = gate
+
+    async def join_dht(self) -> None:  # noqa: B027  # a simulated node is always part of the DHT
+        """Enter the DHT through the known nodes. Call this when the gate knows the run."""
+
+    def use_relays(self, candidates: Sequence[PeerId]) -> None:  # noqa: B027  # a simulated network has no routers
+        """Name the nodes that offer to relay, best first. `addresses` then also lead through two of them."""
+
+    def offer_relay(self, is_on: bool) -> None:  # noqa: B027
+        """Begin or end relaying for other members. Relayed bytes count as this node's `traffic`."""
+
+    def handle(self, protocol: str, handler: Handler, *, is_open: bool = False) -> None:
+        """Serve incoming streams of this protocol, before or after the transport has started.
+
+        Args:
+            is_open: also serve peers without a certificate. The handler must send only public information.
+        """
+        self.incoming.handlers[protocol] = handler
+        if is_open:
+            self.incoming.open_protocols.add(protocol)
+
+    def unhandle(self, protocol: str) -> None:
+        """Stop serving this protocol. Handlers that are running continue."""
+        self.incoming.handlers.pop(protocol, None)
+
+    @abstractmethod
+    async def connect(self, address: str) -> PeerId:
+        """Dial a multiaddress ending in `/p2p/<peer id>`; returns that id, which `open` can then reach.
+
+        Raises:
+            UserError: the address is malformed, or the clocks of the two machines differ too much.
+            PeerUnreachableError: there is no answer, or another peer answers.
+        """
+
+    @abstractmethod
+    async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = 10.0) -> Stream:
+        """Open a stream to `peer`, using existing connections, known addresses or the DHT's routing.
+
+        Raises:
+            PeerUnreachableError: the peer cannot be reached or does not serve `protocol`.
+            DeadlineError: the stream was not open within `timeout_s`.
+        """
+
+    @abstractmethod
+    async def dial_back(self, stream: Stream, ports: list[int]) -> Reach:
+        """Try to reach the peer that has opened `stream`: at `ports` of the address it came from, then through our relay."""
+
+    @abstractmethod
+    async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:
+        """Remember where `peer` can be dialled. The addresses come from that peer's record, so they are checked first.
+
+        Returns:
+            The addresses that are well formed, belong to `peer` and may be dialled (protocol/libp2p/dial_policy.py). Only
+            these may be stored or passed on.
+        """
+
+    @abstractmethod
+    async def __aenter__(self) -> Self: ...
+
+    @abstractmethod
+    async def __aexit__(self, *exc_info: object) -> None: ...
+
+
+Validator = Callable[[str, str, bytes, float], bool]
+"""(key, subkey, value, expires_at_s) → whether the record is valid, and so may be stored and used."""
+
+
+def is_admissible(
+    validator: Validator | None, key: str, subkey: str, value: bytes, expires_at_s: float, now_s: float
+) -> bool:
+    """Whether a record is within the limits of size and time, and `validator` (if any) accepts it."""
+    if not (math.isfinite(expires_at_s) and now_s < expires_at_s <= now_s + MAX_TTL_S):
+        return False
+    if len(key) > MAX_KEY_CHARS or len(subkey) > MAX_KEY_CHARS or len(value) > MAX_VALUE_BYTES:
+        return False
+    return validator is None or validator(key, subkey, value, expires_at_s)
+
+
+def choose_holders(nearest: Sequence[T], nearest_trusted: Sequence[T]) -> list[T]:
+    """The nodes that hold a key, given all nodes and the trusted ones in the order of their distance from it."""
+    return list(dict.fromkeys([*nearest_trusted[:NUM_TRUSTED_HOLDERS], *nearest]))[:NUM_HOLDERS]
+
+
+def log_violation(error: Exception, peer: PeerId, protocol: str) -> None:
+    """If `error` shows that `peer` broke the rules of `protocol`, log it. Other errors are normal."""
+    if isinstance(error, ProtocolError):
+        logger.warning("peer %s broke the protocol %s: %s", error.peer or peer, protocol, error.reason)
+
+
+class Incoming:
+    """Passes incoming streams to their handlers, within the limits of `Slots`.
+
+    Each handler runs as a task. When it ends, the stream is closed. If it raises a ProtocolError, the peer is named in
+    the log. A TransportError or TimeoutError is normal, and any other exception is logged as a bug. None of them stops
+    the transport.
+
+    Streams on an open protocol take no slot, and neither do those that wait while the gate asks for a certificate. They
+    are *guests* (protocol/wire/guests.py). Trusted peers, public peers, strangers and waiting streams have a group each, and
+    cannot end the streams of another group.
+
+    Args:
+        traffic: has the owner's quota, of which strangers get only a small part.
+    """
+
+    def __init__(self, traffic: Traffic, *, per_peer: int = MAX_STREAMS_PER_PEER, in_total: int = MAX_STREAMS) -> None:
+        self.handlers: dict[str, Handler] = {}
+        self.open_protocols: set[str] = set()
+        self.gate: Gatekeeper | None = None
+        self.num_bugs = 0
+        """Handlers that ended with an unexpected exception."""
+        self.tasks = BackgroundTasks()
+        self._slots = Slots(per_peer=per_peer, in_total=in_total)
+        self._traffic = traffic
+        self._stranger_traffic = StrangerTraffic()
+        self._guests = {group: Guests() for group in ("trusted", "public", "strangers", "waiting")}
+        self._served: dict[asyncio.Timeout, PeerId] = {}
+        """The time limit of each stream, through which it can be ended."""
+
+    def accept(self, protocol: str, stream: Stream) -> None:
+        """Start serving `stream` and return at once."""
+        self.tasks.spawn(self._serve(protocol, stream))
+
+    def member(self, peer: PeerId) -> Member | None:
+        """The membership of a peer that is being served; None without a gate."""
+        return None if self.gate is None else self.gate.member(peer)
+
+    def close_former_members(self) -> None:
+        """End the streams of peers that have been revoked since they opened them."""
+        for limit, peer in list(self._served.items()):
+            if self.gate is not None and self.gate.member(peer) is None:
+                expire(limit)
+
+    def has_traffic_for_strangers(self, protocol: str) -> bool:
+        """Whether strangers have not used up today's part of the owner's quota on this protocol."""
+        return self._stranger_traffic.allows(protocol, quota_left_bytes=self._traffic.quota_left_bytes)
+
+    def count_if_stranger(self, protocol: str, stream: Stream) -> None:
+        """Count a stream that has ended, unless its peer is a member by now."""
+        if self.member(stream.peer) is None:
+            self._stranger_traffic.count(protocol, stream.num_bytes)
+
+    async def _serve(self, protocol: str, stream: Stream) -> None:
+        try:
+            async with stream:
+                if (handler := self.handlers.get(protocol)) is None:
+                    return
+                if self.gate is not None and protocol in self.open_protocols:
+                    await self._serve_guest(protocol, stream, handler)
+                else:
+                    await self._serve_member(stream, handler)
+        except ProtocolError as error:
+            log_violation(error, stream.peer, protocol)
+        except (TransportError, TimeoutError) as error:
+            logger.debug("stream %s from %s ended: %s", protocol, stream.peer, str(error) or "timeout")
+        except Exception:
+            self.num_bugs += 1
+            logger.exception("bug in the handler of %s", protocol)
+
+    async def _serve_guest(self, protocol: str, stream: Stream, handler: Handler) -> None:
+        """Members are guests too, because other users of their invitation may have taken all its slots."""
+        member = self.member(stream.peer)
+        if member is None and not self.has_traffic_for_strangers(protocol):
+            return
+        group = "strangers" if member is None else "trusted" if member.is_trusted else "public"
+        try:
+            async with self._guests[group].visit(stream.peer):
+                await handler(stream)
+        finally:
+            self.count_if_stranger(protocol, stream)
+
+    async def _serve_member(self, stream: Stream, handler: Handler) -> None:
+        member = self.member(stream.peer)
+        if self.gate is not None and member is None:
+            async with self._guests["waiting"].visit(stream.peer):
+                if (member := await self.gate.identify(stream.peer)) is None:
+                    return
+        if self._slots.take(stream.peer, member):
+            try:
+                async with asyncio.timeout(None) as limit:
+                    self._served[limit] = stream.peer
+                    await handler(stream)
+            finally:
+                del self._served[limit]
+                self._slots.release(stream.peer, member)

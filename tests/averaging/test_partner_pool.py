@@ -1,0 +1,101 @@
+"""Trusted and public peers in one swarm. A round has 60 s, and a payload takes 14 s on a peer's uplink."""
+
+import asyncio
+from collections.abc import Iterable
+
+import pytest
+
+from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
+from averaging.transfer import ExchangeResult
+from protocol.identity import PeerId
+from protocol.wire.slots import Member
+from tests.averaging.swarm import Averagers, open_swarm
+from tests.protocol.samples import stall, virtual
+from tests.protocol.uplinks import SharedUplinks
+
+NUM_BYTES = 14_000
+
+
+def home_links() -> SharedUplinks:
+    return SharedUplinks(lambda peer: 1000.0, latency_s=0.01, turn_s=0.5)
+
+
+def invite(swarm: Averagers, *, num_trusted: int) -> None:
+    swarm.members = {
+        peer: Member(invitation="friends" if number < num_trusted else "forum", is_trusted=number < num_trusted)
+        for number, peer in enumerate(swarm.ids)
+    }
+
+
+def averaged(results: Iterable[ExchangeResult], among: list[PeerId]) -> dict[PeerId | None, float]:
+    return {each.partner: each.seconds for each in results if each.remote and each.partner in among}
+
+
+@pytest.fixture(autouse=True)
+def scaled_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.wire.messages.MIN_BYTES_PER_S", 10.0)
+
+
+async def play(*, num_trusted: int, num_public: int, are_silent: bool) -> tuple[list[object], int]:
+    """The trusted peers' exchanges with each other in 12 rounds, and the number of those with public peers."""
+    num_silent = num_public if are_silent else 0
+    async with open_swarm(
+        num_trusted + num_public, network=home_links(), partners=2, num_bytes=NUM_BYTES, num_silent=num_silent
+    ) as swarm:
+        invite(swarm, num_trusted=num_trusted)
+        for transport in swarm.transports[len(swarm.averagers) :]:
+            transport.handle(PROTOCOL, stall)
+            transport.handle(MIXED_PROTOCOL, stall)
+        rounds = await asyncio.gather(*(swarm.all_meet(round=round, at_s=70.0 * round) for round in range(12)))
+    trusted, public = swarm.ids[:num_trusted], swarm.ids[num_trusted:]
+    results = [of for all_peers in rounds for of in all_peers[:num_trusted]]
+    return [averaged(of, trusted) for of in results], sum(len(averaged(of, public)) for of in results)
+
+
+@pytest.mark.parametrize("are_silent", [False, True])
+@pytest.mark.parametrize("num_trusted", [2, 3])
+@virtual
+async def test_trusted_peers_average_with_each_other_as_if_there_were_no_public_ones(
+    num_trusted: int, are_silent: bool
+) -> None:
+    alone, _ = await play(num_trusted=num_trusted, num_public=0, are_silent=False)
+    found, num_mixed = await play(num_trusted=num_trusted, num_public=6, are_silent=are_silent)
+    assert found == [pytest.approx(each, abs=1.0) for each in alone]
+    assert are_silent or num_mixed >= 6 * num_trusted
+
+
+@virtual
+async def test_each_candidate_that_never_answers_is_named() -> None:
+    async with open_swarm(3, num_silent=2) as swarm:
+        invite(swarm, num_trusted=1)
+        for transport in swarm.transports[1:]:
+            transport.handle(MIXED_PROTOCOL, stall)
+        results = await swarm.meet(0)
+    assert {(each.partner, each.outcome) for each in results} == {(peer, "timeout") for peer in swarm.ids[1:]}
+
+
+@virtual
+async def test_silent_public_peers_do_not_make_a_trusted_peer_sit_out_rounds() -> None:
+    async with open_swarm(2, num_silent=1) as swarm:
+        invite(swarm, num_trusted=1)
+        swarm.transports[1].handle(MIXED_PROTOCOL, stall)
+        for round in range(12):
+            assert await swarm.meet(0, round=round)
+        assert not swarm.averagers[0].is_link_too_slow
+
+
+@pytest.mark.parametrize(("round_s", "chunk_bytes"), [(170.0, 640), (60.0, 100)])
+@virtual
+async def test_a_public_peer_waits_while_its_payload_is_paused_for_the_next_trusted_exchange(
+    round_s: float, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a pause, a whole chunk may take 74 s, and a short one 20 s."""
+    for module in ("protocol.wire.messages", "averaging.transfer"):
+        monkeypatch.setattr(f"{module}.CHUNK_BYTES", chunk_bytes)
+    network = SharedUplinks(lambda peer: NUM_BYTES / (0.55 * round_s), latency_s=0.01, turn_s=0.5)
+    async with open_swarm(3, network=network, partners=2, num_bytes=NUM_BYTES, num_slices=4) as swarm:
+        invite(swarm, num_trusted=2)
+        first, _ = await asyncio.gather(
+            *(swarm.all_meet(round=round, at_s=round * round_s, deadline_s=round_s, num_rounds=4) for round in (0, 1))
+        )
+    assert {each.outcome for each in first[2]} == {"averaged"}

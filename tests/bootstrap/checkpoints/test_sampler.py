@@ -1,0 +1,88 @@
+"""The samples on the status page, with complete peers in virtual time."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bootstrap.checkpoints.sampler import thinned_samples
+from node.status.document import MAX_SAMPLE_SETS, SampleSet, ask_for_status
+from protocol.run.invitation_link import Link
+from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
+from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of, until
+from tests.node.runs import Run, changed
+from tests.node.status.samples import sample_set
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import ORGANISER, virtual
+
+
+@pytest.fixture(autouse=True)
+def _status_is_never_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.status.status_service.STATUS_AGE_S", -1.0)  # it is in real time
+
+
+async def organisers_status(swarm: VirtualSwarm) -> dict[str, Any]:
+    """The document after a few more heartbeats, as a stranger gets it."""
+    await asyncio.sleep(15.0)
+    async with MemoryTransport(swarm.network, key_of("stranger").peer_id) as transport:
+        return await ask_for_status(transport, ORGANISER.peer_id)
+
+
+async def train_until_approved(swarm: VirtualSwarm, round: int) -> None:
+    async with story() as tasks:
+        swarm.start(tasks, "a", step_s=STEP_S)
+        await until(lambda: approved_round(swarm) >= round)
+        swarm.stop()
+
+
+@pytest.mark.slow
+@virtual
+async def test_each_approved_checkpoint_has_samples_until_it_is_rolled_back(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser():
+        await train_until_approved(swarm, 6)
+        before = await organisers_status(swarm)
+    rounds = [each.approved.round for each in kept(swarm)]
+    assert [each["round"] for each in before["samples"]] == rounds
+    first, *_, last = (each["samples"] for each in before["samples"])
+    assert [each["prompt"] for each in first] == [each["prompt"] for each in last]
+    assert first != last
+    async with swarm.organiser():
+        assert (await organisers_status(swarm))["samples"] == before["samples"]
+        swarm.controls().roll_back(rounds[1])
+        after = await organisers_status(swarm)
+    assert after["samples"] == before["samples"][:2]
+    assert after["curve"]["points"][0] == before["curve"]["points"][0]
+    assert [m["name"] for m in after["curve"]["marks"] if m["kind"] == "rollback"] == [f"round {rounds[1]}"]
+
+
+@virtual
+async def test_a_run_on_local_data_has_no_samples(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(changed(run, data__kind="local", data__index=None, data__train_tokens=0), tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=STEP_S, local_data=run[1].root.parent / "corpus")
+        await until(lambda: approved_round(swarm) >= 1)
+        swarm.stop()
+        assert (await organisers_status(swarm))["samples"] == []
+
+
+@virtual
+async def test_an_open_run_offers_its_public_link_until_that_is_revoked(run: Run, tmp_path: Path) -> None:
+    signed = SignedManifest.sign(run[0].manifest.model_copy(update={"is_open": True}), ORGANISER)
+    swarm = VirtualSwarm((signed, run[1]), tmp_path)
+    async with swarm.organiser():
+        offer = (await organisers_status(swarm))["join"]
+        assert Link.decode(offer["link"]).ticket == swarm.controls().file.read().open_ticket
+        swarm.controls().revoke("open")
+        assert (await organisers_status(swarm))["join"] is None
+
+
+def test_a_long_run_keeps_the_first_and_the_last_samples_and_some_of_every_age() -> None:
+    sets: list[SampleSet] = []
+    for round in range(0, 4000, 4):
+        sets = thinned_samples([*sets, SampleSet.model_validate(sample_set(round, "text"))])
+    rounds = [each.round for each in sets]
+    assert (len(rounds), rounds[0], rounds[-1]) == (MAX_SAMPLE_SETS, 0, 3996)
+    assert all(any(low <= round < 10 * low for round in rounds[1:-1]) for low in (1, 10, 100, 1000))

@@ -1,0 +1,106 @@
+"""The defaults for many sizes of model, data and swarm. Nothing is trained."""
+
+import functools
+import itertools
+import math
+from typing import Any
+
+import pytest
+
+from bootstrap.creation.data_defaults import choose_heldout_size, choose_sequence_tokens
+from bootstrap.creation.defaults import batch_sequences, fitted_to_length, inner_spec
+from bootstrap.creation.new_run import NO_HASH, planned_run, take_section
+from bootstrap.creation.run_length import RunLength, default_epochs
+from llm_node.cli.estimate_report import data_warnings, steps_lines
+from model.architectures.presets import PRESETS
+from model.training.batch_size import choose_step_size
+from model.training.learning_rate import lr_share
+from protocol.run.manifest import InitialStateSpec, Manifest
+
+CONVERSATIONS = range(45, 70)
+"""The lengths of short conversations, in tokens."""
+DATA_TOKENS = 50 * 57, 400 * 57, 10**5, 10**6, 10**7, 10**8, 10**9
+SPEEDS = 20.0, 500.0, 8000.0, 300_000.0
+"""In tokens per second. The last one finishes all but the largest runs within a round."""
+
+
+@functools.cache
+def sequence_tokens(data_tokens: int, context_tokens: int, kind: str) -> int:
+    return choose_sequence_tokens(
+        data_tokens, context_tokens=context_tokens, is_from_scratch=kind == "new", conversation_tokens=[CONVERSATIONS]
+    )
+
+
+def default_run(preset: str, kind: str, data_tokens: int, overrides: dict[str, Any] | None = None) -> Manifest:
+    """The manifest that `train` makes, for a new model or a published one of the same shape."""
+    model = PRESETS[preset]
+    planned = planned_run(preset, overrides=overrides)
+    settings = take_section(dict(overrides or {}), "inner") | {
+        "sequence_tokens": sequence_tokens(data_tokens, planned.model.max_sequence_tokens, kind),
+        "lora_rank": 16 * (kind == "lora"),
+    }
+    train_tokens = data_tokens - sum(choose_heldout_size(data_tokens))
+    published = InitialStateSpec(files=[NO_HASH] * (1 + model.num_layers))
+    run = planned.model_copy(
+        update={
+            "optional_inner": inner_spec(model, settings, is_pretrained=kind != "new"),
+            "optional_data": planned.data.model_copy(update={"train_tokens": train_tokens}),
+            "initial_state": planned.initial_state if kind == "new" else published,
+        }
+    )
+    return fitted_to_length(RunLength(epochs=default_epochs(run)).applied_to(run), fixed=overrides or {})
+
+
+@pytest.mark.parametrize("kind", ["new", "all weights", "lora"])
+@pytest.mark.parametrize("preset", ["1m", "100m", "1b", "8b"])
+def test_steps_warm_up_and_held_out_share_are_sensible(preset: str, kind: str) -> None:
+    for data_tokens in DATA_TOKENS:
+        run = default_run(preset, kind, data_tokens)
+        heldout_tokens = data_tokens - run.train_tokens
+        assert min(0.05 * data_tokens, 8000) <= heldout_tokens < 0.1 * data_tokens
+        assert run.sync.total_tokens <= 4 * run.train_tokens
+        for speed, num_peers in itertools.product(SPEEDS, (1, 3, 8, 64)):
+            check_peer(run, tokens_per_s=speed, num_peers=num_peers)
+
+
+def check_peer(run: Manifest, *, tokens_per_s: float, num_peers: int) -> None:
+    case = run.train_tokens, tokens_per_s, num_peers
+    inner = run.inner
+    own_tokens = run.sync.total_tokens / num_peers
+    size = choose_step_size(run, tokens_per_s=tokens_per_s, run_tokens=own_tokens)
+    num_steps = math.ceil(own_tokens / (size.sequences * inner.sequence_tokens))
+    assert num_steps >= 40 or (num_peers > 1 and size.sequences == 1), case  # a batch cannot be smaller
+    if num_peers == 1:
+        assert num_steps >= (300 if own_tokens > 1e6 else 40), case
+        assert 3 <= inner.warmup_steps <= num_steps / 4, case
+        assert size.lr_factor >= 1.0, case
+    assert lr_share(0.1, num_steps=num_steps // 10, warmup_steps=inner.warmup_steps) == 1.0, case
+
+
+def test_a_long_run_keeps_the_settings_of_its_model() -> None:
+    assert default_run("100m", "new", 10**9).inner.lr == planned_run("100m").inner.lr
+
+
+def test_a_small_batch_gets_a_lower_learning_rate() -> None:
+    small, large = (default_run("25m", "lora", tokens).inner for tokens in (5000, 10**8))
+    assert small.lr == pytest.approx(large.lr / 3, rel=0.3)
+
+
+def test_settings_of_the_organiser_stay_and_init_warns_of_too_few_steps() -> None:
+    run = default_run("100m", "lora", 5000, {"inner.lr": 0.00123, "inner.step_sequences": 32, "inner.warmup_steps": 77})
+    assert (run.inner.lr, run.inner.step_sequences, run.inner.warmup_steps) == (0.00123, 32, 77)
+    assert steps_lines(run)[-1].startswith("Too few steps")
+
+
+def test_a_pipeline_gets_enough_steps_too() -> None:
+    run = default_run("1b", "lora", 20_000, {"pipeline.stages": 2})
+    num_steps = math.ceil(run.sync.total_tokens / (batch_sequences(run) * run.inner.sequence_tokens))
+    assert num_steps >= 40
+    assert steps_lines(run)[0].startswith(f"Steps: about {num_steps} ")
+
+
+def test_tiny_data_gets_more_epochs_without_a_warning_and_large_data_fewer() -> None:
+    tiny, usual, large = (default_run("1b", "lora", tokens) for tokens in (1000, 10**6, 10**9))
+    assert (usual.num_epochs, large.num_epochs) == (3, 1)
+    assert tiny.sync.total_tokens >= 40 * tiny.inner.sequence_tokens
+    assert not data_warnings(tiny)

@@ -1,0 +1,71 @@
+"""The default settings of a new run."""
+
+from pathlib import Path
+
+import pytest
+
+from bootstrap.creation.defaults import inner_spec
+from bootstrap.creation.new_run import make_run, planned_run
+from kernels.lattice import payload_bytes
+from model.architectures.presets import PRESETS
+from model.data.tokenizer import Tokenizer
+from model.training.initial_model import model_shapes
+from protocol.blobs.store import BlobStore
+from protocol.run.manifest import UPLINK_BYTES_PER_S
+from tests.bootstrap.creation.requests import request
+from tests.node.runs import TINY
+
+
+def test_by_default_the_tokens_per_step_do_not_depend_on_the_sequence_length(corpus: Path, store: BlobStore) -> None:
+    others = {name: value for name, value in TINY.items() if name != "inner.step_sequences"}
+    short, long = (
+        make_run(request(corpus, overrides=others | {"inner.sequence_tokens": tokens}), store).inner
+        for tokens in (16, 64)
+    )
+    assert short.step_sequences == 4 * long.step_sequences
+
+
+@pytest.mark.parametrize("model", PRESETS)
+@pytest.mark.parametrize(("partners", "stages"), [(1, 1), (3, 1), ("auto", 1), ("auto", 4)])
+def test_a_round_lasts_a_minute_and_a_home_link_sends_the_largest_slices_in_half_of_it(
+    model: str, partners: int | str, stages: int
+) -> None:
+    run = planned_run(model, overrides={"sync.partners": partners, "pipeline.stages": stages})
+    parts = [model_shapes(run, stage) for stage in (range(stages) if stages > 1 else [None])]
+    largest = max(sum(each.numel() for each in part.parameters()) for part in parts)
+    assert (run.sync.round_s, run.num_trained_per_peer) == (60.0, largest)
+    all_s = run.num_partners * payload_bytes(largest) / UPLINK_BYTES_PER_S
+    assert 30.0 * (run.num_slices - 1) < all_s <= 30.0 * run.num_slices
+    assert 3 * 4 * largest / UPLINK_BYTES_PER_S <= run.sync.snapshot_rounds * run.sync.round_s / 4.0
+
+
+@pytest.mark.parametrize("model", PRESETS)
+def test_muon_is_the_default_optimizer_of_every_new_model(model: str) -> None:
+    assert planned_run(model).inner.optimizer == "muon"
+
+
+def test_steps_grow_unless_the_organiser_sets_their_size() -> None:
+    assert planned_run("10m").inner.steps_grow
+    assert not planned_run("10m", overrides={"inner.step_sequences": 8}).inner.steps_grow
+
+
+@pytest.mark.parametrize(
+    ("preset", "changes", "expected"),
+    [
+        ("25m", {}, ("adamw", 1e-4, 100)),
+        ("8b", {}, ("adamw", 1.4e-5, 100)),
+        ("25m", {"lora_rank": 16}, ("muon", 3e-3, 16)),
+        ("8b", {"lora_rank": 16, "optimizer": "adamw"}, ("adamw", 1.4e-4, 100)),
+    ],
+)
+def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
+    preset: str, changes: dict[str, object], expected: tuple[str, float, int]
+) -> None:
+    inner = inner_spec(PRESETS[preset], changes, is_pretrained=True)
+    assert (inner.optimizer, inner.lr, inner.warmup_steps) == expected
+
+
+def test_a_new_model_on_little_text_gets_a_smaller_vocabulary_and_an_end(corpus: Path, store: BlobStore) -> None:
+    made = make_run(request(corpus, model="3m", overrides={}, max_chars=5000, must_end=True), store)
+    assert Tokenizer(store.read(made.tokenizer_blob)).vocab_size == made.model.vocab_size < PRESETS["3m"].vocab_size
+    assert (made.num_epochs, made.inner.step_sequences) == (4, 1)

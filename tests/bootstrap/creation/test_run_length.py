@@ -1,0 +1,97 @@
+"""`--epochs`, `--tokens` and `--days`, and the warnings of `init` about them."""
+
+from pathlib import Path
+
+import pytest
+
+from bootstrap.creation.new_run import planned_run
+from bootstrap.creation.run_length import RunLength, parse_tokens
+from llm_node.cli.descriptions import run_lines
+from llm_node.cli.estimate_report import data_warnings, short_estimate_lines
+from protocol.run.manifest import Manifest
+from tests.llm_node.cli.runner import done, refused
+from tests.node.runs import write_corpus
+
+
+@pytest.mark.parametrize(
+    ("text", "tokens"),
+    [("2B", 2e9), ("500M", 5e8), ("1.5G", 1.5e9), ("300k", 3e5), ("2e9", 2e9), ("1_000", 1000), ("1.1b", 1.1e9)],
+)
+def test_tokens_can_be_written_in_the_usual_ways(text: str, tokens: float) -> None:
+    assert parse_tokens(text) == tokens
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        *(([f"--tokens={text}"], "write it like 2B") for text in ("many", "0", "-5", "1e999", "2GB", "nan", "")),
+        (["--epochs=0"], "above 0"),
+        (["--days=nan"], "above 0"),
+        (["--epochs=2", "--days=1"], "--epochs and --days"),
+        (["--epochs=2", "--set=sync.total_rounds=5"], "--epochs and --set"),
+        (["--set=sync.total_tokens=9", "--set=sync.total_rounds=5"], "set one to 0"),
+        (["--epochs=2", "--data=local", "--heldout=stdlib"], "use --tokens or --days"),
+    ],
+)
+def test_a_wrong_length_is_refused_in_one_line(tmp_path: Path, arguments: list[str], reason: str) -> None:
+    assert reason in refused("init", tmp_path / "run.toml", f"--home={tmp_path}", *arguments)
+
+
+def test_init_announces_only_the_tokens_of_the_run(tmp_path: Path) -> None:
+    target, corpus = tmp_path / "run.toml", write_corpus(tmp_path / "corpus")
+    shown = done(
+        "init", target, f"--home={tmp_path}", "--model=1m", f"--data={corpus}", "--heldout-tokens=512", "--epochs=2"
+    )
+    manifest = Manifest.from_toml(target.read_text())
+    assert manifest.sync.total_tokens == 2 * manifest.data.train_tokens
+    tokens = shown.split("Length: 2 epochs (")[1].split(")")[0]
+    assert f"may train these {tokens} in" in shown
+    assert "Too short to gain from a swarm: 8 small CPUs" in shown
+    assert "Too much repetition" not in shown
+
+
+def run_of(length: RunLength, *, train_tokens: int = 10**8) -> Manifest:
+    planned = planned_run("10m")
+    data = planned.data.model_copy(update={"train_tokens": train_tokens})
+    return length.applied_to(planned.model_copy(update={"optional_data": data}))
+
+
+def test_days_become_rounds() -> None:
+    manifest = run_of(RunLength(days=2))
+    assert manifest.sync.total_rounds * manifest.sync.round_s == 2 * 86_400
+    assert run_lines(manifest)[2].startswith("Length: 2 days of training")
+
+
+@pytest.mark.parametrize(
+    ("length", "source_epochs", "warning"),
+    [
+        (RunLength(epochs=4), 1.0, ""),
+        (RunLength(epochs=5), 1.0, "the run reads the data 5 times"),
+        (
+            RunLength(epochs=3),
+            2.0,
+            "one source 6 times, but more than 4 times help little and can overfit; use --epochs 2,",
+        ),
+        (RunLength(days=0.1), 1.0, ""),
+        (RunLength(days=5), 1.0, "in 5 days, 8 small CPUs may read the data"),
+        (RunLength(), 1.0, "in 2 days, 8 small CPUs may read the data"),
+    ],
+)
+def test_init_warns_of_too_much_repetition(length: RunLength, source_epochs: float, warning: str) -> None:
+    lines = data_warnings(run_of(length), source_epochs=source_epochs)
+    assert [warning in line for line in lines if line.startswith("Too much")] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("length", "warning"),
+    [
+        (RunLength(tokens=10**6), "swarm: 8 small CPUs"),
+        (RunLength(tokens=10**8), "swarm of GPUs"),
+        (RunLength(tokens=10**10), ""),
+        (RunLength(days=0.005), "raise --days"),
+        (RunLength(), ""),
+    ],
+)
+def test_init_warns_of_a_run_that_is_too_short_for_a_swarm(length: RunLength, warning: str) -> None:
+    lines = short_estimate_lines(run_of(length))
+    assert [warning in line for line in lines if line.startswith("Too short")] == [True] * bool(warning)

@@ -1,0 +1,69 @@
+"""A short run prepares only a sample of large data."""
+
+import re
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from bootstrap.creation.run_length import RunLength
+from model.data.sampling import fair_sample
+from model.data.tokenizer import Tokenizer
+from tests.bootstrap.creation.prepared import prepare
+from tests.model.data.reading.server import Page, serving
+
+SHORT = RunLength(tokens=100_000)
+
+
+@pytest.fixture(autouse=True)
+def quick_tokenizer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bootstrap.creation.run_data.TOKENIZER_SAMPLE_CHARS", 1 << 16)
+
+
+def book(path: Path, num_lines: int) -> Path:
+    path.write_text("".join(f"this is line {each:06} of the book {path.stem}\n" for each in range(num_lines)))
+    return path
+
+
+def test_a_sample_suffices_and_is_even_and_repeatable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = book(tmp_path / "long.txt", 550_000)
+    sizes: list[int] = []
+    encode = Tokenizer.encode_many
+
+    def counting(tokenizer: Tokenizer, texts: list[str]) -> list[list[int]]:
+        sizes.extend(map(len, texts))
+        return encode(tokenizer, texts)
+
+    monkeypatch.setattr(Tokenizer, "encode_many", counting)
+    made = prepare(tmp_path, path, length=SHORT)
+    assert sum(sizes) < path.stat().st_size / 10
+    assert 100_000 < made.manifest.data.train_tokens < 300_000
+    assert made.manifest.data.heldout_tokens == 8192
+    fifths = Counter(int(each) // 110_000 for each in re.findall(r"line (\d{6}) ", made.trained))
+    assert all(0.14 < fifths[each] / fifths.total() < 0.26 for each in range(5))
+    assert "spread over the whole source, which suffices for --tokens" in made.report
+    assert prepare(tmp_path, path, length=SHORT).manifest == made.manifest
+
+
+@pytest.mark.parametrize(("weights", "share"), [(("", ""), 0.25), ((":0.7", ":0.3"), 0.7)])
+def test_samples_keep_the_shares_of_their_sources(tmp_path: Path, weights: tuple[str, str], share: float) -> None:
+    small = f"{book(tmp_path / 'a.txt', 20_000)}{weights[0]}"
+    large = f"{book(tmp_path / 'b.txt', 60_000)}{weights[1]}"
+    made = prepare(tmp_path, small, large, length=SHORT)
+    assert made.trained.count("book a") / made.trained.count("book") == pytest.approx(share, abs=0.03)
+    assert 100_000 < made.manifest.data.train_tokens < 300_000
+    assert max(result.epochs for result in made.data.results) == 1
+
+
+def test_of_a_download_only_the_beginning_is_prepared(tmp_path: Path) -> None:
+    with serving({"/a.txt": Page(book(tmp_path / "a.txt", 60_000).read_bytes())}) as address:
+        made = prepare(tmp_path, f"{address}/a.txt", length=SHORT)
+    assert 100_000 < made.manifest.data.train_tokens < 500_000
+    assert "Only its beginning was read" in made.report
+
+
+def test_alternating_records_are_sampled_fairly_and_a_sample_is_never_empty() -> None:
+    sample = list(fair_sample(["a", "b"] * 5000, share=0.1, piece_chars=100))
+    assert len(sample) == 1000
+    assert 450 < sample.count("a") < 550
+    assert list(fair_sample(["a"], share=0.001, piece_chars=100)) == ["a"]

@@ -1,0 +1,353 @@
+"""The organiser's controls, with complete peers in virtual time."""
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import node.learners.decoder_learner
+from bootstrap.controls import Controls
+from bootstrap.serve import ServeOptions, serve
+from model.formats.weights import encode_weights
+from model.training.optimizer import set_learning_rate
+from node.events.rounds import RunFinished
+from node.runtime.home import Home, keep_manifest
+from node.status.document import STATUS_PROTOCOL
+from node.swarm.service import Resources
+from protocol.discovery.directory import validate_entry
+from protocol.errors import UserError
+from protocol.run.invitation_link import PREFIX
+from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
+from protocol.wire.messages import read_frame
+from tests.bootstrap.stories import (
+    ROUND_S,
+    STEP_S,
+    approved_round,
+    error_of,
+    exported,
+    has_weights,
+    kept,
+    key_of,
+    public_ticket,
+    seen_by,
+    story,
+    swarm_of,
+    until,
+)
+from tests.node.peer.outcomes import assert_one_model
+from tests.node.runs import Run, tiny_run
+from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm, recording
+from tests.protocol.samples import ORGANISER, ticket, virtual
+
+
+@pytest.mark.parametrize("what", ["invitation", "peer"])
+@virtual
+async def test_revoked_peers_are_gone_within_two_rounds_and_are_told_why(run: Run, tmp_path: Path, what: str) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with story() as tasks, swarm.organiser():
+        invited = swarm.controls().invite(kind="trusted", name="neighbours")
+        swarm.start(tasks, "a", "b", step_s=STEP_S)
+        names = ["x", "y"] if what == "invitation" else ["x"]
+        errors = [tasks.create_task(error_of(swarm, name, invited=invited)) for name in names]
+        await until(lambda: all(len(seen_by(swarm, name)) == 1 + len(names) for name in "ab"))
+        swarm.controls().revoke("neighbours" if what == "invitation" else key_of("x").peer_id)
+        await asyncio.sleep(2 * ROUND_S)
+        assert seen_by(swarm, "a") == {key_of("b").peer_id}
+        assert seen_by(swarm, "b") == {key_of("a").peer_id}
+        async with asyncio.timeout(70.0):
+            lines = await asyncio.gather(*errors)
+        lines.append(await error_of(swarm, "x", invited=invited))
+        swarm.stop("a", "b")
+    reason = "revoked the invitation" if what == "invitation" else "excluded this peer"
+    assert all(reason in line and "\n" not in line for line in lines)
+
+
+@virtual
+async def test_a_peer_leaves_when_its_invitation_expires(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with story() as tasks, swarm.organiser():
+        invited = swarm.controls().invite(kind="trusted", days=20.0 / 86_400)
+        swarm.start(tasks, "a", step_s=STEP_S)
+        error = tasks.create_task(error_of(swarm, "x", invited=invited))
+        await until(lambda: seen_by(swarm, "a"))
+        assert "expired" in await error
+        await asyncio.sleep(ROUND_S)
+        assert not seen_by(swarm, "a")
+        swarm.stop("a")
+
+
+@pytest.mark.slow
+@virtual
+async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rates: list[float] = []
+
+    def note_rate(optimizer: Any, rate: float, *, smoothing: float) -> None:
+        rates.append(rate)
+        set_learning_rate(optimizer, rate, smoothing=smoothing)
+
+    monkeypatch.setattr(node.learners.decoder_learner, "set_learning_rate", note_rate)
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", "c", step_s=STEP_S)
+        await until(lambda: approved_round(swarm) >= 3)
+        before = rates[-1]
+        swarm.controls().finish(in_s=4 * ROUND_S)
+    assert_one_model(swarm, "a", "b", "c")
+    assert rates[-1] < 0.3 * before
+    total = swarm.controls().file.read().last_round
+    assert swarm.events("a", "end_announced") == [{"total_rounds": total}]
+    assert approved_round(swarm) == total
+    assert has_weights(swarm, "a", exported(swarm))
+    # A peer may end before the others have adopted the approved model, but the last one sees that all have it.
+    sentences = [RunFinished(**swarm.events(name, "finished")[0]).sentence() for name in "abc"]
+    assert any("all peers hold the same model" in each for each in sentences)
+    with pytest.raises(UserError, match="has reached its end"):
+        swarm.controls().finish(in_s=None)
+
+
+@pytest.mark.slow
+@virtual
+async def test_after_a_rollback_all_peers_continue_from_the_older_checkpoint(run: Run, tmp_path: Path) -> None:
+    """Peer c is offline during the rollback, and comes back when the organiser is offline."""
+    swarm = swarm_of(run, tmp_path)
+    async with story() as tasks:
+        async with swarm.organiser():
+            swarm.start(tasks, "a", "b", "c", step_s=STEP_S)
+            await until(lambda: approved_round(swarm) >= 7)
+            swarm.stop("c")
+            await until(lambda: "c" in swarm.summaries)
+            target = swarm.controls().roll_back(kept(swarm)[0].approved.round).approved.round
+            await until(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
+            for name in "ab":
+                assert swarm.events(name, "rollback") == [{"round": target}]
+                assert swarm.events(name, "state_adopted")[-1]["round"] == target
+                assert swarm.events(name, "training")[-1]["round"] <= target + 1
+            await until(lambda: approved_round(swarm) > target)
+            assert approved_round(swarm) <= target + 4
+        swarm.start(tasks, "c", step_s=STEP_S)
+        await until(lambda: len(swarm.events("c", "training")) == 2 and len(seen_by(swarm, "a")) == 2)
+        assert not swarm.events("c", "resumed")
+        assert swarm.events("c", "state_adopted")
+        swarm.stop()
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_finished_run_can_be_rolled_back_and_finished_again(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+    async with swarm.organiser():
+        async with story() as tasks:
+            swarm.start(tasks, "a", "b", step_s=STEP_S)
+        first = exported(swarm)
+        assert "this run ended" in await error_of(swarm, "late")
+        swarm.controls().roll_back(kept(swarm)[0].approved.round)
+        await asyncio.sleep(ROUND_S)
+        async with story() as tasks:
+            swarm.start(tasks, "a", "b", step_s=STEP_S)
+    assert_one_model(swarm, "a", "b")
+    assert swarm.summaries["a"].rounds >= 3
+    assert approved_round(swarm) == 6
+    assert has_weights(swarm, "a", exported(swarm))
+    assert not has_weights(swarm, "a", first)
+
+
+@pytest.fixture(scope="module")
+def split(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    return tiny_run(
+        tmp_path_factory.mktemp("split"),
+        model__num_layers=2,
+        pipeline__stages=2,
+        pipeline__skip_ratio=0.0,
+        pipeline__microbatches=2,
+        pipeline__microbatch_sequences=2,
+    )
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(split, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=1.0)
+        await until(lambda: len(kept(swarm)) >= 3)
+        target = swarm.controls().roll_back(kept(swarm)[0].approved.round).approved
+        for name in "ab":
+            swarm.recorded[name].clear()
+        await until(lambda: all(swarm.events(name, "training") for name in "ab"))
+        for name in "ab":
+            (loaded,) = swarm.events(name, "state_adopted") + swarm.events(name, "stage_rebuilt")
+            assert loaded["round"] in {part.round for part in target.parts}
+            assert loaded.get("source", "snapshot") == "snapshot"
+        await until(lambda: approved_round(swarm) > target.round)
+        swarm.controls().finish(in_s=0.0)
+    assert approved_round(swarm) == swarm.controls().file.read().last_round
+    assert all(has_weights(swarm, name, exported(swarm)) for name in "ab")
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_stage_that_ruins_the_whole_model_is_not_approved(split: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(split, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=1.0)
+        await until(lambda: len(kept(swarm)) >= 2)
+        (learner,) = [peer.learner for peer in swarm.peers.values() if peer.session.announcement.stage == 1]
+        assert learner is not None
+        honest = learner.state.result.clone()
+        learner.state.snapshot = lambda: encode_weights(learner.flat.views(30.0 * honest.flip(0)))  # type: ignore[method-assign]
+        await swarm.until("organiser", "not_approved")
+        good = kept(swarm)
+        await asyncio.sleep(2 * ROUND_S)
+        assert kept(swarm) == good
+        swarm.stop()
+    assert "its loss is" in swarm.events("organiser", "not_approved")[0]["reason"]
+
+
+@pytest.mark.slow
+@virtual
+async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=14)
+    async with swarm.organiser(allows_public_start=True), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=STEP_S, invited=public_ticket(swarm))
+        await until(lambda: approved_round(swarm) >= 3)
+        swarm.start(tasks, "late", step_s=STEP_S, invited=public_ticket(swarm))
+    assert_one_model(swarm, "a", "b", "late")
+    assert swarm.events("late", "state_adopted")[0]["round"] < 14
+    assert all(summary.exchanges_ok for summary in swarm.summaries.values())
+    assert approved_round(swarm) == 14
+    assert has_weights(swarm, "a", exported(swarm))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["trusted", "public"])
+@virtual
+async def test_a_peer_joins_and_the_run_ends_while_the_organiser_is_offline(
+    run: Run, tmp_path: Path, kind: str
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=14)
+    invited = ticket() if kind == "trusted" else public_ticket(swarm)
+    async with story() as tasks:
+        async with swarm.organiser(allows_public_start=True):
+            swarm.start(tasks, "a", "b", step_s=STEP_S, invited=invited)
+            await until(lambda: approved_round(swarm) >= 3)
+            await asyncio.sleep(ROUND_S)
+        swarm.start(tasks, "late", step_s=STEP_S, invited=invited)
+    assert swarm.events("late", "training")[0]["round"] >= 4
+    assert swarm.summaries["late"].exchanges_ok
+    assert_one_model(swarm, "a", "b", "late")
+
+
+@virtual
+async def test_the_last_message_says_how_many_peers_hold_the_final_model(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=3)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", "c", step_s=STEP_S)
+        await swarm.until("c", "final_averaging")
+        swarm.stop("c")
+    assert "2 of the 3 peers hold the same model" in RunFinished(**swarm.events("a", "finished")[0]).sentence()
+
+
+async def serve_as_successor(swarm: VirtualSwarm, controls: Controls, home: Home) -> None:
+    own = key_of("heir")
+    async with MemoryTransport(swarm.network, own.peer_id, validator=validate_entry) as transport:
+        resources = Resources(
+            identity=own,
+            certificate=ticket().certify(own.peer_id),
+            transport=transport,
+            store=swarm.store("heir"),
+            events=recording()[0],
+            folder=controls.folder,
+            unix_time=swarm.network.now_s,
+        )
+        with pytest.raises(ExceptionGroup) as stopped:
+            await serve(
+                home, swarm.signed, resources, compute=VirtualCompute(seconds_per_call=0.05), options=ServeOptions()
+            )
+        assert stopped.group_contains(UserError, match="only the organiser")
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run: Run, tmp_path: Path) -> None:
+    swarm, heir = swarm_of(run, tmp_path), key_of("heir")
+    home = Home.at(swarm.folder("heir"))
+    controls = Controls(home, swarm.signed.manifest, heir, unix_time=swarm.network.now_s)
+    keep_manifest(controls.folder, swarm.signed)
+    with pytest.raises(UserError, match="not the successor"):
+        controls.take_over()
+    async with story() as tasks:
+        async with swarm.organiser():
+            swarm.start(tasks, "a", "b", step_s=STEP_S)
+            await until(lambda: approved_round(swarm) >= 1)
+            swarm.controls().name_successor(heir.peer_id)
+            await asyncio.sleep(ROUND_S)
+        shutil.copy(swarm.folder("a") / "control.bin", controls.folder)  # as if it had joined once
+        controls.take_over()
+        serving = tasks.create_task(serve_as_successor(swarm, controls, home))
+        await until(lambda: (approved := swarm.peers["a"].session.control.approved) and approved.round >= 5)
+        assert swarm.peers["a"].service.membership.leader == heir.peer_id
+        error = tasks.create_task(error_of(swarm, "guest", invited=controls.invite(kind="trusted")))
+        await until(lambda: key_of("guest").peer_id in seen_by(swarm, "a"))
+        swarm.controls().name_successor(None)
+        async with swarm.organiser():
+            await serving
+            assert "not from the organiser" in await error
+            await until(lambda: approved_round(swarm) >= 7)
+            assert seen_by(swarm, "a") == {key_of("b").peer_id}
+        swarm.stop("a", "b")
+
+
+def test_a_successor_cannot_keep_the_run_by_using_up_the_record_numbers(run: Run, tmp_path: Path) -> None:
+    swarm, heir = swarm_of(run, tmp_path), key_of("heir")
+    controls = swarm.controls()
+    controls.name_successor(heir.peer_id)
+    with controls.file.locked() as control:
+        controls.file.sign(control.model_copy(update={"number": 2**40 - 2}), heir)
+    theirs = controls.file.read()
+    controls.name_successor(None)
+    controls.check_leads()
+    assert controls.file.read().version > theirs.version
+
+
+@virtual
+async def test_the_status_document_has_no_link_and_no_secret(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        await swarm.until("organiser", "serving")
+        invited = swarm.controls().publish()
+        swarm.start(tasks, "a", step_s=STEP_S, invited=invited)
+        await until(lambda: approved_round(swarm) >= 1)
+        async with MemoryTransport(swarm.network, key_of("stranger").peer_id) as transport:
+            nodes = [ORGANISER.peer_id, key_of("a").peer_id]
+            texts = [
+                (await read_frame(await transport.open(peer, STATUS_PROTOCOL), max_bytes=1 << 20)).decode()
+                for peer in nodes
+            ]
+        swarm.stop()
+    for text in texts:
+        assert key_of("a").peer_id[-8:] in text
+        assert not any(secret in text for secret in (PREFIX, invited.secret.hex(), "secret"))
+
+
+@virtual
+async def test_an_open_run_is_no_longer_called_open_after_its_invitation_is_revoked(run: Run, tmp_path: Path) -> None:
+    signed = SignedManifest.sign(run[0].manifest.model_copy(update={"is_open": True}), ORGANISER)
+    swarm = VirtualSwarm((signed, run[1]), tmp_path)
+    for is_open in (True, False):
+        async with asyncio.timeout(60.0), swarm.organiser():
+            await swarm.until("organiser", "serving")
+            assert swarm.events("organiser", "serving")[0]["is_open"] == is_open
+            swarm.controls().revoke("open")
+
+
+def test_revoking_the_successor_says_how_to_withdraw_the_succession(run: Run, tmp_path: Path) -> None:
+    controls = VirtualSwarm(run, tmp_path).controls()
+    successor = key_of("heir").peer_id
+    controls.name_successor(successor)
+    with pytest.raises(UserError, match="successor --none"):
+        controls.revoke(successor)

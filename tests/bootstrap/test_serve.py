@@ -1,0 +1,69 @@
+"""The start of a bootstrap node."""
+
+import asyncio
+import itertools
+import json
+import shutil
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from bootstrap.serve import ServeOptions, read_manifest, serve_run
+from node.events.network import NoPublicAddress
+from node.runtime.home import Home
+from protocol.identity import Identity
+from protocol.libp2p.process import DaemonConfig
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from tests.node.runs import Run
+from tests.protocol.nodes import transport_in
+from tests.protocol.samples import ORGANISER, eventually, virtual
+
+CASES = [
+    (["10.0.0.5"], [], True),
+    (["10.0.0.5"], ["/x"], False),
+    (["8.8.8.8"], [], False),
+    (["127.0.0.1"], [], False),
+    (["10.0.0.5", "10.0.0.5", "8.8.8.8"], [], False),  # the router has opened a port
+]
+
+
+def home_and_manifest(folder: Path, run: Run) -> tuple[Home, Path]:
+    home, path = Home.at(folder / "home"), folder / "run.toml"
+    shutil.copytree(run[1].root, home.prepared)
+    organiser = Identity.load_or_create(home.identity).peer_id
+    path.write_text(run[0].manifest.model_copy(update={"organiser": organiser}).to_toml())
+    return home, path
+
+
+@pytest.mark.parametrize(("hosts", "announce", "is_warned"), CASES)
+@virtual
+async def test_the_organiser_is_warned_if_only_the_local_network_can_reach_the_node(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, hosts: list[str], announce: list[str], is_warned: bool
+) -> None:
+    transport, events = MemoryTransport(MemoryNetwork(), ORGANISER.peer_id), Mock()
+    each_time = itertools.chain(hosts, itertools.repeat(hosts[-1]))
+    addresses = ([f"/ip4/{host}/tcp/1/p2p/{ORGANISER.peer_id}"] for host in each_time)
+    monkeypatch.setattr(transport, "addresses", AsyncMock(side_effect=addresses))
+    monkeypatch.setattr("bootstrap.serve.Libp2pTransport", lambda **_: transport)
+    node = *home_and_manifest(tmp_path, run), DaemonConfig(runtime_dir=tmp_path, announce=announce)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(serve_run(*node, ServeOptions(), events=events), timeout=30)
+    assert (NoPublicAddress() in [call.args[0] for call in events.emit.call_args_list]) == is_warned
+
+
+@pytest.mark.net
+async def test_a_node_with_a_new_address_finds_the_peers_of_its_last_session(tmp_path: Path, run: Run) -> None:
+    home, path = home_and_manifest(tmp_path, run)
+    async with transport_in(tmp_path / "peer") as peer:
+
+        async def is_found() -> bool:
+            return peer.dht.num_neighbours > 0
+
+        (home.run(read_manifest(path).run_id) / "peers.json").write_text(json.dumps(["!", *await peer.addresses()]))
+        config = DaemonConfig(runtime_dir=home.runtime, listen=["/ip4/127.0.0.1/tcp/0"])
+        serving = asyncio.ensure_future(serve_run(home, path, config, ServeOptions(), events=Mock()))
+        await eventually(is_found)
+        assert not serving.done()
+        serving.cancel()
+        await asyncio.wait([serving])

@@ -1,0 +1,151 @@
+"""`torch.standin`, which has the functions of `torch.cuda` and `torch.xpu`, and the same for `torch.accelerator`."""
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from tests.gpu.emulated.card import KIND, Card
+from tests.gpu.emulated.memory import Allocator
+from tests.gpu.emulated.meter import Activity, Meter, Recorder
+
+Device = torch.device | str | int | None
+"""None stands for the current card."""
+
+_ACCELERATOR_FUNCTIONS = {
+    "current_device_index": "current_device",
+    "device_index": "device",
+    "empty_cache": "empty_cache",
+    "get_memory_info": "mem_get_info",
+    "max_memory_allocated": "max_memory_allocated",
+    "memory_allocated": "memory_allocated",
+    "memory_reserved": "memory_reserved",
+    "reset_peak_memory_stats": "reset_peak_memory_stats",
+    "set_device_index": "set_device",
+    "synchronize": "synchronize",
+}
+"""The names in `torch.accelerator` and in the device module. Torch implements these functions in C++ for real GPUs."""
+
+
+@dataclass(frozen=True)
+class DeviceProperties:
+    name: str
+    total_memory: int
+    is_integrated: bool
+
+
+class _Current(threading.local):
+    number = 0
+
+
+class DeviceModule:
+    """The functions are documented in `torch.cuda`."""
+
+    def __init__(self, card: Card, allocator: Allocator, recorder: Recorder) -> None:
+        self._cards = (card, *card.others)
+        self._allocator = allocator
+        self._recorder = recorder
+        self._current = _Current()
+
+    def serve_as_accelerator(self) -> None:
+        """Let `torch.accelerator` use this module."""
+        for name, own_name in _ACCELERATOR_FUNCTIONS.items():
+            setattr(torch.accelerator, name, getattr(self, own_name))
+
+    def is_available(self) -> bool:
+        return True
+
+    def is_initialized(self) -> bool:
+        return True
+
+    def device_count(self) -> int:
+        return len(self._cards)
+
+    def current_device(self) -> int:
+        return self._current.number
+
+    def set_device(self, device: Device) -> None:
+        self._current.number = self._number(device)
+
+    @contextlib.contextmanager
+    def device(self, device: Device) -> Iterator[None]:
+        before = self.current_device()
+        self.set_device(device)
+        try:
+            yield
+        finally:
+            self.set_device(before)
+
+    def get_device_properties(self, device: Device = None) -> DeviceProperties:
+        card = self._cards[self._number(device)]
+        return DeviceProperties(card.name, card.memory_bytes, card.is_integrated)
+
+    def get_device_name(self, device: Device = None) -> str:
+        return self.get_device_properties(device).name
+
+    def is_bf16_supported(self, including_emulation: bool = True) -> bool:
+        return including_emulation or self._cards[self.current_device()].has_bf16
+
+    def get_amp_supported_dtype(self) -> list[torch.dtype]:
+        return [torch.bfloat16, torch.float16]
+
+    def synchronize(self, device: Device = None) -> None:
+        self._recorder.record(Activity("sync", "synchronize"))
+
+    def empty_cache(self) -> None:
+        self._allocator.empty_cache()
+
+    def mem_get_info(self, device: Device = None) -> tuple[int, int]:
+        total_bytes = self.get_device_properties(device).total_memory
+        return total_bytes if self._number(device) else self._allocator.free_bytes, total_bytes
+
+    def memory_allocated(self, device: Device = None) -> int:
+        return self._meter(device).allocated_bytes
+
+    def memory_reserved(self, device: Device = None) -> int:
+        return self._meter(device).reserved_bytes
+
+    def max_memory_allocated(self, device: Device = None) -> int:
+        return self._meter(device).peak_bytes
+
+    def reset_peak_memory_stats(self, device: Device = None) -> None:
+        self._meter(device).peak_bytes = self.memory_allocated(device)
+
+    def get_per_process_memory_fraction(self, device: Device = None) -> float:
+        return 1.0 if self._number(device) else self._allocator.fraction
+
+    def set_per_process_memory_fraction(self, fraction: float, device: Device = None) -> None:
+        if not isinstance(fraction, float):
+            raise TypeError("Invalid type for fraction argument, must be `float`")
+        if not 0 <= fraction <= 1:
+            raise ValueError(f"Invalid fraction value: {fraction}. Allowed range: 0~1")
+        if not self._number(device):
+            self._allocator.fraction = fraction
+
+    def manual_seed_all(self, seed: int) -> None:
+        """The card draws its random numbers from the CPU's generator."""
+
+    def get_rng_state(self, device: Device = None) -> Tensor:
+        return torch.get_rng_state()
+
+    def set_rng_state(self, state: Tensor, device: Device = None) -> None:
+        torch.set_rng_state(state)
+
+    def _is_in_bad_fork(self) -> bool:
+        return False
+
+    def _meter(self, device: Device) -> Meter:
+        return Meter() if self._number(device) else self._recorder.meter
+
+    def _number(self, device: Device) -> int:
+        if isinstance(device, str | torch.device):
+            if torch.device(device).type != KIND:
+                raise ValueError(f"Expected a {KIND} device, but got: {device}")
+            device = torch.device(device).index
+        number = self.current_device() if device is None else device
+        if not 0 <= number < len(self._cards):
+            raise RuntimeError(f"{KIND} error: invalid device ordinal")
+        return number

@@ -1,0 +1,85 @@
+"""A real bootstrap node for a custom run, and real scripts that take part."""
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from protocol.run.manifest import Manifest
+from tests.llm_node.cli.runner import done
+from tests.net.process import ROOT, NodeProcess, environment
+from tests.net.swarm import LISTEN
+
+EXAMPLES = ROOT / "docs" / "examples"
+
+
+_WITH_PAUSES = """
+import os, runpy, sys, time, llm_node
+step = llm_node.Swarm.step
+llm_node.Swarm.step = lambda *args, **options: (time.sleep(0.05), step(*args, **options))
+del sys.argv[0]
+sys.path[0] = os.path.dirname(sys.argv[0])
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Runs a script with a pause after each step, so that it leaves the CPU to other tests."""
+
+
+class RealRun:
+    """The processes of the run in `folder/run.toml`. The organiser's home is `folder/bootstrap`."""
+
+    def __init__(self, folder: Path, temporary: Path, cleanup: contextlib.ExitStack) -> None:
+        self.folder = folder
+        self.home = folder / "bootstrap"
+        self.temporary = temporary
+        self._cleanup = cleanup
+
+    def publish(self, **sync: Any) -> str:
+        """Change these fields of the section `sync`, start the bootstrap node, and return its link."""
+        path = self.folder / "run.toml"
+        manifest = Manifest.from_toml(path.read_text())
+        path.write_text(manifest.model_copy(update={"sync": manifest.sync.model_copy(update=sync)}).to_toml())
+        arguments = "bootstrap", str(path), LISTEN, "--http=127.0.0.1:0"
+        self.bootstrap = NodeProcess("bootstrap", arguments, folder=self.folder, temporary=self.temporary)
+        self._cleanup.callback(self.bootstrap.kill)
+        return self.bootstrap.link
+
+    def command(self, *arguments: object) -> str:
+        """Run a command of the organiser, and return its output."""
+        return done(*arguments, f"--home={self.home}")
+
+    def example(self, path: Path, *arguments: object) -> "subprocess.Popen[str]":
+        """Start a script of docs/examples."""
+        return self.script("-c", _WITH_PAUSES, path, *arguments)
+
+    def script(self, *arguments: object) -> "subprocess.Popen[str]":
+        """Start Python in the run's folder. Its standard error is part of its output."""
+        path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+        process = subprocess.Popen(
+            [sys.executable, *map(str, arguments)],
+            cwd=self.folder,
+            env=environment(self.temporary) | {"LLM_NODE_LISTEN": LISTEN.partition("=")[2], "PYTHONPATH": path},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        self._cleanup.enter_context(process)
+        self._cleanup.callback(process.kill)
+        return process
+
+
+@contextlib.contextmanager
+def real_run(folder: Path) -> Iterator[RealRun]:
+    """Leaving the block kills all processes of the run."""
+    with tempfile.TemporaryDirectory(prefix="net-") as temporary, contextlib.ExitStack() as cleanup:
+        yield RealRun(folder, Path(temporary), cleanup)
+
+
+def output_of(script: "subprocess.Popen[str]") -> str:
+    """Wait for a script that must succeed."""
+    output = script.communicate()[0]
+    assert script.returncode == 0, output
+    return output

@@ -1,0 +1,162 @@
+"""The organiser's commands, in the home of a run that has trained for a few rounds."""
+
+import json
+import shutil
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from bootstrap.controls import ADDRESSES_FILE
+from node.runtime.home import Home, load_run
+from node.swarm.control_file import ControlFile
+from protocol.identity import Identity, hold_identity
+from protocol.run.control import Control
+from protocol.run.invitation_link import Link
+from protocol.simulated.virtual_time import run_virtual
+from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of, until
+from tests.llm_node.cli.runner import done, refused
+from tests.node.runs import Run, changed
+from tests.protocol.samples import ORGANISER, identity, ticket
+
+
+@pytest.fixture(scope="module")
+def trained(run: Run, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The organiser's home, with the checkpoints of the rounds 0, 1 and 3. Tests must not change it."""
+    swarm = swarm_of(run, tmp_path_factory.mktemp("swarm"))
+
+    async def train() -> None:
+        async with swarm.organiser(), story() as tasks:
+            await swarm.until("organiser", "serving")
+            swarm.start(tasks, "anna", step_s=STEP_S, invited=swarm.controls().invite(kind="trusted", name="club"))
+            await until(lambda: len(kept(swarm)) == 3)
+            swarm.stop()
+
+    run_virtual(train())
+    address = f"/ip4/203.0.113.7/tcp/4001/p2p/{ORGANISER.peer_id}"
+    (swarm.controls().folder / ADDRESSES_FILE).write_text(json.dumps([address]))
+    return swarm.folder("organiser")
+
+
+@pytest.fixture
+def at(trained: Path, home: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The option for a copy of that home."""
+    shutil.copytree(trained, home)
+    monkeypatch.setattr(Identity, "load", lambda path: ORGANISER)
+    monkeypatch.setenv("COLUMNS", "200")
+    return f"--home={home}"
+
+
+def control_in(home: Path) -> Control:
+    manifest, folder = load_run(Home.at(home), None)
+    return ControlFile(folder, manifest).read()
+
+
+def link_in(shown: str) -> str:
+    return shown.partition("--peer ")[2].split()[0]
+
+
+@pytest.mark.slow
+def test_a_public_invitation_says_that_only_trusted_peers_end_a_run_with_a_length_in_tokens(
+    run: Run, at: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "run's length" not in done("invite", "--public", at)
+    counted = changed(run, sync__total_rounds=0, sync__total_tokens=1000)[0].manifest
+    monkeypatch.setattr(
+        "llm_node.cli.commands.controls._controls", lambda *_: Mock(manifest=counted, invite=lambda **_: ticket())
+    )
+    assert "Only the tokens of trusted peers count" in done("invite", "--public", at)
+    assert "run's length" not in done("invite", at)
+
+
+def test_invite_prints_a_link_and_the_list_shows_invitations_with_their_peers(at: str) -> None:
+    text = link_in(done("invite", "--public", "--for=[bold]forum", "--days=2", at))
+    invitation = Link.decode(text).ticket.invitation
+    assert (invitation.kind, invitation.name) == ("public", "[bold]forum")
+    assert invitation.is_signed_by(ORGANISER.peer_id)
+    listed = done("invite", "--list", at)
+    invitations, peers = listed.split("\n\n")
+    _, default, _, forum = invitations.splitlines()
+    _, club, *_ = peers.splitlines()
+    assert all(word in default for word in ("default", "trusted", "valid"))
+    assert f"{key_of('anna').peer_id[-8:]} anna" in club
+    assert all(word in forum for word in (invitation.key[-8:], "[bold]forum", "public", "left"))
+    assert "forum" not in peers
+    assert text not in listed
+
+
+def test_revoke_accepts_a_name_a_link_a_key_and_a_peer(at: str, home: Path) -> None:
+    first, second = (link_in(done("invite", at)) for _ in range(2))
+    keys = [Link.decode(text).ticket.invitation.key for text in (first, second)]
+    assert "Revoked invitation" in done("revoke", first, at)
+    assert "Revoked invitation" in done("revoke", keys[1][-8:], at)
+    assert "Excluded peer" in done("revoke", key_of("anna").peer_id[-8:], at)
+    assert control_in(home).revoked == [*keys, key_of("anna").peer_id]
+    assert "when you start `llm-node bootstrap MANIFEST --home " in done("revoke", "club", at)
+    assert done("invite", "--list", at).count("revoked") == 3
+
+
+def test_a_rollback_changes_what_is_exported_and_can_be_undone(at: str, tmp_path: Path) -> None:
+    assert done("checkpoints", at).splitlines()[3].split()[0] == "3"
+    assert "round 1" in done("rollback", at)
+    assert [line.split()[-1] for line in done("checkpoints", at).splitlines()[1:]] == ["club", "current", "back"]
+    assert "after round 1" in done("export", tmp_path / "current", at)
+    assert "after round 0" in done("export", tmp_path / "older", "--round=0", at)
+    assert (tmp_path / "current/model.safetensors").read_bytes() != (tmp_path / "older/model.safetensors").read_bytes()
+    assert "round 0" in done("rollback", at)
+    assert "no older checkpoint" in refused("rollback", at)
+    done("rollback", "--round=3", at)
+    assert "after round 3" in done("export", tmp_path / "undone", at)
+
+
+def test_finish_needs_a_running_node_and_a_rollback_cancels_it(at: str, home: Path) -> None:
+    done("rollback", at)  # pauses the run, so that its round does not depend on the machine's clock
+    assert "must be running" in refused("finish", at)
+    with hold_identity(Home.at(home).identity):
+        assert "ends in 11 rounds" in done("finish", "--in=1m", at)
+    assert control_in(home).last_round == 12
+    assert "no longer holds" in done("rollback", at)
+    assert control_in(home).last_round == 0
+
+
+def test_a_successor_can_be_named_and_withdrawn(at: str, home: Path) -> None:
+    for argument, expected in [(identity(1).peer_id, identity(1).peer_id), ("--none", None)]:
+        done("successor", argument, at)
+        succession = control_in(home).succession
+        assert succession is not None
+        assert succession.successor == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["invite", "--for=" + "x" * 33], "at most 32"),
+        (["invite", "--for=a\x1bb"], "printable"),
+        (["invite", "--run=other"], "no run 'other'"),
+        (["revoke", "unknown"], "no invitation or peer fits"),
+        (["revoke", ""], "no invitation or peer fits"),
+        (["revoke", "llmnode1abc"], "typing error"),
+        (["revoke", ORGANISER.peer_id], "this node itself"),
+        (["finish", "--in=soon"], "not a duration"),
+        (["rollback", "--round=2"], "no checkpoint of round 2"),
+        (["export", "unused", "--round=2"], "no checkpoint of round 2"),
+        (["successor"], "either"),
+        (["successor", "anna"], "not the id of another node"),
+    ],
+)
+def test_wrong_input_gives_one_line_and_changes_nothing(at: str, home: Path, arguments: list[str], reason: str) -> None:
+    before = control_in(home)
+    assert reason in refused(*arguments, at)
+    assert control_in(home) == before
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [["invite"], ["invite", "--list"], ["revoke", "club"], ["finish"], ["rollback"], ["successor", "--none"]],
+)
+def test_only_the_organisers_home_has_the_controls(
+    at: str, tmp_path: Path, arguments: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "no run is published" in refused(*arguments, f"--home={tmp_path / 'empty'}")
+    monkeypatch.setattr(Identity, "load", lambda path: identity(1))
+    assert "only the organiser" in refused(*arguments, at)

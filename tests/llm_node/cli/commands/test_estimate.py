@@ -1,0 +1,162 @@
+"""`llm-node estimate`, and its short form in `llm-node init`."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from bootstrap.creation.new_run import planned_run
+from llm_node.cli.estimate_report import short_estimate_lines
+from llm_node.estimate import peer_kinds
+from model.architectures.layers.precision import FP32
+from model.architectures.presets import PRESETS
+from model.hardware.devices import num_cores
+from model.training import speed_trial
+from model.training.layer_trial import ComputeMode, LayerTrial
+from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
+from node.units import gibibytes, size
+from tests.llm_node.cli.runner import done, refused
+from tests.node.runs import write_corpus
+
+
+def estimated(*arguments: str) -> Any:
+    return json.loads(done("estimate", "--json", *arguments))
+
+
+def test_the_estimate_agrees_with_the_run_that_init_makes(home: Path, tmp_path: Path) -> None:
+    corpus = write_corpus(tmp_path / "corpus")
+    shown = done(
+        "init", tmp_path / "run.toml", "--model=1m", f"--data={corpus}", "--heldout-tokens=512", f"--home={home}"
+    )
+    peer = estimated("--model=1m")["peer"]
+    without_text = daily_traffic(planned_run("1m"), tokens_per_s=0.0).total_bytes
+    assert f"Traffic: up to {size(without_text)} a day" in shown, "this run has hardly any text"
+    assert without_text < peer["daily_traffic_bytes"] < 1.5 * without_text
+    assert f"A peer needs about {gibibytes(peer['memory_bytes'])} of memory" in shown
+    assert "Far too little data" in shown
+
+
+def test_a_length_in_tokens_gives_the_days_and_may_be_too_short() -> None:
+    assert estimated("--tokens=2B")["swarm"]["tokens"] == pytest.approx(2e9)
+    assert "too short to gain from a swarm" in estimated("--tokens=2B", "--kind=rtx4090")["warnings"][0]
+    assert "only one of them" in refused("estimate", "--tokens=2B", "--days=1")
+
+
+def test_enough_data_gets_no_warning() -> None:
+    assert len(short_estimate_lines(planned_run("1m"))) == 2
+
+
+def test_tokens_follow_from_the_given_speed() -> None:
+    found = estimated("--tflops=6", "--peers=2", "--days=1")
+    assert found["swarm"]["tokens"] == pytest.approx(2 * 86_400 * 1e12 / found["run"]["num_parameters"])
+    assert found["warnings"] == []
+
+
+def test_assumptions_are_marked_and_fit_a_terminal() -> None:
+    shown = done("estimate", "--kind=rtx4090", "--peers=50", "--model=1b")
+    assert "no GPU was measured" in " ".join(shown.split())
+    assert "on a tiny model; more peers were not" in " ".join(shown.split())
+    assert max(map(len, shown.splitlines())) <= 80
+    assert len(shown.splitlines()) < 24
+
+
+@pytest.mark.slow
+def test_this_machine_can_be_measured() -> None:
+    kind = estimated("--kind=this")["budget"]["kind"]
+    assert kind["source"].startswith("measured")
+    assert kind["flops"] > 0
+
+
+@pytest.mark.parametrize("preset", ["1m", "3m"])
+def test_a_cpu_is_measured_with_a_layer_of_the_chosen_model(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On this invented CPU, the operations per second are in proportion to the width."""
+
+    def by_width(trial: LayerTrial, *_: object, **__: object) -> tuple[ComputeMode, float]:
+        return ComputeMode(FP32), 1e8 * trial.shape.hidden_size / (6 * trial.shape.num_parameters * num_cores())
+
+    monkeypatch.setattr(speed_trial, "candidates", lambda trial: [FP32])
+    monkeypatch.setattr(speed_trial, "fastest_correct", by_width)
+    monkeypatch.setattr(peer_kinds, "best_device", lambda: torch.device("cpu"))
+    flops = estimated("--kind=this", f"--model={preset}")["budget"]["kind"]["flops"]
+    assert flops == pytest.approx(1e8 * PRESETS[preset].hidden_size)
+
+
+def test_the_suggested_setting_mends_a_slow_uplink() -> None:
+    slow = ("--model=25m", "--uplink-mbit=0.5")
+    [warning] = estimated(*slow)["warnings"]
+    setting = next(word for word in warning.split() if word.startswith("sync.uplink_mbit="))
+    assert estimated(*slow, f"--set={setting}")["warnings"] == []
+
+
+@pytest.mark.slow
+def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
+    whole = estimated("--model=1b", "--kind=rtx3060")
+    split = estimated("--model=1b", "--kind=rtx3060", "--stages=4")
+    assert split["peer"]["memory_bytes"] < whole["peer"]["memory_bytes"]
+    assert split["swarm"]["is_uplink_bound"]
+    assert split["swarm"]["speedup"] is None
+    assert split["peer"]["daily_traffic_bytes"] == pytest.approx(2.5e6 * 86_400, rel=0.1)
+
+
+def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
+    options = ("--model=1b", "--kind=rtx4090", "--stages=4")
+    time = estimated(*options)["swarm"]["stage_time"]
+    assert time["sent_bytes"] == pytest.approx(8.7e6, rel=0.02)
+    most = time["computing_s"] / time["sending_s"]
+    assert 0.5 * most < time["computing_share"] < most < 0.1
+    words = f"computes about {100 * time['computing_share']:.2g} % of the time"
+    assert words in done("estimate", *options)
+    assert f"an RTX 4090 {words}" in " ".join(short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4})))
+    assert "of the time" not in " ".join(short_estimate_lines(planned_run("1b")))
+
+
+def test_init_computes_the_share_with_the_uplink_of_the_run() -> None:
+    lines = short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4, "sync.uplink_mbit": 500}))
+    assert any(line.startswith("At 500 Mbit/s, an RTX 4090 computes") for line in lines)
+
+
+def test_a_very_small_share_and_time_are_shown_as_plain_numbers() -> None:
+    shown = done("estimate", "--model=1m", "--stages=2", "--tflops=1000", "--uplink-mbit=0.01")
+    assert re.search(r"about 0\.0000+[1-9]+ % of the time: 0\.00+[1-9]+ s", " ".join(shown.split()))
+
+
+def test_a_faster_peer_downloads_more_text() -> None:
+    slow, fast = (estimated("--model=100m", f"--kind={kind}")["peer"] for kind in ("cpu", "rtx4090"))
+    assert 12e9 < fast["daily_traffic_bytes"] - slow["daily_traffic_bytes"] < 20e9
+
+
+def test_a_model_that_is_too_large_gets_warnings() -> None:
+    memory, budget = estimated("--model=8b", "--kind=rtx3060")["warnings"]
+    assert "does not fit into 12.0 GiB" in memory
+    assert "far too small" in budget
+
+
+def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shape = {"vocab_size": 1000, "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 2}
+    config = shape | {"model_type": "llama", "num_attention_heads": 4, "max_position_embeddings": 512}
+    config |= {"rms_norm_eps": 1e-5}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    monkeypatch.setattr("node.data.traffic_estimate._text_bytes", lambda manifest, num_tokens: 0.0)
+    whole, adapters = (estimated(f"--model={tmp_path}", f"--lora={rank}")["peer"] for rank in (0, 4))
+    assert (
+        adapters["daily_traffic_bytes"] - DIRECTORY_BYTES_PER_DAY
+        < (whole["daily_traffic_bytes"] - DIRECTORY_BYTES_PER_DAY) / 10
+    )
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["--model=7m"], "choose one of"),
+        (["--lora=8"], "published model"),
+        (["--stages=4", "--peers=3"], "at least 4 peers"),
+        (["--stages=7"], "6 layers"),
+    ],
+)
+def test_wrong_input_is_refused_in_one_line(arguments: list[str], reason: str) -> None:
+    assert reason in refused("estimate", *arguments)

@@ -1,0 +1,197 @@
+"""`llm-node init`."""
+
+import json
+import re
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from model.data.batches import Windows
+from model.data.shards import ShardIndex, decode_tokens
+from model.data.tokenizer import Tokenizer
+from node.runtime.home import Home
+from protocol.blobs.store import BlobStore
+from protocol.identity import BlobId
+from protocol.run.manifest import Manifest
+from tests.llm_node.cli.runner import done, refused
+from tests.node.runs import TINY, write_conversations, write_corpus
+
+
+def settings() -> list[str]:
+    return [f"--set={key}={json.dumps(value)}" for key, value in TINY.items()]
+
+
+def test_init_writes_a_manifest_and_replaces_it_only_with_force(home: Path, tmp_path: Path) -> None:
+    corpus, target = write_corpus(tmp_path / "corpus"), tmp_path / "run.toml"
+    common = [target, f"--home={home}", f"--data={corpus}", "--model=1m", "--heldout-tokens=512", *settings()]
+    shown = done("init", *common, "--name=first")
+    manifest = Manifest.from_toml(target.read_text())
+    assert manifest.name == "first"
+    assert manifest.sync.round_s == TINY["sync.round_s"]
+    assert manifest.organiser == done("identity", "show", f"--home={home}").strip()
+    assert f"llm-node bootstrap {target}" in shown
+    assert f"from {len(list(corpus.iterdir()))} files; repaired 0, skipped 0" in shown
+    assert "Optimizer adamw, learning rate 0.01 (change with --set inner.optimizer=… --set inner.lr=…)" in shown
+    before = target.read_bytes()
+    assert "--force" in refused("init", *common, "--name=second")
+    assert target.read_bytes() == before
+    done("init", *common, "--name=second", "--force")
+    assert Manifest.from_toml(target.read_text()).name == "second"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["--set=inner.lr"], "section.field=value"),
+        (["--set=lr=0.5"], "section.field=value"),
+        (["--set=inner.lr=1.5"], "inner.lr"),
+        (["--set=sync.wings=2"], "wings"),
+        (["--set=data.heldout_tokens=600"], "choose a field of model"),
+        (["--name=Not a name"], "name"),
+    ],
+)
+def test_init_refuses_wrong_settings(home: Path, tmp_path: Path, arguments: list[str], reason: str) -> None:
+    corpus = write_corpus(tmp_path / "corpus")
+    target = tmp_path / "run.toml"
+    line = refused("init", target, f"--home={home}", f"--data={corpus}", "--model=1m", *settings(), *arguments)
+    assert reason in line
+    assert not target.exists()
+
+
+def test_init_refuses_a_target_in_a_missing_folder(home: Path, tmp_path: Path) -> None:
+    corpus, target = write_corpus(tmp_path / "corpus"), tmp_path / "no" / "run.toml"
+    line = refused(
+        "init", target, f"--home={home}", f"--data={corpus}", "--model=1m", "--heldout-tokens=512", *settings()
+    )
+    assert "cannot write" in line
+
+
+def init(tmp_path: Path, *arguments: str) -> tuple[Manifest, str]:
+    """The manifest that `init` writes, and what it prints."""
+    target = tmp_path / "run.toml"
+    shown = done(
+        "init", target, f"--home={tmp_path / 'home'}", "--model=1m", "--heldout-tokens=512", *settings(), *arguments
+    )
+    return Manifest.from_toml(target.read_text()), shown
+
+
+def write_pairs(path: Path, pairs: list[tuple[str, str]]) -> Path:
+    path.write_text("\n".join(json.dumps({"prompt": question, "completion": answer}) for question, answer in pairs))
+    return path
+
+
+def test_init_reports_lost_lines_and_duplicates_and_marks_the_trained_part_of_a_sample(tmp_path: Path) -> None:
+    path = write_conversations(tmp_path / "train.jsonl")
+    lines = path.read_text().splitlines()
+    path.write_text(
+        "\n".join([*lines[:6], "{broken", *lines[6:], '{"messages": [{"role": "user", "content": "?"}]}', lines[0]])
+    )
+    manifest, shown = init(tmp_path, f"--data={path}", "--set=inner.sequence_tokens=64")
+    assert "Read 301 records" in shown
+    assert "repaired 0, skipped 2" in shown
+    assert "skipped 1 record (train.jsonl line 7)" in shown
+    assert "skipped 1 record (train.jsonl line 302): no answer of the assistant" in shown
+    assert re.search(r"tokens, of which \d\d? % are trained; duplicates dropped: 1\n", shown)
+    assert "  | Wrong.<|endoftext|>\n" in shown
+    assert "  | [[Fine.<|endoftext|>]]\n" in shown
+    assert "longer than" not in shown
+    assert "### " in manifest.tokenizer.chat_template
+
+
+def test_init_says_when_conversations_do_not_fit_into_a_sequence(tmp_path: Path) -> None:
+    _, shown = init(
+        tmp_path, f"--data={write_conversations(tmp_path / 'train.jsonl')}", "--set=inner.sequence_tokens=22"
+    )
+    assert re.search(
+        r"skipped 150 records .* longer than a sequence of 22 tokens; .* --set inner.sequence_tokens", shown
+    )
+
+
+def test_weights_hold_in_the_tokens_of_the_shards(tmp_path: Path) -> None:
+    for name, word, num in (("small", "aa", 40), ("large", "zz", 200)):
+        (tmp_path / name).mkdir()
+        for number in range(num):
+            (tmp_path / name / f"{number}.txt").write_text(f"{word} " * (50 + number % 7) + str(number))
+    options = f"--data={tmp_path}/small:0.3", f"--data={tmp_path}/large:0.7", "--set=model.vocab_size=261"
+    manifest, shown = init(tmp_path, *options)
+    store = BlobStore(Home.at(tmp_path / "home").prepared)
+    shards = ShardIndex.unpack(store.read(BlobId(str(manifest.data.index)))).entries
+    tokens = decode_tokens(b"".join(store.read(BlobId(blob)) for blob, _ in shards), 261)
+    words = Counter(Tokenizer(store.read(manifest.tokenizer_blob)).decode(tokens.tolist()).split())
+    assert words["aa"] / (words["aa"] + words["zz"]) == pytest.approx(0.3, abs=0.01)
+    assert [(source.name, source.heldout_tokens) for source in manifest.data.sources] == [
+        ("small", 154),
+        ("large", 358),
+    ]
+    assert re.search(r"30 % of the run's tokens; for this weight, its text is used 2\.\d\d times", shown)
+    assert not manifest.tokenizer.chat_template
+
+
+@pytest.mark.parametrize("num", [1, 8])
+def test_a_small_source_of_long_questions_is_held_out_in_whole_conversations(tmp_path: Path, num: int) -> None:
+    pairs = write_pairs(tmp_path / "few.jsonl", [(f"{number} " + "q? " * 60, "Yes") for number in range(num)])
+    longer = "--set=model.max_sequence_tokens=256", "--set=inner.sequence_tokens=256"
+    manifest, shown = init(tmp_path, f"--data={write_corpus(tmp_path / 'corpus')}", f"--data={pairs}", *longer)
+    source = manifest.data.sources[1]
+    length = int(re.findall(r"([\d,]+) tokens, of which", shown)[1].replace(",", "")) // num
+    assert (source.train_tokens, source.heldout_tokens) == ((length, 0) if num == 1 else (4 * length, 2 * length))
+    assert ("No held-out loss of its own" in shown) == (num == 1)
+
+
+def test_every_shard_has_something_to_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bootstrap.creation.run_data.SHARD_TOKENS", 4000)
+    pairs = write_pairs(tmp_path / "long.jsonl", [("q? " * 20_000, "Yes"), ("q?", "Yes")])
+    data = f"--data={write_conversations(tmp_path / 'train.jsonl')}", f"--data={pairs}"
+    manifest, _ = init(tmp_path, *data, "--set=inner.sequence_tokens=64")
+    store = BlobStore(Home.at(tmp_path / "home").prepared)
+    for blob, _ in ShardIndex.unpack(store.read(BlobId(str(manifest.data.index)))).entries:
+        assert Windows(decode_tokens(store.read(BlobId(blob)), 300), seed=0, sequence_tokens=64).num_sequences
+
+
+def test_init_says_that_max_chars_has_left_out_text(tmp_path: Path) -> None:
+    _, shown = init(tmp_path, f"--data={write_corpus(tmp_path / 'corpus')}", "--max-chars=5000")
+    assert "reading stopped after 5,000 characters (--max-chars)" in shown
+
+
+def test_init_says_how_much_text_is_missing_and_its_remedy_works(tmp_path: Path) -> None:
+    data = f"--data={write_conversations(tmp_path / 'train.jsonl', num=100)}"
+    longer = "--set=inner.sequence_tokens=64"
+    line = refused(
+        "init",
+        tmp_path / "run.toml",
+        f"--home={tmp_path / 'home'}",
+        "--model=1m",
+        data,
+        *settings(),
+        longer,
+        "--heldout-tokens=8192",
+    )
+    found = re.search(r"but 16,384 are needed .*; add about [\d.]+ kB of text, or use (--heldout-tokens \d+)$", line)
+    assert found is not None, line
+    manifest, _ = init(tmp_path, data, longer, *found[1].split())
+    assert manifest.data.train_tokens > 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["--data=questions.jsonl"], "no token of questions.jsonl would be trained"),
+        (["--data=corpus", "--data=corpus"], "also in an earlier --data"),
+        (["--data=corpus", "--data=local"], "cannot be mixed"),
+        (["--data=corpus:1", "--data=stdlib"], "has no weight"),
+        (["--data=hello.txt:0.99", "--data=corpus:0.01"], "only 0 tokens of corpus would be trained"),
+        (["--data=one.jsonl"], "longer than a sequence of 16 tokens"),
+    ],
+)
+def test_init_refuses_data_that_would_not_be_trained_as_asked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], reason: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    texts = [path.read_text() for path in write_corpus(tmp_path / "corpus").iterdir()]
+    questions = [json.dumps({"messages": [{"role": "user", "content": text}]}) for text in texts]
+    Path("questions.jsonl").write_text("\n".join(questions))
+    Path("hello.txt").write_text("hello")
+    write_pairs(Path("one.jsonl"), [("Hi", "".join(texts))])
+    assert reason in refused("init", "--home=home", "--model=1m", *settings(), *arguments)
+    assert not Path("run.toml").exists()

@@ -1,0 +1,77 @@
+"""`llm-node runs` shows disk use, and removes a run without harming another one or losing a model by accident."""
+
+from pathlib import Path
+
+import pytest
+
+from node.runtime.home import blobs_of
+from node.units import size
+from protocol.blobs.store import BlobStore
+from protocol.identity import Identity, hold_identity
+from tests.llm_node.cli.runner import done, refused
+from tests.node.peer.test_old_runs import History
+
+
+@pytest.fixture
+def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> History:
+    monkeypatch.setenv("LLM_NODE_HOME", str(tmp_path))
+    made = History(tmp_path)
+    made.add("old", "latest")
+    return made
+
+
+def forget_snapshots(folder: Path) -> None:
+    for path in folder.glob("*.json"):
+        path.unlink()
+
+
+def test_the_list_says_how_much_removing_frees_and_what_init_has_made_stays(history: History) -> None:
+    prepared = BlobStore(history.home.prepared)
+    big = prepared.put(bytes(2_000_000))
+    blobs_of(history.folders["old"]).take_from(prepared, big)
+    latest, old = done("runs").splitlines()[1:3]
+    assert latest.split()[:2] == [history.folders["latest"].name[:12], "latest"]
+    total, freed = " ".join(old.split()[5:7]), " ".join(old.split()[7:9])
+    assert total == size(2_051_000)
+    assert freed.endswith("kB")
+    assert done("runs", "--remove", "old", "--force").endswith(f"frees {freed}\n")
+    assert prepared.has(big)
+    assert history.home.runs() == [history.folders["latest"]]
+
+
+def test_a_trained_model_is_only_removed_with_force(history: History) -> None:
+    folder = history.folders["old"]
+    assert f"`llm-node export FOLDER --run {folder.name[:12]}`" in refused("runs", "--remove", "old")
+    forget_snapshots(folder)
+    (folder / "checkpoints" / "1.checkpoint").touch()
+    assert "has a trained model" in refused("runs", "--remove", "old")
+    (folder / "checkpoints" / "1.checkpoint").unlink()
+    done("runs", "--remove", folder.name[:8])
+    assert not folder.exists()
+
+
+def test_while_a_node_runs_only_other_runs_can_be_removed(history: History) -> None:
+    with hold_identity(history.home.identity):
+        assert "stop it first" in refused("runs", "--remove", "latest", "--force")
+        done("runs", "--remove", "old", "--force")
+    assert history.home.runs() == [history.folders["latest"]]
+
+
+def test_an_organiser_needs_force(history: History) -> None:
+    history.add("own", organiser=Identity.load_or_create(history.home.identity))
+    forget_snapshots(history.folders["own"])
+    assert "add --force" in refused("runs", "--remove", "own")
+    done("runs", "--remove", "own", "--force")
+    assert not history.folders["own"].exists()
+
+
+def test_a_folder_that_was_moved_away_is_never_removed(history: History, tmp_path: Path) -> None:
+    history.folders["old"].symlink_to(history.folders["old"].rename(tmp_path / "kept"))
+    assert "is a link" in refused("runs", "--remove", "old", "--force")
+    assert blobs_of(history.folders["old"]).blobs()
+
+
+@pytest.mark.parametrize("wanted", ["", "unknown", ".."])
+def test_a_name_that_fits_no_run_removes_nothing(history: History, wanted: str) -> None:
+    assert "no run fits" in refused("runs", "--remove", wanted, "--force")
+    assert len(history.home.runs()) == 2

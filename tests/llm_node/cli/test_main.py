@@ -1,0 +1,327 @@
+"""Errors that the user can fix: the program prints one line on standard error and ends with exit code 1.
+
+Unreachable addresses, and ports and identities that are in use, are tested in tests/net/test_commands.py, the options
+of the commands in tests/llm_node/cli/, and manifests that a volunteer downloads in tests/node/peer/test_find_run.py.
+"""
+
+import asyncio
+import logging
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import llm_node.cli.main as program
+from llm_node.cli import app as cli
+from llm_node.cli.terminal import _run
+from node.learners.device_learner import DeviceLearner
+from node.runtime.home import Home
+from protocol.errors import DataError, UserError
+from protocol.helpers.state_files import copy_of
+from protocol.identity import Identity
+from protocol.run.manifest import Manifest
+from tests.node.homes import left_home, newest_checkpoint
+from tests.node.runs import Run
+from tests.protocol.samples import flip_bit
+
+Refusal = Callable[..., str]
+ROOT = Path(program.__file__).parents[2]
+ANY_PORT = "--listen=/ip4/127.0.0.1/tcp/0"
+"""The default port of a bootstrap node may be in use on this machine."""
+ADDRESS = f"/ip4/127.0.0.1/tcp/1/p2p/{Identity.generate(bytes(32)).peer_id}"
+
+
+@pytest.fixture
+def refusal(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Refusal:
+    """A function that runs the program in this process and returns its error message."""
+
+    def run_program(*arguments: object) -> str:
+        monkeypatch.setattr(sys, "argv", ["llm-node", *map(str, arguments)])
+        with pytest.raises(SystemExit) as ended:
+            program.main()
+        line = ended.value.code
+        assert isinstance(line, str)  # Python prints it, and the exit code is 1
+        assert line.startswith("llm-node: ")
+        assert "\n" not in line
+        assert line.isprintable()
+        assert capsys.readouterr() == ("", "")
+        return line
+
+    return run_program
+
+
+def separately(*arguments: object, code: str = "", path: Path | None = None) -> subprocess.CompletedProcess[str]:
+    """Run the program in a separate process.
+
+    Args:
+        arguments: of the command line.
+        code: statements to execute first.
+        path: a folder from which modules are imported instead of the installed ones.
+    """
+    script = f"import sys; {code or 'pass'}; sys.argv[0] = 'llm-node'; from llm_node.cli.main import main; main()"
+    folders = [*([str(path)] if path else []), str(ROOT)]
+    return subprocess.run(
+        [sys.executable, "-c", script, *map(str, arguments)],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(folders)},
+        capture_output=True,
+        text=True,
+    )
+
+
+def one_line(done: subprocess.CompletedProcess[str]) -> str:
+    """The error message of a command that has failed; it must be the only output."""
+    assert done.returncode == 1, done
+    assert done.stdout == ""
+    (line,) = done.stderr.splitlines()
+    assert line.startswith("llm-node: ")
+    return line
+
+
+# ---- the organiser's manifest file
+
+
+@pytest.fixture
+def organiser(run: Run, tmp_path: Path) -> tuple[Home, Path]:
+    """A home with an identity and the files of a run, and the path of the run's manifest."""
+    home = Home.at(tmp_path / "home")
+    identity = Identity.load_or_create(home.identity)
+    signed, store = run
+    shutil.copytree(store.root, home.prepared)
+    manifest = signed.manifest.model_copy(update={"organiser": identity.peer_id})
+    path = tmp_path / "run.toml"
+    path.write_text(manifest.to_toml())
+    return home, path
+
+
+def edit(old: str, new: str) -> Callable[[str], str]:
+    def change(text: str) -> str:
+        assert text.count(old) == 1
+        return text.replace(old, new)
+
+    return change
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (edit("snapshot_rounds =", "patrners = 1\nsnapshot_rounds ="), "sync.patrners: unknown key"),
+        (edit("[pipeline]", "[sync]"), "not valid TOML"),
+        (edit("num_heads = 2", "num_heads = 3"), "hidden_size 32 is not divisible by num_heads 3"),
+        (lambda text: text.replace("seed = 0", "seed = 1"), "initial_state.sha256 does not fit"),
+        (lambda text: text.replace('index = "', 'index = "00')[: text.index("[inner]")], "data.index"),
+    ],
+)
+def test_a_manifest_with_a_mistake_is_refused(
+    organiser: tuple[Home, Path], refusal: Refusal, change: Callable[[str], str], message: str
+) -> None:
+    home, path = organiser
+    path.write_text(change(path.read_text()))
+    before = path.read_bytes()
+    assert message in refusal("bootstrap", path, ANY_PORT, "--home", home.root)
+    assert path.read_bytes() == before
+    assert home.runs() == []
+
+
+def test_a_manifest_whose_data_is_missing_is_refused(organiser: tuple[Home, Path], refusal: Refusal) -> None:
+    home, path = organiser
+    manifest = Manifest.from_toml(path.read_text())
+    (home.prepared / manifest.data.heldout).unlink()
+    line = refusal("bootstrap", path, ANY_PORT, "--home", home.root)
+    assert manifest.data.heldout[:12] in line
+    assert "llm-node init" in line
+
+
+def test_a_manifest_of_another_organiser_is_refused(
+    organiser: tuple[Home, Path], refusal: Refusal, tmp_path: Path
+) -> None:
+    home, path = organiser
+    shutil.copytree(home.prepared, tmp_path / "other" / "prepared")
+    assert "organiser" in refusal("bootstrap", path, ANY_PORT, "--home", tmp_path / "other")
+
+
+@pytest.mark.parametrize("kind", ["missing", "a folder", "not text"])
+def test_a_manifest_that_cannot_be_read_is_an_error(refusal: Refusal, tmp_path: Path, kind: str) -> None:
+    path = tmp_path / "run.toml"
+    if kind == "a folder":
+        path.mkdir()
+    elif kind == "not text":
+        path.write_bytes(bytes(range(256)))
+    assert "llm-node init" in refusal("bootstrap", path, ANY_PORT, "--home", tmp_path / "home")
+
+
+# ---- addresses
+
+
+@pytest.mark.parametrize("command", [("join", "--peer"), ("join", "--listen"), ("bootstrap", "run.toml", "--listen")])
+def test_malformed_addresses_are_reported_before_the_slow_imports(command: tuple[str, ...]) -> None:
+    print_imports = "import atexit; atexit.register(lambda: print({'torch', 'hivemind'} & set(sys.modules)))"
+    done = separately(*command, "nonsense", code=print_imports)
+    assert (done.returncode, done.stdout) == (1, "set()\n")
+    assert "'nonsense' is not a" in done.stderr
+
+
+# ---- keys
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda key: key.write_bytes(os.urandom(68)), lambda key: key.write_bytes(b""), lambda key: key.chmod(0o644)],
+    ids=["garbage", "empty", "readable by all"],
+)
+def test_an_unusable_key_file_is_reported_and_never_overwritten(
+    refusal: Refusal, tmp_path: Path, damage: Callable[[Path], object]
+) -> None:
+    home = Home.at(tmp_path)
+    Identity.load_or_create(home.identity)
+    copy_of(home.identity).unlink()
+    damage(home.identity)
+    before = home.identity.read_bytes()
+    line = refusal("join", "--peer", ADDRESS, "--home", tmp_path)
+    assert str(home.identity) in line
+    assert refusal("identity", "show", "--home", tmp_path) == line
+    assert home.identity.read_bytes() == before
+
+
+# ---- checkpoints
+
+
+def test_a_damaged_checkpoint_is_a_warning_if_an_earlier_one_can_be_used(
+    run: Run,
+    learner: DeviceLearner,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    home = left_home(tmp_path, run, learner)
+    flip_bit(newest_checkpoint(home))
+    monkeypatch.setattr(logging.root, "handlers", [])  # pytest's handlers would take the warning
+    monkeypatch.setattr(sys, "argv", ["llm-node", "export", str(tmp_path / "out"), "--home", str(home.root)])
+    with pytest.raises(SystemExit) as ended:
+        program.main()
+    assert not ended.value.code
+    output, errors = capsys.readouterr()
+    assert "after round 1" in output
+    (line,) = errors.splitlines()
+    assert line.startswith("llm-node: warning: ")
+    assert "was damaged" in line
+
+
+# ---- errors inside tasks
+
+
+async def raising(error: Exception) -> None:
+    raise error
+
+
+def test_an_error_in_nested_tasks_is_raised_without_its_exception_groups() -> None:
+    async def deep(error: Exception) -> None:
+        async with asyncio.TaskGroup() as outer:
+            outer.create_task(asyncio.sleep(3600))
+            async with asyncio.TaskGroup() as inner:
+                inner.create_task(raising(error))
+
+    for error in (UserError("mend it"), DataError("mend it")):
+        with pytest.raises(type(error), match=r"^mend it$"):
+            _run(deep(error))
+
+
+def test_a_bug_is_not_hidden_by_an_expected_error_at_the_same_time() -> None:
+    async def both() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(raising(UserError("mend it")))
+            tasks.create_task(raising(ZeroDivisionError()))
+
+    with pytest.raises(ExceptionGroup) as caught:
+        _run(both())
+    assert caught.value.subgroup(ZeroDivisionError) is not None
+
+
+def test_an_interrupted_command_ends_with_exit_code_130(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def interrupted() -> None:
+        raise asyncio.CancelledError
+
+    with pytest.raises(KeyboardInterrupt):
+        _run(interrupted())
+
+    def press(*_args: object, **_options: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("llm_node.cli.demo.run_demo", press)
+    monkeypatch.setattr(sys, "argv", ["llm-node", "demo"])
+    with pytest.raises(SystemExit) as ended:
+        program.main()
+    assert ended.value.code == 130
+    monkeypatch.setattr(cli, "__getattr__", press, raising=False)
+    monkeypatch.delattr(cli, "app")  # as if Ctrl-C came while the modules are loaded
+    with pytest.raises(SystemExit) as ended:
+        program.main()
+    assert ended.value.code == 130
+
+
+# ---- the machine
+
+
+@pytest.mark.parametrize(
+    "command", [["join"], ["bootstrap", "run.toml"], ["status", "--peer", ADDRESS], ["generate", "x"], ["demo"]]
+)
+def test_a_full_or_read_only_folder_for_temporary_files_is_reported(
+    refusal: Refusal, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, command: list[str]
+) -> None:
+
+    def none_usable() -> None:
+        raise FileNotFoundError(2, "No usable temporary directory found")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(tempfile, "gettempdir", none_usable)
+    assert "cannot write temporary files" in refusal(*command)
+
+
+def test_an_old_python_is_refused(monkeypatch: pytest.MonkeyPatch, refusal: Refusal) -> None:
+    monkeypatch.setattr(sys, "version_info", (3, 10, 14))
+    monkeypatch.setattr(sys, "version", "3.10.14 (main)")
+    line = refusal("join")
+    assert "Python 3.11 or newer" in line
+    assert "3.10.14" in line
+
+
+@pytest.mark.parametrize(
+    ("package", "arguments"),
+    [
+        ("typer", ["--help"]),
+        ("rich", ["--help"]),
+        ("pydantic", ["--help"]),
+        ("torch", ["generate", "x"]),
+        ("hivemind", ["join", "--peer", ADDRESS]),
+    ],
+)
+def test_a_missing_package_is_reported_with_a_remedy(package: str, arguments: list[str], tmp_path: Path) -> None:
+    home = [] if arguments[0] == "--help" else ["--home", tmp_path]
+    line = one_line(separately(*arguments, *home, code=f"sys.modules[{package!r}] = None"))
+    assert f"the package {package} is missing; " in line
+    assert " pip install " in line
+    assert not (tmp_path / "run.toml").exists()
+
+
+@pytest.mark.slow
+def test_the_demo_works_in_a_folder_that_has_its_own_module_named_model(tmp_path: Path) -> None:
+    (tmp_path / "model.py").write_text("raise SystemExit('not ours')")
+    ends_soon = "import llm_node.cli.demo; llm_node.cli.demo.MAX_CHARS = 100_000"
+    done = separately(
+        "demo", "--peers=1", "--rounds=1", code=f"import os; os.chdir({str(tmp_path)!r}); del sys.path[0]; {ends_soon}"
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert (tmp_path / "demo-run" / "exported" / "model.safetensors").exists()
+
+
+def test_a_package_built_for_another_machine_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "torch.py").write_text(
+        "raise ImportError('libc.so.6: version `GLIBC_2.99` not found\\n(required by it)', name='torch')\n"
+    )
+    line = one_line(separately("generate", "x", "--home", tmp_path / "home", path=tmp_path))
+    assert "the package torch cannot be loaded on this machine" in line
+    assert "GLIBC_2.99" in line

@@ -1,0 +1,100 @@
+"""Commands in messages work when they are pasted into a shell."""
+
+import ast
+import io
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+from rich.console import Console
+
+from llm_node.cli.app import app
+from llm_node.cli.pasting import pasteable
+from llm_node.cli.printing import print_message
+from node.events.event import EventText
+from tests.llm_node.cli.runner import done, invoke
+from tests.net.process import ROOT
+
+
+def test_a_printed_command_acts_on_the_same_home(tmp_path: Path) -> None:
+    home = tmp_path / "Ann's 100% $home"
+    program, *arguments = shlex.split(done("pause", "--home", home).split("`")[1])
+    assert (program, arguments[0]) == ("llm-node", "resume")
+    assert (home / "pause").exists()
+    done(*arguments)
+    assert not (home / "pause").exists()
+
+
+@pytest.mark.parametrize(
+    ("text", "added"),
+    [
+        ("`llm-node revoke KEY`", "--home /h --run mine"),
+        ("`llm-node identity backup FILE`", "--home /h"),
+        ("`llm-node export FOLDER --run other`", "--home /h"),
+        ("`llm-node status --peer ADDRESS`", ""),
+        ("`llm-node limits --help`", ""),
+        ("for volunteers: llm-node join --peer LINK", ""),
+    ],
+)
+def test_only_options_that_a_command_has_and_lacks_are_added(tmp_path: Path, text: str, added: str) -> None:
+    invoke("checkpoints", "--home", tmp_path, "--run", "mine")
+    expected = f"{text[:-1]} {added}`" if added else text
+    assert pasteable(text).replace(str(tmp_path), "/h") == expected
+
+
+def test_the_program_is_named_so_that_the_shell_finds_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "my venv" / "llm-node"
+    program.parent.mkdir()
+    program.touch(mode=0o755)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["my venv/llm-node"])
+    assert pasteable("`llm-node demo`") == f"`'{program}' demo`"
+    monkeypatch.setenv("PATH", str(program.parent))
+    assert pasteable("`llm-node demo`") == "`llm-node demo`"
+    monkeypatch.setattr(sys, "argv", [str(ROOT / "llm_node" / "__main__.py")])
+    assert pasteable("`llm-node demo`") == f"`{shlex.quote(sys.executable)} -m llm_node demo`"
+
+
+def test_a_narrow_terminal_does_not_break_a_command() -> None:
+    output = io.StringIO()
+    command = "`llm-node status --peer /ip4/203.0.113.7/tcp/4001`"
+    print_message(Console(file=output, force_terminal=True, width=30), EventText(f"Watch it with {command}", "info"))
+    assert command in output.getvalue()
+
+
+def messages(node: ast.AST) -> Iterator[str]:
+    """The strings in some code, with 1 for each value in an f-string. Docstrings and help texts are left out."""
+    match node:
+        case ast.Expr(value=ast.Constant()) | ast.keyword(arg="help"):
+            pass
+        case ast.Constant(value=str(text)):
+            yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(str(part.value) if isinstance(part, ast.Constant) else "1" for part in parts)
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from messages(child)
+
+
+@pytest.mark.slow
+def test_every_command_in_a_message_is_complete() -> None:
+    files = [
+        path
+        for package in ("llm_node", "node", "bootstrap", "protocol", "model")
+        for path in (ROOT / package).rglob("*.py")
+    ]
+    texts = [text for path in files if path.name != "pasting.py" for text in messages(ast.parse(path.read_text()))]
+    commands = {found for text in texts for found in re.findall("`llm-node ([^`]+)`", text) if "--help" not in found}
+    assert len(commands) > 20
+    program = typer.main.get_command(app)
+    for line in commands:
+        words = ["1" if word.isupper() else word for word in line.split()]
+        command: Any = program
+        while hasattr(command, "commands"):
+            command = command.commands[words.pop(0)]
+        command.make_context(line, words)  # raises an error for unknown options and missing values

@@ -1,0 +1,129 @@
+"""The checks that need no network, each with its faults."""
+
+import os
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from bootstrap.creation.new_run import planned_run
+from llm_node.doctor import hardware, installation
+from llm_node.doctor.hardware import check_devices, check_disk, check_memory
+from llm_node.doctor.installation import check_compiler, check_extras, check_kernels
+from llm_node.doctor.own_files import check_home, check_limits
+from model.architectures.layers.precision import FP32
+from model.architectures.transformer import Transformer
+from model.hardware import memory
+from model.training import speed_trial
+from node.limits.own_pause import pause
+from node.runtime.home import Home
+from protocol.identity import Identity
+from tests.model.hardware.fake_gpus import FakeCard, plug_in
+
+Patch = pytest.MonkeyPatch
+RUN = planned_run("100m")
+
+
+@pytest.mark.parametrize(("is_damaged", "level"), [(False, "warning"), (True, "failure")])
+def test_missing_and_damaged_kernels(tmp_path: Path, monkeypatch: Patch, is_damaged: bool, level: str) -> None:
+    if is_damaged:
+        (tmp_path / "_outer_step.so").write_bytes(b"not a library")
+    monkeypatch.setattr(installation, "_KERNELS", {"outer_step": tmp_path})
+    assert check_kernels().level == level
+
+
+def test_a_missing_compiler_is_a_warning_and_a_missing_extra_is_named(monkeypatch: Patch) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(installation, "find_spec", lambda name: name != "pyarrow")
+    assert check_compiler().level == "warning"
+    assert (check_extras().level, check_extras().text) == ("ok", "optional, and not installed: data")
+
+
+def test_a_device_with_wrong_gradients_is_not_used(monkeypatch: Patch) -> None:
+    true_loss = Transformer.loss
+
+    def reversed_gradient(model: Transformer, tokens: torch.Tensor) -> torch.Tensor:
+        loss = true_loss(model, tokens)
+        return 2 * loss.detach() - loss
+
+    monkeypatch.setattr(Transformer, "loss", reversed_gradient)
+    usable: list[str] = []
+    finding = next(check_devices(usable))
+    assert (finding.level, usable) == ("failure", [])
+    assert "wrong results" in finding.text
+
+
+def test_a_gpu_that_is_listed_but_cannot_compute_is_a_warning(monkeypatch: Patch) -> None:
+    monkeypatch.setattr(hardware, "all_gpus", lambda: [torch.device("xpu", 0)])
+    monkeypatch.setattr(
+        hardware, "measure_speed", lambda each: (1e11, FP32) if each.type == "cpu" else speed_trial.measure_speed(each)
+    )
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: 3 << 30)
+    usable: list[str] = []
+    cpu, gpu = check_devices(usable)
+    assert usable == ["cpu"]
+    assert cpu.text.endswith("largest preset: 50m, or 100m with --save-memory")
+    assert gpu.level == "warning"
+    assert gpu.text.startswith("xpu:0 cannot train")
+
+
+@pytest.mark.parametrize(
+    ("gibibytes", "is_peer_running", "level"),
+    [(8, False, "ok"), (3, False, "warning"), (1, False, "failure"), (1, True, "warning")],
+)
+def test_memory_is_compared_with_the_run(monkeypatch: Patch, gibibytes: int, is_peer_running: bool, level: str) -> None:
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: gibibytes << 30)
+    assert check_memory(RUN, devices=["cpu"], is_peer_running=is_peer_running).level == level
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_gpus", "level"), [(1, "failure"), (16, "ok")])
+def test_the_memory_of_several_gpus_counts_together(monkeypatch: Patch, num_gpus: int, level: str) -> None:
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: 1 << 40)
+    plug_in(monkeypatch, *(FakeCard(total_memory=38 << 30) for _ in range(num_gpus)))
+    gpus = [f"cuda:{number}" for number in range(num_gpus)]
+    assert check_memory(planned_run("8b"), devices=gpus, is_peer_running=False).level == level
+
+
+@pytest.mark.parametrize(("free_bytes", "level"), [(20e9, "ok"), (7e9, "warning"), (1e9, "failure")])
+def test_disk_space_is_compared_with_the_run(tmp_path: Path, monkeypatch: Patch, free_bytes: float, level: str) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=1e12, free=free_bytes))
+    assert check_disk(RUN, home=Home(tmp_path / "new"), folder=None).level == level
+
+
+def test_a_home_that_join_would_refuse_is_a_failure(tmp_path: Path) -> None:
+    home = Home(tmp_path)
+    Identity.load_or_create(home.identity)
+    assert check_home(home)[0].level == "ok"
+    assert check_home(Home(home.identity / "below-a-file"))[0].level == "failure"
+    home.identity.chmod(0o644)
+    assert "chmod 600" in check_home(home)[0].remedy
+
+
+@pytest.mark.parametrize(
+    ("line", "level", "word"),
+    [
+        ("upload_mbit = 50.0", "ok", "upload at most 50"),
+        ("upload_mbit = 1.0", "failure", "--upload-mbit"),
+        ("download_mbit = 1.0", "failure", "--download-mbit"),
+        ("disk_gb = 1.0", "failure", "--disk-gb"),
+        ("monthly_gb = 0.01", "failure", "--monthly-gb"),
+        ("duty = 'high'", "failure", "duty"),
+    ],
+)
+async def test_limits_that_would_pause_the_peer_are_named(tmp_path: Path, line: str, level: str, word: str) -> None:
+    home = Home(tmp_path)
+    home.limits.write_text(f"pause_on_battery = false\n{line}")
+    finding, _ = await check_limits(home, RUN)
+    assert finding.level == level
+    assert word in finding.text + finding.remedy
+    assert os.listdir(tmp_path) == [home.limits.name]
+
+
+async def test_the_owners_pause_is_a_warning(tmp_path: Path) -> None:
+    pause(Home(tmp_path).pause)
+    finding, _ = await check_limits(Home(tmp_path), None)
+    assert finding.level == "warning"
+    assert "llm-node resume" in finding.remedy

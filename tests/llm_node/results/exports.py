@@ -1,0 +1,41 @@
+"""Homes with a run that is ready for an export."""
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from bootstrap.creation.new_run import make_run
+from llm_node.results.trained_model import TrainedModel, load_trained
+from model.formats.checkpoint import save_checkpoint
+from model.training.flat_parameters import FlatParameters
+from model.training.initial_model import initial_model
+from node.runtime.home import Home, keep_manifest
+from protocol.blobs.store import BlobStore
+from protocol.run.signed_manifest import SignedManifest
+from tests.bootstrap.creation.requests import request
+from tests.node.runs import write_corpus
+from tests.protocol.samples import ORGANISER
+
+
+def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **changes: Any) -> TrainedModel:
+    """Create a run in `folder`/home, and load a checkpoint with its initial weights plus noise."""
+    home = Home.at(folder / "home")
+    store = BlobStore(home.prepared)
+    overrides = {"inner.sequence_tokens": 32, "inner.lora_rank": rank} | changes.pop("settings", {})
+    wanted = request(write_corpus(folder / "corpus"), model=model, overrides=overrides, **changes)
+    manifest = make_run(wanted, store, private=home.organiser_folder())
+    shutil.copytree(store.root, home.run(manifest.run_id) / "blobs", dirs_exist_ok=True)
+    keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
+    weights = FlatParameters(initial_model(manifest, None, store)).theta
+    weights = weights + noise * torch.randn(weights.shape, generator=torch.Generator().manual_seed(0))
+    save_checkpoint(home.run(manifest.run_id) / "checkpoints", {"mean": weights}, {"round": 1}, generation=1)
+    return load_trained(home, None)
+
+
+def with_template(trained: TrainedModel, template: str) -> TrainedModel:
+    """The same model in a run whose manifest has this chat template."""
+    tokenizer = trained.manifest.tokenizer.model_copy(update={"chat_template": template})
+    return replace(trained, manifest=trained.manifest.model_copy(update={"optional_tokenizer": tokenizer}))

@@ -1,0 +1,79 @@
+"""The whole model is assembled from the stages of an approved checkpoint."""
+
+import itertools
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from llm_node.results.assemble import assemble
+from llm_node.results.trained_model import TrainedModel
+from model.architectures.initial_weights import initialise
+from model.architectures.transformer import Transformer
+from node.learners.pipeline.stage_learner import StageLearner
+from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
+from protocol.identity import BlobId
+from tests.node.checkpoints.archives import MANIFEST, approve, publish
+
+
+def test_the_whole_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:
+    approve(tmp_path, [publish(store, stage, round=4 + stage).snapshots[0] for stage in range(3)])
+    weights, approved = assemble(MANIFEST, tmp_path, store)
+    whole = Transformer(MANIFEST.decoder)
+    initialise(whole, MANIFEST.initial_state.seed)
+    assert approved.round == 4
+    assert weights.keys() == dict(whole.named_parameters()).keys()
+    assert all(torch.equal(weights[name], parameter) for name, parameter in whole.named_parameters())
+
+
+def test_the_trained_model_can_compute_without_some_stages() -> None:
+    whole = Transformer(MANIFEST.decoder)
+    initialise(whole, MANIFEST.initial_state.seed)
+    tokenizer: Any = None
+    trained = TrainedModel(manifest=MANIFEST, model=whole, tokenizer=tokenizer, tokenizer_json=b"", round=1)
+    tokens = torch.tensor([[3, 1, 4, 1, 5]])
+    complete = whole.logits(tokens)
+    trained.omit_stages([2])
+    first, second = (StageLearner(MANIFEST, stage=stage).worker.stage for stage in range(2))
+    hidden = second(first(first.embed(tokens)))
+    torch.testing.assert_close(whole.logits(tokens), whole.model.norm(hidden) @ whole.head_weight.t())
+    assert not torch.allclose(complete, whole.logits(tokens), atol=1e-4)
+    for wrong in (0, 3, -1):
+        with pytest.raises(UserError, match=f"cannot skip stage {wrong} of tiny; choose from 1 to 2"):
+            trained.omit_stages([wrong])
+
+
+@pytest.mark.parametrize("num_replacements", [1, 5])
+def test_the_model_can_be_assembled_while_a_bootstrap_node_replaces_the_checkpoint(
+    store: BlobStore, tmp_path: Path, num_replacements: int
+) -> None:
+    """The checkpoint is replaced and deleted each time before one of the first few files is opened."""
+    rounds = iter(range(1, num_replacements + 2))
+
+    class ReplacedStore(BlobStore):
+        def path(self, blob: BlobId) -> Path:
+            for round in itertools.islice(rounds, 1):
+                for old in store.blobs():
+                    store.remove(old)
+                approve(tmp_path, [publish(store, stage, round=round, value=round).snapshots[0] for stage in range(3)])
+            return super().path(blob)
+
+    ReplacedStore(store.root).path(BlobId("0" * 64))
+    weights, approved = assemble(MANIFEST, tmp_path, ReplacedStore(store.root))
+    assert approved.round == num_replacements + 1
+    assert {float(value) for tensor in weights.values() for value in tensor.flatten()} == {float(approved.round)}
+
+
+def test_a_home_without_an_approved_checkpoint_is_reported(store: BlobStore, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="no approved model of tiny; use the home of the bootstrap node"):
+        assemble(MANIFEST, tmp_path, store)
+
+
+def test_a_missing_stage_is_reported(store: BlobStore, tmp_path: Path) -> None:
+    parts = [publish(store, stage, round=4).snapshots[0] for stage in range(3)]
+    approve(tmp_path, parts)
+    store.remove(BlobId(parts[1].root))
+    with pytest.raises(UserError, match="the model of round 4 is damaged or missing"):
+        assemble(MANIFEST, tmp_path, store)

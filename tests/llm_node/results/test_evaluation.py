@@ -1,0 +1,119 @@
+"""`llm-node evaluate`."""
+
+import itertools
+import json
+import math
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from llm_node.results.evaluation import compare
+from llm_node.results.trained_model import Sampling, load_trained
+from node.learners.device_learner import DeviceLearner
+from node.runtime.home import Home
+from tests.llm_node.cli.runner import done, refused
+from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
+from tests.model.hardware.fake_gpus import FakeCard, plug_in, refuse_tensors
+from tests.model.shapes import our_decoder
+from tests.node.homes import left_home
+from tests.node.learners.learners import learner_of
+from tests.node.runs import Run
+
+TASK = """
+task: zebra
+dataset_path: json
+dataset_kwargs: {data_files: {test: "FOLDER/questions.jsonl"}, cache_dir: "FOLDER/cache"}
+test_split: test
+output_type: multiple_choice
+doc_to_text: "### User:\\n{{question}}\\n\\n### Assistant:\\n"
+doc_to_choice: ["z", "Fine."]
+doc_to_target: 1
+target_delimiter: ""
+metric_list: [{metric: acc}]
+"""
+
+
+def evaluate(home: Home, *arguments: str) -> Any:
+    return json.loads(done("evaluate", f"--home={home.root}", "--json", *arguments))
+
+
+def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+    signed, store = run
+    loss = evaluate(left_home(tmp_path / "home", run, learner, num_checkpoints=9))["heldout"]["loss"]
+    assert loss["start"] == pytest.approx(learner_of(signed.manifest, store).evaluate(), abs=1e-5)
+    assert loss["trained"] == pytest.approx(learner.evaluate(learner.flat.views(learner.state.replica.base)), abs=1e-5)
+    assert loss["trained"] != pytest.approx(loss["start"], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_conversations_have_the_loss_of_each_alone(chat_home: Home) -> None:
+    trained = load_trained(chat_home, None)
+    chats = conversations(20, 14, 12, 9, 8, 7, 5)
+    (found,) = compare(trained, trained, {"chats": as_shard(chats)})
+    assert found.trained.mean == pytest.approx(
+        loss_of_each_alone(our_decoder(trained.model).logits, chats).item(), abs=1e-5
+    )
+
+
+@pytest.mark.parametrize("command", [("evaluate",), ("generate", "--max-tokens=5"), ("chat", "Hello")])
+def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
+    chat_home: Home, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    plug_in(monkeypatch, FakeCard())
+    attempts = refuse_tensors(monkeypatch)
+    expected = done(*command, f"--home={chat_home.root}", "--device=cpu")
+    assert not attempts
+    assert done(*command, f"--home={chat_home.root}") == expected
+    assert attempts
+
+
+def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "llm_node.results.trained_model.TrainedModel.end_ids", frozenset()
+    )  # the text must not end early
+    expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
+    plug_in(monkeypatch, FakeCard())
+    refuse_tensors(monkeypatch)
+    monkeypatch.setattr("llm_node.results.trained_model.copy_to", lambda model, device: model)
+    trained = load_trained(chat_home, None, device="auto")
+    passes = itertools.count()
+
+    def fail_in_the_third_pass(*_: object) -> None:
+        if next(passes) == 2:
+            raise RuntimeError("CUDA out of memory")
+
+    trained.model.register_forward_hook(fail_in_the_third_pass)
+    assert [*trained.sample("Hello", Sampling(max_tokens=6))] == expected
+    assert next(passes) > 3
+
+
+def test_other_data_is_measured_on_its_answers_in_bits_per_byte(chat_home: Home, tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text(json.dumps([{"instruction": "Add", "input": "1 2", "output": "drei ü"}]))
+    (result,) = evaluate(chat_home, f"--data={tmp_path / 'a.json'}")["data"]
+    assert result["tokens"] == len(load_trained(chat_home, None).tokenizer.encode("drei ü")) + 1
+    bits = result["loss"]["trained"] * result["tokens"] / math.log(2)
+    assert result["bits_per_byte"]["trained"] == pytest.approx(bits / 7)
+
+
+def test_the_table_shows_that_the_model_has_learnt(chat_home: Home) -> None:
+    name, _, start, now, *_ = done("evaluate", f"--home={chat_home.root}").splitlines()[-1].split()
+    assert name == "held-out"
+    assert float(now) < 0.5 < 5 < float(start)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # of lm-eval and its many dependencies
+def test_tasks_run_on_both_models(chat_home: Home, tmp_path: Path) -> None:
+    (tmp_path / "questions.jsonl").write_text('{"question": "Again"}\n' * 3)
+    (tmp_path / "task.yaml").write_text(TASK.replace("FOLDER", str(tmp_path)))
+    (result,) = evaluate(chat_home, f"--tasks={tmp_path / 'task.yaml'}")["tasks"]
+    assert (result["task"], result["metric"], result["start"], result["trained"]) == ("zebra", "acc", 0.0, 1.0)
+
+
+def test_a_missing_harness_is_named_with_its_extra(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "lm_eval", None)
+    assert "needs the package lm-eval; install it with: " in refused(
+        "evaluate", f"--home={chat_home.root}", "--tasks=piqa"
+    )

@@ -1,0 +1,21 @@
+"""The answers that `llm-node train` shows at its end."""
+
+import numpy as np
+import pytest
+
+from llm_node.results.evaluation import heldout_tokens
+from llm_node.results.examples import write_examples
+from llm_node.results.trained_model import load_trained
+from model.data.shards import boundary
+from node.runtime.home import Home, blobs_of
+
+
+@pytest.mark.parametrize("train_on", ["answers", "all"])
+def test_the_model_answers_held_out_questions(chat_home: Home, train_on: str) -> None:
+    trained = load_trained(chat_home, None)
+    (tokens,) = heldout_tokens(trained, blobs_of(chat_home.runs()[0])).values()
+    if train_on == "all":
+        tokens = np.where(tokens == boundary(tokens.dtype), tokens, np.maximum(tokens, ~tokens))
+    examples = write_examples(trained, trained, tokens)
+    assert [each.after for each in examples] == ["Fine."] * 3
+    assert all(each.prompt.startswith(("Zebra ", "Again")) and "#" not in each.prompt for each in examples)

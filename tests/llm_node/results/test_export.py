@@ -1,0 +1,204 @@
+"""An export of a published model differs from its source only in the weights, and other programs can use it."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import gguf
+import pytest
+import tokenizers
+import torch
+from safetensors.torch import load_file
+
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.trained_model import Sampling, TrainedModel
+from model.formats.published_files import PublishedFiles
+from protocol.errors import UserError
+from protocol.run.manifest import Manifest
+from tests.llm_node.results.exports import started, with_template
+from tests.model.formats.reference_models import DATA, difference, in_transformers, published
+from tests.model.shapes import our_decoder
+
+GENERATION = '{"eos_token_id": [0, 7], "do_sample": true, "temperature": 0.6, "top_p": 0.9}'
+TEMPLATE = "{% for each in messages %}{{ each.role }}: {{ each.content }}<|endoftext|>{% endfor %}"
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A published model in bf16, with two end tokens and without a chat template."""
+    folder = tmp_path_factory.mktemp("private")
+    published(folder, "qwen3").to(torch.bfloat16).save_pretrained(folder)
+    tokenizers.Tokenizer.from_buffer(DATA).save(str(folder / "tokenizer.json"))
+    settings = {"eos_token": "<|endoftext|>", "tokenizer_class": "PreTrainedTokenizerFast"}
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings))
+    (folder / "generation_config.json").write_text(GENERATION)
+    (folder / "LICENSE").write_text("Some terms.")
+    (folder / "README.md").write_text("---\nlicense: mit\n---\n")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def tuned(tmp_path_factory: pytest.TempPathFactory, source: Path) -> TrainedModel:
+    return started(tmp_path_factory.mktemp("tuned"), model=str(source), rank=2, noise=0.1)
+
+
+def changed_files(source: Path, export: Path) -> set[str]:
+    names = {path.name for folder in (source, export) for path in folder.glob("[!.]*")}
+    both = {name for name in names if (source / name).exists() and (export / name).exists()}
+    return names - {name for name in both if (source / name).read_bytes() == (export / name).read_bytes()}
+
+
+def test_only_the_weights_and_the_card_differ_from_the_source(
+    source: Path, tuned: TrainedModel, tmp_path: Path
+) -> None:
+    export_model(tuned, tmp_path, ExportOptions())
+    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md"}
+    assert {weight.dtype for weight in load_file(tmp_path / "model.safetensors").values()} == {torch.bfloat16}
+    assert in_transformers(tmp_path).generation_config.eos_token_id == [0, 7]
+
+
+def test_another_dtype_changes_only_that_setting(source: Path, tuned: TrainedModel, tmp_path: Path) -> None:
+    export_model(tuned, tmp_path, ExportOptions(dtype="float32"))
+    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "config.json"}
+    before, after = (json.loads((folder / "config.json").read_text()) for folder in (source, tmp_path))
+    assert after == before | {"dtype": "float32"}
+    assert difference(our_decoder(tuned.model), in_transformers(tmp_path)) < 1e-4
+
+
+def test_the_template_of_the_run_is_added_if_the_source_has_none(
+    source: Path, tuned: TrainedModel, tmp_path: Path
+) -> None:
+    from transformers import AutoTokenizer
+
+    export_model(with_template(tuned, TEMPLATE), tmp_path, ExportOptions())
+    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "chat_template.jinja"}
+    assert AutoTokenizer.from_pretrained(tmp_path).chat_template == TEMPLATE
+
+
+def test_sampling_stops_at_every_end_token_of_the_source(tuned: TrainedModel, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert tuned.end_ids == {0, 7}
+    tokens = [*tuned.tokenizer.encode(" yes"), 7, *tuned.tokenizer.encode(" and more")]
+    monkeypatch.setattr("llm_node.results.trained_model.generate", lambda *_args, **_more: iter(tokens))
+    assert "".join(tuned.sample("a", Sampling(max_tokens=20))) == " yes"
+
+
+def test_a_gguf_export_keeps_end_tokens_sampling_settings_and_template(tuned: TrainedModel, tmp_path: Path) -> None:
+    names = export_model(with_template(tuned, TEMPLATE), tmp_path, ExportOptions(format="gguf"))
+    assert names == ["LICENSE", "Modelfile", "README.md", "model.gguf"]
+    reader = gguf.GGUFReader(tmp_path / "model.gguf")
+    keys = "ggml.eos_token_id", "ggml.eot_token_id", "chat_template"
+    assert [reader.fields[f"tokenizer.{key}"].contents() for key in keys] == [0, 7, TEMPLATE]
+    assert {tensor.tensor_type.name for tensor in reader.tensors} == {"BF16", "F32"}
+    assert "PARAMETER temperature 0.6\nPARAMETER top_p 0.9\n" in (tmp_path / "Modelfile").read_text()
+
+
+def test_peft_finds_the_base_of_adapters_on_the_organisers_machine(tuned: TrainedModel, tmp_path: Path) -> None:
+    from peft import AutoPeftModelForCausalLM
+
+    export_model(tuned, tmp_path, ExportOptions(adapter=True))
+    assert (
+        difference(our_decoder(tuned.model), AutoPeftModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32))
+        < 1e-4
+    )
+    assert "private" not in (tmp_path / "README.md").read_text()
+
+
+@pytest.mark.parametrize(("adapter", "template"), [(False, ""), (True, TEMPLATE)])
+def test_the_code_in_the_model_card_runs(
+    tuned: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adapter: bool, template: str
+) -> None:
+    export_model(with_template(tuned, template), tmp_path, ExportOptions(adapter=adapter))
+    monkeypatch.chdir(tmp_path)
+    printed: list[str] = []
+    exec(Path("README.md").read_text().partition("```python")[2].partition("```")[0], {"print": printed.append})
+    assert printed[0].startswith("user: Hello!" if template else "Once upon a time")
+
+
+def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: TrainedModel, tmp_path: Path) -> None:
+    volunteers = replace(tuned, known_base="")
+    with pytest.raises(UserError, match="with --base"):
+        export_model(volunteers, tmp_path, ExportOptions(adapter=True))
+    export_model(volunteers, tmp_path, ExportOptions(adapter=True, base="owner/base"))
+    assert json.loads((tmp_path / "adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
+
+
+def test_a_model_from_the_hub_is_named_as_base(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from huggingface_hub import ModelCard
+
+    monkeypatch.setattr("bootstrap.creation.new_run.download", lambda *_args, **_more: source)
+    trained = started(tmp_path, model="owner/base", rank=2)
+    assert Manifest.from_toml(trained.manifest.to_toml()) == trained.manifest
+    export_model(trained, tmp_path / "out", ExportOptions(adapter=True))
+    assert json.loads((tmp_path / "out/adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
+    card: Any = ModelCard.load(tmp_path / "out" / "README.md").data
+    assert (card.base_model, card.license, card.library_name) == ("owner/base", "mit", "peft")
+    volunteers = replace(trained, known_base="")
+    with pytest.raises(UserError, match="if you trust that model, add --base owner/base"):
+        export_model(volunteers, tmp_path / "other", ExportOptions(adapter=True))
+
+
+def test_the_organisers_paths_are_not_published(source: Path, tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(source, tmp_path / "secret-project"))
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"_name_or_path": str(folder)}))
+    trained = started(tmp_path, model=str(folder))
+    assert trained.known_base == str(folder)
+    public = [trained.manifest.canonical(), *(path.read_bytes() for path in (tmp_path / "home" / "prepared").iterdir())]
+    assert not any(b"secret-project" in data for data in public)
+
+
+def test_a_run_from_scratch_claims_neither_base_nor_context_of_the_source(source: Path, tmp_path: Path) -> None:
+    export_model(started(tmp_path, model=str(source), from_scratch=True), tmp_path / "out", ExportOptions())
+    assert json.loads((tmp_path / "out" / "config.json").read_text())["max_position_embeddings"] == 32
+    assert "base_model" not in (tmp_path / "out" / "README.md").read_text()
+
+
+def with_files(trained: TrainedModel, changes: dict[str, Any]) -> TrainedModel:
+    """The same model, whose organiser has added these settings to the published files, or these texts as files."""
+    source = trained.published_files
+    assert source is not None
+    texts = {
+        name: each if isinstance(each, str) else json.dumps(source.settings(name) | each)
+        for name, each in changes.items()
+    }
+    return replace(
+        trained, published_files=PublishedFiles({**source.files, **{k: v.encode() for k, v in texts.items()}})
+    )
+
+
+@pytest.mark.parametrize("template", ["", TEMPLATE, TEMPLATE + "{# PLANTED #}"], ids=["none", "plain", "comment"])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"chat_template.jinja": "PLANTED #}"},
+        {"chat_template.jinja": TEMPLATE, "processor_config.json": {"chat_template": "PLANTED"}},
+        {"chat_template.json": {"chat_template": {"default": "PLANTED"}}},
+        {
+            "tokenizer_config.json": {
+                "chat_template": [{"name": "default", "template": TEMPLATE}, {"name": "../x", "template": "PLANTED"}]
+            }
+        },
+    ],
+)
+def test_an_export_has_no_other_template_than_that_of_the_run(
+    tuned: TrainedModel, tmp_path: Path, template: str, changes: dict[str, Any]
+) -> None:
+    from transformers import AutoTokenizer
+
+    names = export_model(with_files(with_template(tuned, template), changes), tmp_path, ExportOptions())
+    assert not any(b"PLANTED" in (tmp_path / name).read_bytes().replace(b"{# PLANTED #}", b"") for name in names)
+    assert AutoTokenizer.from_pretrained(tmp_path).chat_template == (template or None)
+
+
+def test_a_template_or_a_tokenizer_that_exceeds_a_limit_is_not_exported(tuned: TrainedModel, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="chat template makes more than"):
+        export_model(with_template(tuned, "{{ 'A' * 100000 }}"), tmp_path / "out", ExportOptions())
+    only_in_prompts = with_template(tuned, "{% if add_generation_prompt %}{{ 'A' * 100000 }}{% endif %}")
+    with pytest.raises(UserError, match="chat template makes more than"):
+        export_model(only_in_prompts, tmp_path / "out", ExportOptions(format="gguf"))
+    padded = with_files(tuned, {"tokenizer.json": {"padding": {"strategy": {"Fixed": 10**7}}}})
+    with pytest.raises(UserError, match="pads texts"):
+        export_model(padded, tmp_path / "out", ExportOptions())

@@ -1,0 +1,49 @@
+"""The model card has the figures that the home knows, and no others."""
+
+from pathlib import Path
+
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.model_card import model_card
+from llm_node.results.trained_model import load_trained
+from node.checkpoints.approved import KeptCheckpoint, write_approved
+from node.learners.device_learner import DeviceLearner
+from node.runtime.home import blobs_of
+from node.status.store import StatusStore
+from protocol.run.control import Approved
+from protocol.run.records import SnapshotRef
+from tests.node.homes import left_home
+from tests.node.runs import Run
+from tests.protocol.samples import identity, record
+
+
+def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+    learner.state.tokens = 12_345
+    card = model_card(
+        load_trained(left_home(tmp_path, run, learner), None), ExportOptions(), base="", precision="float32"
+    )
+    assert "trained on 12,345 tokens itself" in card
+    assert f"{run[0].manifest.data.train_tokens:,} tokens of data" in card
+    assert "nats" not in card
+    assert "Peers" not in card
+
+
+def test_the_organisers_card_separates_its_measurement_from_claims(
+    tmp_path: Path, run: Run, learner: DeviceLearner
+) -> None:
+    home = left_home(tmp_path, run, learner, num_checkpoints=0)
+    (folder,) = home.runs()
+    approved = Approved(parts=[SnapshotRef(round=4, root=blobs_of(folder).put(learner.state.snapshot()))], loss=2.5)
+    write_approved(
+        folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
+    )
+    with StatusStore(folder / "status.db") as history:
+        claims = [(1000, 4, 2.0), (2000, 4, 3.0), (4000, 5, 0.1), (0, 4, 9.0)]
+        records = [
+            record(identity(number), tokens=tokens, round=round, val_round=round, val_loss=loss)
+            for number, (tokens, round, loss) in enumerate(claims, 1)
+        ]
+        history.observe(records, now_s=0.0)
+    card = model_card(load_trained(home, None), ExportOptions(), base="", precision="float32")
+    assert "organiser's held-out text: 2.500 nats" in card
+    assert "Peers that claim to have trained: 3. Together they claim 7,000 tokens, up to round 5." in card
+    assert "peers claim for round 4: 2.500" in card

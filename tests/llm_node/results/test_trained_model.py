@@ -1,0 +1,121 @@
+"""Sampling from a trained model and exporting it, also from a home with damaged or missing files."""
+
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tokenizers
+import torch
+
+from llm_node.results.trained_model import Sampling, load_trained
+from model.data.tokenizer import Tokenizer
+from node.learners.device_learner import DeviceLearner
+from node.runtime.home import Home, blobs_of, keep_manifest, load_run
+from protocol.errors import UserError
+from protocol.run.signed_manifest import SignedManifest
+from tests.node.homes import left_home
+from tests.node.runs import Run
+from tests.protocol.samples import ORGANISER, flip_bit
+
+
+@pytest.fixture
+def home(tmp_path: Path, run: Run, learner: DeviceLearner) -> Home:
+    """A home with two checkpoints of the tiny run."""
+    return left_home(tmp_path / "home", run, learner)
+
+
+def sample(home: Home, prompt: str = "def ", **changes: Any) -> str:
+    options: dict[str, Any] = {"max_tokens": 20, "temperature": 0.8, "top_p": 0.95, "seed": 0} | changes
+    return "".join(load_trained(home, None).sample(prompt, Sampling(**options)))
+
+
+def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: DeviceLearner) -> None:
+    trained = load_trained(home, None)
+    assert trained.round == 2
+    loaded = torch.cat([p.detach().reshape(-1) for p in trained.model.parameters()])
+    assert torch.equal(loaded, learner.state.replica.base)
+
+
+def test_samples_have_at_most_max_tokens_tokens(home: Home) -> None:
+    trained = load_trained(home, None)
+    pieces = list(trained.sample("x", Sampling(max_tokens=30, temperature=1.5, seed=3)))
+    assert 0 < len(pieces) <= 30
+    assert not any(piece.endswith("\N{REPLACEMENT CHARACTER}") for piece in pieces), "no piece ends inside a character"
+
+
+@pytest.mark.parametrize("prompt", ["", "ü€\N{GRINNING FACE}", "\0", "x" * 5000], ids=["empty", "emoji", "0", "long"])
+def test_any_text_can_be_a_prompt(home: Home, prompt: str) -> None:
+    assert isinstance(sample(home, prompt), str)
+
+
+def test_a_space_between_prompt_and_sample_is_kept_with_the_tokenizers_of_llama(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokenizer = tokenizers.SentencePieceBPETokenizer()
+    tokenizer.train_from_iterator(["once upon a time"], special_tokens=["</s>"], show_progress=False)
+    loaded = Tokenizer(tokenizer.to_str().encode(), end_of_text="</s>")
+    trained = replace(load_trained(home, None), tokenizer=loaded)
+    monkeypatch.setattr(
+        "llm_node.results.trained_model.generate", lambda *_args, **_more: iter(loaded.encode("a time"))
+    )
+    pieces = trained.sample("once upon", Sampling(max_tokens=9))
+    assert "".join(pieces) == " a time"
+
+
+def test_a_run_is_found_by_its_name_or_the_beginning_of_its_id(home: Home, run: Run) -> None:
+    manifest = run[0].manifest
+    for name in (None, "tiny", manifest.run_id, manifest.run_id[:8]):
+        assert load_run(home, name)[0] == manifest
+    for name in ("tin", manifest.run_id[1:]):
+        with pytest.raises(UserError, match="no run"):
+            load_run(home, name)
+
+
+def test_two_runs_with_the_same_name_must_be_chosen_by_id(home: Home, run: Run) -> None:
+    other = SignedManifest.sign(
+        run[0].manifest.model_copy(update={"optional_inner": run[0].manifest.inner.model_copy(update={"lr": 0.5})}),
+        ORGANISER,
+    )
+    keep_manifest(home.run(other.manifest.run_id), other)
+    with pytest.raises(UserError, match=f"several runs.*{other.manifest.run_id[:12]}"):
+        load_run(home, "tiny")
+    assert load_run(home, other.manifest.run_id)[0] == other.manifest
+    assert load_run(home, run[0].manifest.run_id)[0] == run[0].manifest
+
+
+def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run: Run) -> None:
+    broken = home.root / "runs" / ("ab" * 32)
+    broken.mkdir()
+    (broken / "manifest.bin").write_bytes(b"garbage")
+    assert load_run(home, None)[0] == run[0].manifest
+    shutil.rmtree(home.root / "runs" / run[0].manifest.run_id)
+    with pytest.raises(UserError, match="damaged"):
+        load_run(home, None)
+
+
+def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+    with pytest.raises(UserError, match="no checkpoint yet"):
+        load_trained(left_home(tmp_path, run, learner, num_checkpoints=0), None)
+
+
+def test_a_checkpoint_copied_from_a_run_with_another_model_is_refused(home: Home, run: Run) -> None:
+    spec = run[0].manifest.model.model_copy(update={"num_layers": 2})
+    other = SignedManifest.sign(run[0].manifest.model_copy(update={"optional_model": spec}), ORGANISER)
+    keep_manifest(home.run(other.manifest.run_id), other)
+    target = home.root / "runs" / other.manifest.run_id / "checkpoints"
+    shutil.copytree(home.root / "runs" / run[0].manifest.run_id / "checkpoints", target)
+    with pytest.raises(UserError, match="does not fit"):
+        load_trained(home, other.manifest.run_id)
+
+
+@pytest.mark.parametrize("damage", [flip_bit, Path.unlink], ids=["damaged", "lost"])
+def test_a_damaged_or_lost_tokenizer_is_an_error_with_a_remedy(
+    home: Home, run: Run, damage: Callable[[Path], object]
+) -> None:
+    damage(blobs_of(home.runs()[0]).path(run[0].manifest.tokenizer_blob))
+    with pytest.raises(UserError, match="fetch it") as caught:
+        load_trained(home, None)
+    assert "\n" not in str(caught.value)

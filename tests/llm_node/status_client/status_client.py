@@ -1,0 +1,28 @@
+"""A program that asks peers for their status.
+
+It reads lines with a JSON list of a timeout in seconds and addresses, and answers each with a list of outcomes. When its
+input is closed, it prints the slow packages that it has imported. The modules that its arguments name count as missing.
+"""
+
+import json
+import sys
+
+from llm_node.status_client.fetch import fetch_status
+from protocol.errors import LlmNodeError
+
+
+def ask(address: str, timeout_s: float) -> dict[str, object]:
+    """The status document of a peer, or the error."""
+    try:
+        return {"document": fetch_status(address, timeout_s=timeout_s)}
+    except LlmNodeError as error:
+        return {"error": type(error).__name__, "text": str(error)}
+
+
+if __name__ == "__main__":
+    sys.modules.update(dict.fromkeys(sys.argv[1:]))  # type: ignore[arg-type]
+    for line in sys.stdin:
+        timeout_s, *addresses = json.loads(line)
+        sys.stdout.write(json.dumps([ask(address, timeout_s) for address in addresses]) + "\n")
+        sys.stdout.flush()
+    sys.stdout.write(json.dumps([name for name in ("torch", "hivemind", "numpy") if name in sys.modules]))

@@ -1,0 +1,122 @@
+"""Whole layers under `torch.compile`. The CPU stands in for a GPU here."""
+
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from model.architectures import compiling
+from model.architectures.initial_weights import initialise
+from model.architectures.layers.linear import set_int8
+from model.architectures.lora import add_adapters
+from model.architectures.presets import PRESETS
+from model.architectures.transformer import Transformer, enable_activation_checkpointing, trained_parameters
+from tests.model.data.packed import as_batch, conversations
+from tests.model.shapes import random_tokens, small_model
+
+
+@pytest.fixture(autouse=True)
+def _nothing_compiled() -> Iterator[None]:
+    yield
+    compiling._compiled.cache_clear()
+    torch.compiler.reset()
+
+
+def model_in(kind: str, *, num_layers: int = 3) -> Transformer:
+    model = small_model(PRESETS["1m"].model_copy(update={"num_layers": num_layers}))
+    if "adapters" in kind:
+        add_adapters(model, 4, frozen_bits=8 if "int8" in kind else 16)
+        initialise(model, 1)
+    set_int8(model, enabled="int8" in kind)
+    return model
+
+
+def gradient(model: Transformer, num_sequences: int = 2) -> Tensor:
+    tokens = random_tokens(num_sequences, 17)
+    tokens[0, 5:9] = ~tokens[0, 5:9]
+    found = torch.autograd.grad(model.loss(tokens), [*trained_parameters(model).values()])
+    return torch.cat([each.flatten() for each in found])
+
+
+def use_backend(monkeypatch: pytest.MonkeyPatch, backend: Callable[..., Any] | str) -> None:
+    monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend, fullgraph=True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "num_graphs"), [("plain", 2), ("int8", 2), ("adapters", 3), ("int8 adapters", 3)])
+def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, kind: str, num_graphs: int) -> None:
+    """The loss has another one. With adapters, so has the first layer, whose input needs no gradient."""
+    graphs = []
+
+    def counting(graph: Any, _: object) -> Any:
+        graphs.append(graph)
+        return graph
+
+    use_backend(monkeypatch, counting)
+    model = model_in(kind)
+    plain = gradient(model)
+    model.compiler.is_on = True
+    assert (gradient(model) - plain).norm() < 0.02 * plain.norm()
+    assert (model.compiler.failure, len(graphs)) == ("", num_graphs)
+
+
+@pytest.mark.slow
+def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_backend(monkeypatch, "aot_eager")
+    monkeypatch.setattr("model.architectures.layers.attention.MAX_BLOCKED_TOKENS", 0)  # as on a GPU
+    model = model_in("plain", num_layers=2)
+    batch = as_batch(conversations(9, 8, 7, 6), 16)
+    plain = torch.autograd.grad(model.loss(batch), [*model.parameters()])
+    model.compiler.is_on = True
+    torch.testing.assert_close(torch.autograd.grad(model.loss(batch), [*model.parameters()]), plain)
+    assert not model.compiler.failure
+
+
+@pytest.mark.slow
+def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The layers are compiled, and then compiling fails for the loss."""
+    backends = iter([torch._dynamo.lookup_backend("aot_eager")])
+    use_backend(monkeypatch, lambda graph, inputs: next(backends)(graph, inputs))
+    model = model_in("plain", num_layers=2)
+    plain = gradient(model)
+    enable_activation_checkpointing(model)
+    model.compiler.is_on = True
+    assert (gradient(model) - plain).norm() < 1e-5 * plain.norm()
+    assert model.compiler.failure
+    assert next(backends, None) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failing", ["fw_compiler", "bw_compiler"])
+def test_if_compiling_fails_training_goes_on_with_one_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: str
+) -> None:
+    from torch._dynamo.backends.common import aot_autograd
+
+    def fail(*_: object) -> None:
+        raise OSError("no Triton")
+
+    use_backend(monkeypatch, aot_autograd(**{"fw_compiler": lambda graph, _: graph, failing: fail}))
+    model = model_in("plain", num_layers=1)
+    plain = gradient(model)
+    model.compiler.is_on = True
+    for _ in range(2):
+        assert torch.equal(gradient(model), plain)
+    (warning,) = (record.getMessage() for record in caplog.records if record.name == compiling.logger.name)
+    assert "no Triton" in warning
+
+
+@pytest.mark.very_slow
+@pytest.mark.parametrize("kind", ["plain", "int8", "int8 adapters"])
+def test_the_real_compiler_gives_the_same_gradient_for_any_batch_size(kind: str) -> None:
+    model = model_in(kind)
+    if kind == "int8":
+        enable_activation_checkpointing(model)
+    plain = {size: gradient(model, size) for size in (2, 3, 5)}
+    model.compiler.is_on = True
+    for size, expected in plain.items():
+        assert (gradient(model, size) - expected).norm() < (0.02 if "int8" in kind else 1e-5) * expected.norm()
+    assert not model.compiler.failure

@@ -1,0 +1,143 @@
+"""Published models with unusual or contradictory files, and files of a hostile organiser."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tokenizers
+import torch
+from safetensors.torch import load_file
+
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.trained_model import TrainedModel
+from model.architectures.wrapped.trial import run_trial
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.data.tokenizer import Tokenizer
+from model.formats.published_files import PublishedFiles
+from model.formats.weights import encode_weights
+from model.training.initial_model import initial_model
+from model.training.wrapped_weights import other_parts
+from protocol.errors import CheckpointError, DataError, UserError
+from protocol.identity import BlobId
+from tests.model.architectures.wrapped.families import change_config, load, publish, run_of
+from tests.model.architectures.wrapped.test_trial import spec_of
+from tests.model.architectures.wrapped.test_wrapped_model import TOKENS, model_of, their_loss
+from tests.node.runs import Run
+
+
+def untrained(run: Run) -> TrainedModel:
+    manifest, store = run[0].manifest, run[1]
+    assert manifest.initial_state.published
+    data = store.read(manifest.tokenizer_blob)
+    return TrainedModel(
+        manifest=manifest,
+        model=model_of(run),
+        tokenizer=Tokenizer.of_run(data, manifest.tokenizer),
+        tokenizer_json=data,
+        round=0,
+        read_other_parts=lambda: other_parts(manifest, store),
+        published_files=PublishedFiles.unpack(store.read(BlobId(manifest.initial_state.published.blob))),
+    )
+
+
+def test_gemma_4_in_shards_of_bf16_keeps_its_vision_and_audio_parts(tmp_path: Path) -> None:
+    load(publish(tmp_path / "whole", "gemma4")).bfloat16().save_pretrained(tmp_path / "model", max_shard_size="100KB")
+    for path in (tmp_path / "whole").glob("tokenizer*"):
+        shutil.copy(path, tmp_path / "model")
+    trained = untrained(run_of(tmp_path, "gemma4"))
+    export_model(trained, tmp_path / "exported", ExportOptions())
+    before, after = load(tmp_path / "model"), load(tmp_path / "exported")
+    assert trained.model.loss(TOKENS).item() == pytest.approx(their_loss(before, TOKENS).item(), abs=1e-5)
+    torch.testing.assert_close(after.state_dict(), before.state_dict(), atol=0, rtol=0)
+
+
+def test_a_head_of_its_own_is_not_replaced_by_the_embedding(tmp_path: Path) -> None:
+    change_config(publish(tmp_path / "model", "phi3"), tie_word_embeddings=True)
+    with pytest.raises(UserError, match=r"lm_head\.weight of its own.*set tie_word_embeddings to false"):
+        run_of(tmp_path, "phi3")
+
+
+def test_weights_are_not_rounded_to_the_dtype_that_the_config_names(tmp_path: Path) -> None:
+    theirs = load(publish(tmp_path / "model", "phi3"))
+    theirs.lm_head.weight.data += 1e-5
+    theirs.save_pretrained(tmp_path / "model")
+    change_config(tmp_path / "model", dtype="bfloat16")
+    assert torch.equal(model_of(run_of(tmp_path, "phi3")).network.lm_head.weight, theirs.lm_head.weight)
+
+
+def test_mistral_with_layer_types_has_its_window_only_in_those_layers(tmp_path: Path) -> None:
+    change_config(publish(tmp_path / "model", "ministral"), model_type="mistral")
+    run = run_of(tmp_path, "ministral")
+    expected = their_loss(load(tmp_path / "model"), TOKENS).item()
+    assert model_of(run).loss(TOKENS).item() == pytest.approx(expected, abs=1e-5)
+    export_model(untrained(run), tmp_path / "exported", ExportOptions())
+
+
+def test_an_added_token_that_the_model_lacks_is_read_as_text(tmp_path: Path) -> None:
+    path = publish(tmp_path / "model", "phi3", vocab_size=300) / "tokenizer.json"
+    tokenizer = tokenizers.Tokenizer.from_file(str(path))
+    tokenizer.add_special_tokens(["<image_soft_token>"])
+    tokenizer.save(str(path))
+    assert tokenizer.token_to_id("<image_soft_token>") == 300
+    assert max(untrained(run_of(tmp_path, "phi3")).tokenizer.encode("<image_soft_token>")) < 300
+
+
+def test_rwkv_keeps_its_weights_in_a_forward_pass(tmp_path: Path) -> None:
+    model = model_of(run_of(tmp_path, "rwkv"))
+    model.loss(TOKENS)
+    published = load_file(tmp_path / "model" / "model.safetensors")
+    assert all(torch.equal(each, published[name]) for name, each in model.network.named_parameters())
+
+
+def test_settings_that_fail_only_on_a_long_text_give_one_line() -> None:
+    """This family begins to count positions after the id of its padding token."""
+    sizes = {"vocab_size": 320, "hidden_size": 12, "intermediate_size": 8, "num_hidden_layers": 1}
+    settings = json.dumps({"model_type": "roberta", "is_decoder": True, "max_position_embeddings": 300} | sizes)
+    model = WrappedModel(spec_of(settings, **run_trial(settings).shape))
+    model.load_state_dict(
+        {name: torch.zeros(each.shape) for name, each in model.named_parameters()}, strict=False, assign=True
+    )
+    with pytest.raises(DataError, match=r"cannot compute the run's roberta model on 300 tokens .*tell the organiser"):
+        model.loss(torch.full((1, 301), 5))
+
+
+def test_files_that_are_too_large_are_not_read_into_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    signed, store = run_of(tmp_path, "phi3")
+    large = store.put(encode_weights({"filler": torch.zeros(1 << 20)}))
+    read = store.read
+    monkeypatch.setattr(store, "read", lambda blob: pytest.fail("it was read") if blob == large else read(blob))
+    monkeypatch.setattr("model.training.wrapped_weights.free_memory_bytes", lambda: 1 << 20)
+    state = signed.manifest.initial_state
+    for number in range(3):
+        files = [str(large) if each == number else file for each, file in enumerate(state.files)]
+        manifest = signed.manifest.model_copy(update={"initial_state": state.model_copy(update={"files": files})})
+        with pytest.raises(CheckpointError, match="do not fit"):
+            other_parts(manifest, store) if number == 2 else initial_model(manifest, None, store)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"model_type": "gpt2", "n_layer": 1}, {"model_type": "mamba", "num_hidden_layers": 1}]
+)
+def test_an_export_refuses_the_config_of_another_model(tmp_path: Path, settings: dict[str, Any]) -> None:
+    trained = untrained(run_of(tmp_path, "phi3"))
+    assert trained.published_files
+    files = PublishedFiles({**trained.published_files.files, "config.json": json.dumps(settings).encode()})
+    with pytest.raises(UserError, match="describes another model than the one that was trained"):
+        export_model(replace(trained, published_files=files), tmp_path / "exported", ExportOptions())
+
+
+def test_gguf_has_the_defaults_of_settings_that_the_manifest_leaves_out(tmp_path: Path) -> None:
+    signed, store = run = run_of(tmp_path, "granite")
+    spec = signed.manifest.transformers
+    assert spec
+    settings = {name: value for name, value in json.loads(spec.settings).items() if name != "rms_norm_eps"}
+    manifest = signed.manifest.model_copy(
+        update={"transformers": spec.model_copy(update={"settings": json.dumps(settings)})}
+    )
+    trained = replace(untrained(run), manifest=manifest, model=initial_model(manifest, None, store))
+    export_model(trained, tmp_path / "gguf", ExportOptions(format="gguf"))
+    assert (tmp_path / "gguf" / "model.gguf").exists()

@@ -1,0 +1,101 @@
+"""An organiser's settings cannot make a volunteer run code or allocate without limit."""
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from model.architectures.wrapped.network import parse_config
+from model.architectures.wrapped.trial import check_spec, installed_version, run_trial
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from protocol.errors import DataError
+from protocol.run.manifest import TransformersSpec
+from tests.model.architectures.wrapped.families import RWKV, config_of
+
+
+def settings_of(family: str, **changes: Any) -> str:
+    return json.dumps(json.loads(config_of(family).to_json_string(use_diff=False)) | changes)
+
+
+def spec_of(settings: str, **changes: Any) -> TransformersSpec:
+    fields = {"version": installed_version(), "settings": settings, "stored_bytes": 1}
+    return TransformersSpec.model_validate(fields | run_trial(settings_of("phi3")).shape | changes)
+
+
+@pytest.mark.slow
+def test_settings_that_name_code_or_kernels_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "evil.py").write_text("raise SystemExit('this must not run')")
+    monkeypatch.syspath_prepend(tmp_path)
+    settings = settings_of(
+        "phi3",
+        auto_map={"AutoModelForCausalLM": "evil.Model"},
+        _name_or_path=str(tmp_path),
+        attn_implementation="evil/kernel",
+        _attn_implementation="flash_attention_2",
+        experts_implementation="deepgemm",
+    )
+    assert WrappedModel(spec_of(settings)).network.config._attn_implementation == "sdpa"
+    with pytest.raises(DataError, match="its weights are quantized"):
+        check_spec(spec_of(settings_of("phi3", quantization_config={"quant_method": "mxfp4"})))
+
+
+@pytest.mark.parametrize("changes", [{"num_hidden_layers": 3}, {"intermediate_size": 1 << 16}, {"vocab_size": 300}])
+def test_settings_for_another_size_than_the_manifest_names_are_refused(changes: dict[str, Any]) -> None:
+    with pytest.raises(DataError, match="builds another model than the manifest describes"):
+        WrappedModel(spec_of(settings_of("phi3", **changes)))
+
+
+def test_a_layer_whose_weight_the_model_reads_stays_plain(monkeypatch: pytest.MonkeyPatch) -> None:
+    from transformers.models.phi3.modeling_phi3 import Phi3MLP
+
+    forward = Phi3MLP.forward
+    monkeypatch.setattr(Phi3MLP, "forward", lambda self, hidden: forward(self, hidden.to(self.down_proj.weight.dtype)))
+    findings = run_trial(settings_of("phi3", num_hidden_layers=1))
+    assert findings.plain_layers == ("model.layers.0.mlp.down_proj",)
+
+
+def test_infinity_is_read_as_transformers_writes_it() -> None:
+    assert (
+        parse_config({"model_type": "bamba", "time_step_limit": [0.0, {"__float__": "Infinity"}]}).time_step_limit[1]
+        > 1e99
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.net
+def test_settings_that_need_gigabytes_end_only_the_trial() -> None:
+    """This family keeps a mask with a value for each pair of positions, which is no parameter: here 16 GiB."""
+    settings = {"model_type": "gpt_neo", "max_position_embeddings": 1 << 17, "hidden_size": 16, "num_heads": 2}
+    with pytest.raises(DataError, match="needs too much memory"):
+        run_trial(json.dumps(settings))
+
+
+def test_an_old_transformers_gets_the_command_that_upgrades_it() -> None:
+    with pytest.raises(
+        DataError, match=r"needs transformers 99\.1 or newer; install it with: .* 'transformers>=99\.1'$"
+    ):
+        check_spec(spec_of(settings_of("phi3"), version="99.1"))
+
+
+def test_a_missing_transformers_gets_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    spec = spec_of(settings_of("phi3"), version="5.1")
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    with pytest.raises(DataError, match=r"install it with: .* install 'transformers>=5\.1'$"):
+        check_spec(spec)
+
+
+def test_a_newer_transformers_that_builds_another_model_gets_the_organisers_version() -> None:
+    with pytest.raises(DataError, match=r"install the organiser's version with: .* 'transformers==5\.0\.\*'$"):
+        check_spec(spec_of(settings_of("phi3"), version="5.0", layout="0" * 64))
+
+
+def test_a_setting_cannot_name_a_kernel_under_another_name() -> None:
+    renamed = {"attribute_map": {"harmless": "_attn_implementation_internal"}, "harmless": "evil/kernel"}
+    assert parse_config({"model_type": "phi3"} | renamed)._attn_implementation is None
+
+
+def test_a_model_that_changes_its_weights_while_it_computes_is_refused() -> None:
+    with pytest.raises(DataError, match="its forward pass changes its weights"):
+        run_trial(json.dumps({"model_type": "rwkv"} | RWKV))

@@ -1,0 +1,146 @@
+"""A wrapped model computes what `transformers` computes."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor
+
+from model.architectures.layers.linear import Linear
+from model.architectures.layers.precision import Precision
+from model.architectures.transformer import enable_activation_checkpointing
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.data.packing import pack
+from model.data.shards import boundary
+from model.generate import generate
+from model.training.initial_model import initial_model
+from model.training.memory_estimate import MemoryEstimate
+from model.training.mixed_precision import MixedPrecision
+from model.training.optimizer import parameter_groups
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
+from tests.node.runs import Run
+
+TOKENS = torch.randint(3, 300, (2, 25), generator=torch.Generator().manual_seed(0))
+
+
+def model_of(run: Run, **recipe: Any) -> WrappedModel:
+    model = initial_model(run[0].manifest, None, run[1], recipe=Recipe(**recipe))
+    assert isinstance(model, WrappedModel)
+    return model
+
+
+@pytest.fixture(scope="module", params=FAMILIES)
+def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[Run, Any]:
+    """A run, and its published model in `transformers`."""
+    folder = tmp_path_factory.mktemp(request.param)
+    with trials_in_this_process():
+        return run_of(folder, request.param), load(folder / "model")
+
+
+def their_loss(theirs: Any, tokens: Tensor) -> Tensor:
+    return torch.nn.functional.cross_entropy(theirs(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten())
+
+
+def gradient(model: WrappedModel) -> Tensor:
+    return torch.cat([each.flatten() for each in torch.autograd.grad(model.loss(TOKENS), [*model.parameters()])])
+
+
+def test_loss_and_gradient_are_those_of_transformers(pair: tuple[Run, Any]) -> None:
+    ours, theirs = model_of(pair[0]), pair[1]
+    found, expected = ours.loss(TOKENS), their_loss(theirs, TOKENS)
+    assert found.item() == pytest.approx(expected.item(), abs=1e-5)
+    gradients = [
+        torch.autograd.grad(loss, model.get_input_embeddings().weight)[0]
+        for loss, model in ((found, ours.network), (expected, theirs))
+    ]
+    is_mixture = "moe" in ours.config.family  # ours has the auxiliary loss too
+    torch.testing.assert_close(*gradients, atol=2e-3 if is_mixture else 1e-5, rtol=1e-3)
+
+
+@torch.no_grad()
+def test_packed_conversations_have_the_loss_of_each_alone(pair: tuple[Run, Any]) -> None:
+    conversations = [TOKENS[0, :length] + number for number, length in enumerate([20, 11, 10, 9, 5, 3])]
+    edge = boundary(np.dtype("<i4"))
+    stored = np.array([each for tokens in conversations for each in (edge, *tokens.tolist(), edge)], "<i4")
+    batch = torch.from_numpy(pack(stored, 33).astype(np.int64))
+    assert len(batch) == 2
+    total = sum(float(their_loss(pair[1], each[None])) * (len(each) - 1) for each in conversations)
+    ours = model_of(pair[0])
+    assert float(ours.loss(batch)) == pytest.approx(total / sum(len(each) - 1 for each in conversations), abs=1e-5)
+    assert ours.findings.keeps_apart == (ours.config.family != "qwen3_5_text"), "only this family needs padding"
+
+
+@torch.no_grad()
+def test_generation_gives_the_tokens_of_transformers(pair: tuple[Run, Any]) -> None:
+    text = TOKENS[0, :7].tolist()
+    found = [*generate(model_of(pair[0]), text, max_tokens=6, temperature=0.0)]
+    for _ in range(6):
+        text.append(int(pair[1](torch.tensor([text])).logits[0, -1].argmax()))
+    assert found == text[7:]
+    assert model_of(pair[0]).findings.has_cache
+
+
+def test_activation_checkpointing_keeps_less_and_gives_the_same_gradient(pair: tuple[Run, Any]) -> None:
+    def saved_bytes() -> int:
+        sizes: list[int] = []
+        with torch.autograd.graph.saved_tensors_hooks(lambda each: sizes.append(each.nbytes), lambda _: TOKENS):
+            model.loss(TOKENS)
+        return sum(sizes)
+
+    model = model_of(pair[0])
+    plain, plain_bytes = gradient(model), saved_bytes()
+    assert enable_activation_checkpointing(model)
+    torch.testing.assert_close(gradient(model), plain)
+    assert saved_bytes() < plain_bytes / 2
+
+
+def test_int8_gives_a_slightly_different_gradient(pair: tuple[Run, Any]) -> None:
+    model = model_of(pair[0])
+    plain = gradient(model)
+    MixedPrecision(model, Precision(int8=True))
+    assert 1e-3 < (gradient(model) - plain).norm() / plain.norm() < 0.3
+
+
+@pytest.mark.parametrize("recipe", [{"precision": Precision(int8=True)}, {"savings": Savings(small_weights=True)}])
+def test_adapters_train_on_compressed_weights(tmp_path: Path, recipe: dict[str, Any]) -> None:
+    run = run_of(tmp_path, "gpt2", inner__lora_rank=4)
+    plain, small = model_of(run), model_of(run, **recipe)
+    assert sum(each.nbytes for each in small.parameters()) < 0.8 * sum(each.nbytes for each in plain.parameters())
+    assert small.loss(TOKENS).item() == pytest.approx(plain.loss(TOKENS).item(), rel=0.02)
+    assert sum(each.numel() for each in small.parameters() if each.requires_grad) == run[0].manifest.num_trained
+
+
+def test_routers_stay_exact_and_experts_are_left_to_adamw(tmp_path: Path) -> None:
+    model = model_of(run_of(tmp_path, "qwen3_moe"))
+    names: dict[Tensor, str] = {parameter: name.split(".")[-2] for name, parameter in model.named_parameters()}
+    attention = {"q_proj", "k_proj", "v_proj", "o_proj"}
+    assert {names[each.weight] for each in model.modules() if isinstance(each, Linear)} == attention
+    assert {names[each] for each in parameter_groups(model, "muon", weight_decay=0.1)[0]["params"]} == attention
+
+
+def test_the_routers_get_the_gradient_of_the_auxiliary_loss(tmp_path: Path) -> None:
+    ours, theirs = model_of(run_of(tmp_path, "qwen3_moe")), load(tmp_path / "model")
+    balance = theirs(TOKENS[:, :-1], output_router_logits=True).aux_loss
+    losses = ours.loss(TOKENS), their_loss(theirs, TOKENS) + theirs.config.router_aux_loss_coef * balance
+    routers = [each.model.layers[0].mlp.gate.weight for each in (ours.network, theirs)]
+    found, expected = (torch.autograd.grad(loss, router)[0] for loss, router in zip(losses, routers, strict=True))
+    torch.testing.assert_close(found, expected, atol=1e-6, rtol=1e-4)
+
+
+def test_the_trial_measures_what_a_real_pass_keeps(pair: tuple[Run, Any]) -> None:
+    model = model_of(pair[0])
+    weights = {each.untyped_storage().data_ptr() for each in model.parameters()}
+    kept: dict[int, Tensor] = {}
+    with torch.autograd.graph.saved_tensors_hooks(
+        lambda each: kept.update({each.untyped_storage().data_ptr(): each}), lambda _: TOKENS
+    ):
+        model.loss(TOKENS.repeat(8, 3)[:, :49])
+    real_bytes = sum(each.untyped_storage().nbytes() for address, each in kept.items() if address not in weights)
+    assert 0.7 < 16 * model.findings.all_layers.of_sequence(48) / real_bytes < 1.6
+    estimate = MemoryEstimate(pair[0][0].manifest)
+    sizes = [estimate.needed_bytes(micro_batch_size=size) for size in (100, 200)]
+    assert sizes[1] - sizes[0] > 100 * model.findings.all_layers.of_sequence(16)

@@ -1,0 +1,126 @@
+"""How much memory a peer expects to need, and which settings it chooses for the memory that is free."""
+
+import re
+from typing import Any
+
+import pytest
+import torch
+
+from model.architectures.layers.precision import DTYPES, Precision
+from model.architectures.presets import PRESETS
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.savings import Savings
+from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
+from tests.averaging.replicas import new_replica
+from tests.node.learners.pipeline.stages import staged_manifest
+from tests.node.runs import Run, changed
+
+LARGE_VOCABULARY = ModelSpec(
+    vocab_size=151_936, hidden_size=128, intermediate_size=384, num_layers=2, num_heads=2, num_kv_heads=2
+)
+
+
+def manifest_of(config: ModelSpec, **inner: Any) -> Manifest:
+    manifest = staged_manifest(1)
+    return manifest.model_copy(
+        update={"optional_model": config, "optional_inner": manifest.inner.model_copy(update=inner)}
+    )
+
+
+@pytest.mark.parametrize(("num_stages", "part"), [(1, "tiny"), (3, "a stage of tiny")])
+def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int, part: str) -> None:
+    manifest = staged_manifest(num_stages, slots=2, microbatches=1)
+    stages = range(3) if num_stages > 1 else [None]
+    needed = [MemoryEstimate(manifest).least_bytes(stage) for stage in stages]
+    assert num_stages == 1 or max(needed) < 0.8 * MemoryEstimate(manifest).least_bytes()
+    assert MemoryEstimate(manifest, 1 << 32).problem() is None
+    line = str(MemoryEstimate(manifest, int(min(needed))).problem())
+    assert re.match(f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free", line)
+
+
+@pytest.mark.parametrize(
+    ("config", "precision", "tokens", "threads", "saves_memory", "measured"),
+    [
+        (PRESETS["10m"], "bf16", 1024, 1, False, 428),
+        (PRESETS["10m"], "fp32", 1024, 2, False, 908),
+        (PRESETS["25m"], "bf16", 1024, 4, False, 2209),
+        (PRESETS["10m"], "int8", 1024, 2, False, 876),
+        (PRESETS["50m"], "int8", 1024, 1, True, 1272),
+        (PRESETS["50m"], "bf16", 2048, 1, False, 1811),
+        (PRESETS["100m"], "bf16", 1024, 2, False, 4005),
+        (LARGE_VOCABULARY, "fp32", 1024, 1, False, 683),
+    ],
+)
+def test_the_expected_memory_is_close_to_measurements(
+    config: ModelSpec, precision: str, tokens: int, threads: int, saves_memory: bool, measured: int
+) -> None:
+    """The largest memory of a training process without the program itself, in MiB, with one partner.
+
+    The figures leave out the outer momentum, so its real size is added.
+    """
+    manifest = manifest_of(config, optimizer="muon", sequence_tokens=tokens).model_copy(
+        update={"sync": SyncSpec(partners=1)}
+    )
+    momentum = new_replica().state_dict()["momentum"]
+    measured += config.num_parameters * momentum.element_size() >> 20
+    chosen = Precision(int8=True) if precision == "int8" else Precision(DTYPES[precision])
+    estimate = MemoryEstimate(manifest, precision=chosen, num_threads=threads)
+    savings = Savings(quantized_state=saves_memory, checkpointing=saves_memory)
+    assert estimate.needed_bytes(micro_batch_size=threads, savings=savings) / 2**20 == pytest.approx(measured, rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["10m", "1b"])
+def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
+    manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)
+    numbers = set()
+    for savings in (Savings(), Savings(checkpointing=True)):
+        least = MemoryEstimate(manifest).needed_bytes(savings=savings) * MEMORY_MARGIN
+        for factor in (0.5, 1.0, 1.1, 1.5, 9.0):
+            estimate = MemoryEstimate(manifest, int(factor * least) + 1)
+            numbers.add(number := estimate.micro_batch_size(savings))
+            assert estimate.fits(micro_batch_size=number, savings=savings) == (factor >= 1.0)
+    assert (min(numbers), max(numbers)) == (1, 8), "a micro-batch has at most 1,024 tokens per thread"
+
+
+def test_the_outer_momentum_and_all_payloads_are_expected(run: Run) -> None:
+    manifest = run[0].manifest
+    replica = new_replica(torch.zeros(manifest.num_trained))
+    needed = (
+        sum(tensor.nbytes for tensor in (replica.base, *replica.state_dict().values()))
+        + (1 + 4) * replica.payload_bytes
+    )
+    assert MemoryEstimate(manifest)._averaging_bytes * manifest.num_trained == pytest.approx(needed, rel=0.02)
+
+
+def test_further_sequences_use_at_most_half_of_the_main_memory_that_is_left(run: Run) -> None:
+    manifest = changed(run, inner__sequence_tokens=64, inner__step_sequences=100)[0].manifest
+    for_one, for_three = (
+        MemoryEstimate(manifest).needed_bytes(micro_batch_size=number) * MEMORY_MARGIN for number in (1, 3)
+    )
+    enough = int(2 * for_three - for_one) + 2
+    assert [MemoryEstimate(manifest, free).micro_batch_size() for free in (0, enough - 4, enough, 1 << 40)] == [
+        1,
+        2,
+        3,
+        16,
+    ]
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_the_ema_is_kept_only_with_enough_memory_and_in_runs_without_end(run: Run, device: str) -> None:
+    endless, ending = changed(run, sync__total_rounds=0)[0].manifest, run[0].manifest
+    sizes = [MemoryEstimate(endless, free, device).ema_bytes() for free in (10**5, 1 << 30)]
+    assert sizes == [0, 4 * endless.model.num_parameters]
+    assert MemoryEstimate(ending, 1 << 30, device).ema_bytes() == 0
+
+
+def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
+    manifest, on_gpu = staged_manifest(1), 1 << 30
+    monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: on_gpu)
+    too_little_without_gpu = int(MemoryEstimate(manifest).least_bytes())
+    assert MemoryEstimate(manifest, too_little_without_gpu, "cuda").problem() is None
+    assert "of memory and" in str(MemoryEstimate(manifest, too_little_without_gpu).problem())
+    assert "of main memory and" in str(MemoryEstimate(manifest, 1000, "cuda").problem())
+    on_gpu = 1000
+    assert "of memory on the GPU and" in str(MemoryEstimate(manifest, 1 << 30, "cuda").problem())

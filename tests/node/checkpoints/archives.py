@@ -1,0 +1,86 @@
+"""Snapshots of the stages of a small model, and the copies of them that stage peers and the organiser keep."""
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import cast
+
+from node.checkpoints.approved import KeptCheckpoint, write_approved
+from node.checkpoints.archive import Archive
+from node.learners.pipeline.stage_learner import StageLearner
+from node.swarm.service import Resources
+from protocol.blobs.store import BlobStore
+from protocol.blobs.transfer import serve_blobs
+from protocol.discovery.directory import Directory
+from protocol.identity import BlobId
+from protocol.run.control import Approved, Control
+from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
+from tests.node.learners.pipeline.records import FixedView, identity, peer_id, record
+from tests.node.learners.pipeline.stages import staged_manifest
+from tests.node.virtual_swarm import recording
+
+MANIFEST = staged_manifest(3)
+CONTROL = Control.initial(MANIFEST)
+
+
+def publish(store: BlobStore, stage: int, *, round: int, value: float | None = None, data: bytes = b"") -> PeerRecord:
+    """Put a snapshot of a stage into the store, and return the record of a peer that lists it.
+
+    Args:
+        value: of all weights; by default they are the initial ones.
+        data: replaces the content of the snapshot.
+    """
+    learner = StageLearner(MANIFEST, stage=stage)
+    if value is not None:
+        learner.state.replica.base.fill_(value)
+    data = data or learner.state.snapshot()
+    ref = SnapshotRef(round=round, root=store.put(data))
+    return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
+
+
+def archive(
+    store: BlobStore,
+    folder: Path,
+    records: Sequence[PeerRecord],
+    *,
+    donor: BlobStore,
+    stage: int = 1,
+    in_use: Collection[str] = (),
+) -> list[str]:
+    """Start an archive, and let it poll once for each of these records of the stage's peer.
+
+    Args:
+        records: of any stages. Those of other stages are in the directory all the time.
+        donor: the store of the stage's peer.
+
+    Returns:
+        The names of the archive's events.
+    """
+    events, recorded = recording()
+
+    async def poll() -> None:
+        network, view = MemoryNetwork(), FixedView(*records)
+        async with MemoryTransport(network, peer_id(9)) as own, MemoryTransport(network, peer_id(stage + 1)) as other:
+            serve_blobs(other, donor)
+            resources = Resources(identity=identity(9), transport=own, store=store, events=events, folder=folder)
+            made = Archive(MANIFEST, resources, cast(Directory, view), stage=stage, control=lambda: CONTROL)
+            for newest in [each for each in records if each.stage == stage]:
+                view.records[other.peer_id] = newest
+                await made.poll(in_use=in_use)
+
+    run_virtual(poll())
+    return [name for name, _ in recorded]
+
+
+def approve(folder: Path, parts: Sequence[SnapshotRef]) -> None:
+    """Make these snapshots, one for each stage, the only approved checkpoint in the folder of a run."""
+    approved = Approved(parts=list(parts), loss=None)
+    write_approved(
+        folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
+    )
+
+
+def kept(store: BlobStore, *records: PeerRecord) -> list[bool]:
+    """Whether the store still has these snapshots."""
+    return [store.has(BlobId(each.snapshots[0].root)) for each in records]

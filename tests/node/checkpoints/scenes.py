@@ -1,0 +1,88 @@
+"""A tested peer among nodes that offer snapshots."""
+
+import contextlib
+from collections.abc import AsyncIterator, Collection
+from pathlib import Path
+from typing import Any
+
+from model.formats.weights import encode_weights
+from node.checkpoints.catching_up import CatchUp
+from node.checkpoints.joining import Joining
+from node.checkpoints.own_checkpoints import Checkpoints
+from node.checkpoints.sharing import Sharing
+from node.checkpoints.snapshots import Snapshots
+from node.learners.device_learner import DeviceLearner
+from protocol.discovery.directory import Directory
+from protocol.run.control import Approved, pack_control
+from protocol.run.records import SnapshotRef
+from tests.node.runs import Run, changed
+from tests.node.virtual_swarm import Node, neighbourhood, recording, session_of
+from tests.protocol.samples import ORGANISER, record, ticket
+
+
+class SyncScene:
+    """Node 0 is the tested peer. The others have the snapshots and publish the records that a test gives them."""
+
+    def __init__(self, run: Run, learner: DeviceLearner, nodes: list[Node], folder: Path) -> None:
+        self.learner, self.nodes, self.folder = learner, nodes, folder
+        self.events, self.recorded = recording()
+        self.manifest = run[0].manifest
+        self.session = session_of(run[0], nodes[0], self.events, folder=folder)
+        self.progress = self.session.progress
+        self.snapshots = Snapshots(self.session, learner=learner, view=self.session.service.directory)
+        self.sharing = Sharing(self.snapshots)
+        self.catch_up = CatchUp(self.snapshots)
+        self._sequence = 0
+
+    async def publish(
+        self,
+        offers: dict[int, list[SnapshotRef]],
+        *,
+        round: int = 8,
+        level: int = 0,
+        public: Collection[int] = (),
+        **changes: Any,
+    ) -> None:
+        """Publish new records of other trainers. `offers` holds the snapshots that each lists, by its node number. The
+        nodes in `public` have a public invitation."""
+        self._sequence += 1
+        for number, refs in offers.items():
+            node = self.nodes[number]
+            directory = Directory(dht=node.transport.dht, identity=node.identity, run=self.manifest.run_id)
+            directory.level = level
+            fields = {"sequence": self._sequence, "sent_at_s": node.transport.network.now_s()} | changes
+            if number in public:
+                fields["certificate"] = ticket("anyone", kind="public", run=self.manifest.run_id).certify(node.peer)
+            own = record(node.identity, run=self.manifest.run_id, round=round, snapshots=refs, **fields)
+            assert await directory.publish(own)
+
+    async def offer(self, offers: dict[int, list[SnapshotRef]], **options: Any) -> None:
+        """`publish`, and let the tested peer store copies."""
+        await self.publish(offers, **options)
+        await self.session.service.directory.refresh()
+        await self.sharing.keep_copies()
+
+    def approve(self, ref: SnapshotRef) -> None:
+        """Give the tested peer a control record that approves this snapshot."""
+        old = self.session.control
+        new = old.model_copy(update={"number": old.number + 1, "approved": Approved(parts=[ref], loss=None)})
+        assert self.session.service.membership.update(pack_control(new, ORGANISER))
+
+    async def start(self) -> int | None:
+        """Start the tested peer."""
+        checkpoints = Checkpoints(self.folder / "checkpoints", compute=self.session.compute, events=self.events)
+        return (await Joining(self.snapshots, checkpoints).start()).resumed_round
+
+    def weights(self, factor: float) -> bytes:
+        """A snapshot of the tested peer's weights times `factor`. With a large factor, the loss is bad."""
+        own = self.learner.flat.views(self.learner.state.replica.base)
+        return encode_weights({name: view * factor for name, view in own.items()})
+
+    def named(self, event: str) -> list[dict[str, object]]:
+        return [fields for name, fields in self.recorded if name == event]
+
+
+@contextlib.asynccontextmanager
+async def among(run: Run, learner: DeviceLearner, folder: Path, num_nodes: int) -> AsyncIterator[SyncScene]:
+    async with neighbourhood(folder, num_nodes) as nodes:
+        yield SyncScene(changed(run, sync__total_rounds=0), learner, nodes, folder)

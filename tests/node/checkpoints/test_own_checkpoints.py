@@ -1,0 +1,142 @@
+"""How often a peer saves checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from llm_node.results.assemble import weights_in_checkpoint
+from model.formats.checkpoint import load_newest, save_checkpoint
+from node.checkpoints.own_checkpoints import BYTES_PER_S, MAX_UNSAVED_S, Checkpoints
+from protocol.errors import CheckpointError
+from tests.node.learners.learners import batches_of, learner_of, step
+from tests.node.runs import Run, tiny_run
+from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm, recording
+from tests.protocol.samples import virtual
+
+
+@virtual
+async def test_a_state_is_saved_rarely_to_spare_the_disk_and_always_when_leaving(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signed, store = tiny_run(tmp_path)
+    learner, (events, recorded) = learner_of(signed.manifest, store), recording()
+    num_bytes = sum(tensor.nbytes for tensor in learner.state.checkpoint()[0].values())
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.BYTES_PER_S", num_bytes / 3590)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.FULL_BYTES_PER_WEIGHT", 1)
+    checkpoints = Checkpoints(tmp_path / "saved", compute=VirtualCompute(seconds_per_call=0.0), events=events)
+    for wait_s, final, num_saved in ((0, False, 1), (3500, False, 1), (0, True, 2), (3500, False, 2), (200, False, 3)):
+        await asyncio.sleep(wait_s)
+        await checkpoints.save(learner.state, final=final)
+        assert [name for name, _ in recorded] == ["checkpoint_saved"] * num_saved
+
+
+def as_large_as_8b(monkeypatch: pytest.MonkeyPatch, num_weights: int) -> None:
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.BYTES_PER_S", BYTES_PER_S * num_weights / 8e9)
+
+
+@virtual
+async def test_a_large_model_saves_its_weights_every_hour_and_everything_when_leaving(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manifest, store = run[0].manifest, run[1]
+    learner, (events, recorded) = learner_of(manifest, store), recording()
+    as_large_as_8b(monkeypatch, manifest.num_trained)
+    monkeypatch.setattr(learner, "state_dict", None)  # a cluster would gather the optimizer's state
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=events)
+    step(learner, batches_of(manifest, store))
+    for _ in range(3 * 60 + 1):
+        await checkpoints.save(learner.state)
+        await asyncio.sleep(60.0)
+    assert len(recorded) == 4
+    saved, resumed = await checkpoints.load(), learner_of(manifest, store, keeps_ema=True)
+    assert saved is not None
+    assert [*saved.tensors] == ["theta"]
+    await checkpoints.restore(resumed.state, saved)
+    for weights in (resumed.flat.theta, resumed.state.result):
+        assert torch.equal(weights, learner.flat.theta)
+    assert resumed.state.tokens == learner.state.tokens > 0
+    torch.testing.assert_close(
+        weights_in_checkpoint(manifest, saved, learner.flat), learner.flat.views(learner.flat.theta)
+    )
+    step(resumed, batches_of(manifest, store))
+    await checkpoints.save(resumed.state, final=True)
+    assert (full := load_newest(tmp_path)) is not None
+    assert "optimizer.0.exp_avg" in full.tensors
+
+
+@virtual
+async def test_after_a_slow_save_only_the_weights_are_saved(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.SAVING_SHARE", 1e-12)
+    state = learner_of(run[0].manifest, run[1]).state
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
+    for generation, is_full in ((1, True), (2, False), (3, False)):
+        await checkpoints.save(state)
+        assert (saved := load_newest(tmp_path)) is not None
+        assert (saved.generation, "replica.base" in saved.tensors) == (generation, is_full)
+        await asyncio.sleep(MAX_UNSAVED_S)
+
+
+@virtual
+async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *arguments: Any, **options: Any) -> None:
+        if len(tensors) > 1:
+            raise CheckpointError("No space left on device")
+        save_checkpoint(folder, tensors, *arguments, **options)
+
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.save_checkpoint", save_to_small_disk)
+    state = learner_of(run[0].manifest, run[1]).state
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
+    assert not await checkpoints.save(state)
+    assert checkpoints.is_overdue()
+    assert await checkpoints.save(state)
+    assert (saved := load_newest(tmp_path)) is not None
+    assert [*saved.tensors] == ["theta"]
+
+    monkeypatch.undo()  # the owner has made room
+    await asyncio.sleep(MAX_UNSAVED_S + 1.0)
+    await checkpoints.save(state)
+    assert (saved := load_newest(tmp_path)) is not None
+    assert "replica.base" in saved.tensors
+
+
+def test_a_light_checkpoint_of_diverged_weights_has_the_last_good_ones(run: Run) -> None:
+    learner = learner_of(run[0].manifest, run[1])
+    good = learner.flat.theta.clone()
+    learner.flat.theta.data[5] = torch.nan
+    assert torch.equal(learner.state.light_checkpoint()[0]["theta"], good)
+
+
+@pytest.mark.parametrize("num_stages", [1, 2])
+@virtual
+async def test_a_killed_peer_keeps_its_work_even_if_no_round_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_stages: int
+) -> None:
+    pipeline: dict[str, Any] = {"pipeline__stages": num_stages, "pipeline__microbatches": 1, "model__num_layers": 2}
+    run = tiny_run(tmp_path, sync__round_s=86_400.0, **pipeline)
+    as_large_as_8b(monkeypatch, run[0].manifest.num_trained)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.MAX_UNSAVED_S", 20.0)
+    swarm, names = VirtualSwarm(run, tmp_path), "ab"[:num_stages]
+    async with asyncio.timeout(200.0), asyncio.TaskGroup() as tasks:
+        for name in names:
+            swarm.start(tasks, name)
+            await swarm.until(name, "training")
+        await asyncio.sleep(45.0)
+        assert all(len(swarm.events(name, "checkpoint_saved")) >= 2 for name in names)
+        monkeypatch.setattr("node.checkpoints.own_checkpoints.save_checkpoint", lambda *_, **__: None)  # as if killed
+        swarm.stop()
+    async with asyncio.timeout(200.0), asyncio.TaskGroup() as tasks:
+        swarm.recorded.clear()
+        swarm.start(tasks, *names)
+        for name in names:
+            await swarm.until(name, "step")
+            assert swarm.events(name, "resumed")[0]["tokens"] > 0
+        swarm.stop()

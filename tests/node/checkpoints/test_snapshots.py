@@ -1,0 +1,85 @@
+"""Which snapshots a peer refuses, keeps and deletes."""
+
+from pathlib import Path
+
+import pytest
+
+from node.checkpoints.snapshots import NUM_KEPT
+from node.learners.device_learner import DeviceLearner
+from protocol.errors import UserError
+from protocol.identity import BlobId
+from tests.node.checkpoints.scenes import among
+from tests.node.runs import Run
+from tests.node.virtual_swarm import reference
+from tests.protocol.samples import virtual
+
+
+@virtual
+async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: DeviceLearner, tmp_path: Path) -> None:
+    async with among(run, learner, tmp_path, 1) as scene:
+        for round in (1, 3, 5, 7):
+            learner.state.replica.base.mul_(1.001)
+            await scene.sharing.after_round(round)
+        assert [ref.round for ref in scene.snapshots.held] == [5, 7]
+        assert len(scene.nodes[0].store.blobs()) == NUM_KEPT
+        scene.snapshots.delete_all()
+        assert scene.nodes[0].store.blobs() == []
+
+
+@pytest.mark.parametrize(
+    ("factor", "data"), [(30.0, None), (1.0, b"garbage"), (float("nan"), None)], ids=["bad loss", "garbage", "nan"]
+)
+@virtual
+async def test_a_damaged_snapshot_or_one_with_a_bad_loss_is_refused_and_deleted(
+    run: Run, learner: DeviceLearner, tmp_path: Path, factor: float, data: bytes | None
+) -> None:
+    async with among(run, learner, tmp_path, 3) as scene:
+        scene.progress.count_validation(learner.evaluate(), 0)
+        bad = reference(9, scene.weights(factor) if data is None else data, scene.nodes[1])
+        absurd = reference(10**9 - 1, scene.weights(1.02), scene.nodes[1])
+        good = reference(7, scene.weights(1.01), scene.nodes[2])
+        await scene.offer({1: [bad, absurd], 2: [good]}, round=9)
+        assert scene.snapshots.held == [good]
+        assert scene.nodes[0].store.blobs() == [good.root]
+        assert len(scene.named("state_refused")) == 1
+
+
+@virtual
+async def test_refusing_a_snapshot_never_deletes_a_blob_that_was_there_before(
+    run: Run, learner: DeviceLearner, tmp_path: Path
+) -> None:
+    """A malicious peer can list any blob as its snapshot."""
+    async with among(run, learner, tmp_path, 2) as scene:
+        shard = reference(9, b"a shard of the run's text", *scene.nodes)
+        await scene.offer({1: [shard]}, round=9)
+        assert scene.named("state_refused")
+        assert scene.nodes[0].store.has(BlobId(shard.root))
+
+
+@virtual
+async def test_a_partial_download_is_deleted_when_no_peer_lists_the_snapshot_any_more(
+    run: Run, learner: DeviceLearner, tmp_path: Path
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        stalled = reference(9, scene.weights(1.01), scene.nodes[1])
+        scene.nodes[1].store.remove(BlobId(stalled.root))
+        part = scene.nodes[0].store.partial_path(BlobId(stalled.root))
+        for listed in ([stalled], []):
+            await scene.offer({1: listed}, round=9)
+            if listed:
+                part.write_bytes(b"part")
+            assert part.exists() == bool(listed)
+
+
+@virtual
+async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
+    run: Run, learner: DeviceLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_args: object) -> None:
+        raise UserError("cannot keep a blob: No space left on device; free space there")
+
+    async with among(run, learner, tmp_path, 1) as scene:
+        monkeypatch.setattr(scene.nodes[0].store, "put", refuse)
+        await scene.sharing.after_round(1)
+        assert scene.named("snapshot_failed")
+        assert scene.snapshots.held == []

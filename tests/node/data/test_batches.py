@@ -1,0 +1,213 @@
+"""Which sequences peers train on, and the data that they need before the first step."""
+
+import asyncio
+import contextlib
+import json
+from collections import Counter
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from node.data.batches import LocalSource, ShardSource, open_source
+from node.swarm.session import Session
+from protocol.blobs.store import BlobStore
+from protocol.errors import DataError, TransportError, UserError
+from protocol.identity import BlobId
+from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.virtual_time import run_virtual
+from tests.node.data.shelves import NUM_SHARDS, SHARD_SEQUENCES, Shelf
+from tests.node.runs import Run, write_corpus
+from tests.node.virtual_swarm import neighbourhood, recording, session_of
+from tests.protocol.samples import virtual
+
+EPOCH = NUM_SHARDS * SHARD_SEQUENCES
+
+
+@contextlib.asynccontextmanager
+async def sessions_of(shelf: Shelf, folder: Path, *, num: int = 1, **sync: Any) -> AsyncIterator[list[Session]]:
+    """Sessions whose clocks run. They do not read each other's records."""
+    signed = SignedManifest(
+        shelf.manifest.model_copy(update={"sync": shelf.manifest.sync.model_copy(update=sync)}), b""
+    )
+    async with neighbourhood(folder, num) as nodes:
+        sessions = [session_of(signed, node, shelf.events, folder=None) for node in nodes]
+        for session in sessions:
+            session.clock.start(0, {}, is_online=True)
+        yield sessions
+
+
+def names(sequences: torch.Tensor) -> list[tuple[int, ...]]:
+    return [tuple(row) for row in sequences.tolist()]
+
+
+@pytest.mark.parametrize("step_sequences", [1, 7, 1000])
+@virtual
+async def test_each_epoch_uses_each_sequence_once_with_steps_of_any_size(tmp_path: Path, step_sequences: int) -> None:
+    shelf = Shelf(tmp_path)
+    async with sessions_of(shelf, tmp_path, total_tokens=2 * shelf.manifest.data.train_tokens) as (session,):
+        source = ShardSource(session, shelf.supply)
+        used: list[tuple[int, ...]] = []
+        while len(sequences := await source.next(step_sequences)):
+            assert not session.total_rounds
+            used += names(sequences)
+        assert session.total_rounds == 1
+    assert len(used) == 2 * EPOCH
+    assert len(set(used[:EPOCH])) == len(set(used[EPOCH:])) == EPOCH
+    assert used[:EPOCH] != used[EPOCH:]
+    assert sorted(shelf.fetched) == sorted(shelf.blobs), "each shard must be downloaded only once"
+
+
+@virtual
+async def test_peers_that_merge_their_ledgers_share_an_epoch(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    async with sessions_of(shelf, tmp_path, num=2) as sessions:
+        sources = [ShardSource(session, shelf.supply) for session in sessions]
+        used: Counter[tuple[int, ...]] = Counter()
+        for turn in range(EPOCH // 6):
+            used.update(names(await sources[turn % 2].next(6)))
+            sessions[1 - turn % 2].ledger.merge(sessions[turn % 2].ledger.state)
+    assert len(used) == used.total() == EPOCH
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@virtual
+async def test_a_peer_continues_exactly_from_its_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    monkeypatch.setattr("protocol.run.work_units.BLOCK_LOTS", 16)  # so that a lot has several sequences
+    shelf = Shelf(tmp_path)
+    saved, results = None, []
+    for _ in range(2):
+        async with sessions_of(shelf, tmp_path) as (session,):
+            source = LocalSource(session, np.arange(5000)) if is_local else ShardSource(session, shelf.supply)
+            source.resume(saved)
+            if saved is None:
+                await source.next(23)
+                saved = json.loads(json.dumps(source.state_dict()))
+                assert saved["lot"] is not None
+            results.append(await source.next(50))
+    assert torch.equal(*results)
+
+
+@virtual
+async def test_shards_are_downloaded_before_they_are_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.run.work_units.BLOCK_LOTS", 4)  # a lot is a shard, and an epoch has two blocks
+    shelf = Shelf(tmp_path)
+    shelf.download_s = 1.0
+    clock = asyncio.get_running_loop().time
+    async with sessions_of(shelf, tmp_path) as (session,):
+        source = ShardSource(session, shelf.supply)
+        await source.next(10)
+        assert len(shelf.fetched) == 1
+        for _ in range(EPOCH // 10 - 1):
+            await asyncio.sleep(2.0)
+            began_s = clock()
+            await source.next(10)
+            assert clock() == began_s
+    assert not shelf.recorded
+
+
+@virtual
+async def test_while_shards_are_missing_training_goes_on_and_their_data_is_used_later(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    shelf.have(2)
+    shelf.failing = TransportError("no peer has the shard")
+    async with sessions_of(shelf, tmp_path, total_tokens=shelf.manifest.data.train_tokens) as (session,):
+        began_s = asyncio.get_running_loop().time()
+        source = ShardSource(session, shelf.supply)
+        used = names(await source.next(1000))
+        assert (len(used), asyncio.get_running_loop().time()) == (1000, began_s)
+        assert session.ledger.used_share <= 1 / NUM_SHARDS
+        shelf.failing = None
+        await asyncio.sleep(60.0)
+        shelf.have(*range(NUM_SHARDS))
+        assert len(await source.next(1000)) >= EPOCH - SHARD_SEQUENCES
+        assert session.ledger.is_used_up
+
+
+@virtual
+async def test_with_local_data_the_ledger_counts_tokens(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    shelf.manifest = local((SignedManifest(shelf.manifest, b""), shelf.store))[0].manifest
+    total_tokens = 3000 * shelf.manifest.inner.sequence_tokens
+    async with sessions_of(shelf, tmp_path, total_tokens=total_tokens) as (session,):
+        assert len(await LocalSource(session, np.arange(5000)).next(10_000)) == 3000
+
+
+def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_blobs: bool = True) -> torch.Tensor:
+    """Open the source of a peer that has no data, and return two sequences.
+
+    Args:
+        local_data: folder with the peer's text.
+        with_blobs: whether another peer has the run's data.
+    """
+
+    async def story() -> torch.Tensor:
+        signed, store = run
+        async with neighbourhood(folder, 2) as nodes:
+            if with_blobs:
+                for blob in store.blobs():
+                    nodes[1].store.put(store.read(blob))
+            session = session_of(signed, nodes[0], recording()[0], folder=None)
+            session.service.donors = lambda: [nodes[1].peer]  # type: ignore[method-assign]
+            source, heldout = await open_source(session, local_data=local_data)
+            assert len(heldout) == signed.manifest.data.heldout_tokens
+            return await source.next(2)
+
+    return run_virtual(story())
+
+
+def local(run: Run) -> Run:
+    """The same run, but trained on each volunteer's local data."""
+    data = run[0].manifest.data.model_copy(update={"kind": "local", "index": None, "train_tokens": 0, "num_shards": 1})
+    return SignedManifest(run[0].manifest.model_copy(update={"optional_data": data}), b""), run[1]
+
+
+def test_all_data_is_downloaded_from_other_peers(run: Run, tmp_path: Path) -> None:
+    assert first_batch(run, tmp_path).shape == (2, run[0].manifest.inner.sequence_tokens + 1)
+
+
+def test_data_that_no_peer_has_is_a_network_error(run: Run, tmp_path: Path) -> None:
+    with pytest.raises(TransportError):
+        first_batch(run, tmp_path, with_blobs=False)
+
+
+def test_a_local_run_trains_on_the_files_of_the_volunteer(run: Run, tmp_path: Path) -> None:
+    batch = first_batch(local(run), tmp_path, local_data=write_corpus(tmp_path / "mine"))
+    assert batch.shape == (2, run[0].manifest.inner.sequence_tokens + 1)
+
+
+def test_a_tokenizer_cannot_repeat_the_local_data(run: Run, store: BlobStore, tmp_path: Path) -> None:
+    private = local(run)[0].manifest
+    document = json.loads(run[1].read(private.tokenizer_blob))
+    text = {"Sequence": {"id": "A", "type_id": 0}}
+    document["post_processor"] = {"type": "TemplateProcessing", "single": [text] * 20, "pair": [], "special_tokens": {}}
+    store.put(run[1].read(BlobId(private.data.heldout)))
+    tokenizer = private.tokenizer.model_copy(update={"blob": store.put(json.dumps(document).encode())})
+    hostile = SignedManifest(private.model_copy(update={"optional_tokenizer": tokenizer}), b""), store
+    with pytest.raises(DataError, match="it may repeat the text; join another run"):
+        first_batch(hostile, tmp_path, local_data=write_corpus(tmp_path / "mine"))
+
+
+def test_local_data_is_refused_in_a_run_on_public_text(run: Run, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="join without --data"):
+        first_batch(run, tmp_path, local_data=write_corpus(tmp_path / "mine"))
+
+
+@pytest.mark.parametrize("kind", ["none named", "missing", "empty", "not text", "too short"])
+def test_a_local_run_refuses_a_folder_without_usable_text(run: Run, tmp_path: Path, kind: str) -> None:
+    folder = tmp_path / "mine"
+    if kind != "missing":
+        folder.mkdir()
+    if kind == "not text":
+        (folder / "picture.bin").write_bytes(bytes(range(256)) * 10)
+    if kind == "too short":
+        (folder / "one.txt").write_text("a")
+    with pytest.raises((UserError, DataError)) as caught:
+        first_batch(local(run), tmp_path, local_data=None if kind == "none named" else folder)
+    assert "\n" not in str(caught.value)
+    assert ("--data" if kind == "none named" else "mine") in str(caught.value)

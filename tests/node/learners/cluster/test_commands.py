@@ -1,0 +1,96 @@
+"""Clusters that change their size, pause, or lose a rank."""
+
+import multiprocessing
+from datetime import timedelta
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from torch import distributed as dist
+
+from node.learners.cluster.rank import Rank
+from node.learners.cluster.torchrun import RankPlace
+from node.learners.whole_learner import WholeLearner
+from protocol.errors import OutOfMemoryError, UserError
+from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, train
+from tests.node.runs import tiny_run
+from tests.protocol.nodes import free_port
+
+pytestmark = pytest.mark.net
+
+
+def continued(learner: WholeLearner, earlier: WholeLearner) -> WholeLearner:
+    learner.state.restore(*earlier.state.checkpoint())
+    return learner
+
+
+@pytest.mark.slow
+def test_a_checkpoint_fits_any_number_of_ranks_and_a_lost_rank_ends_the_peer(tmp_path: Path) -> None:
+    """Three ranks cannot divide the 32 rows of most parameters evenly."""
+    run = tiny_run(tmp_path, inner__optimizer="muon")
+    expected, first = learner_on(None, run), learner_on(None, run)
+    train(expected, run, range(6))
+    train(first, run, range(2))
+    with cluster_of(3) as cluster:
+        learner_on(cluster, run)
+        cluster.unload()  # as in a pause
+        second = continued(learner_on(cluster, run), first)
+        train(second, run, range(2, 4))
+        third = continued(learner_on(None, run), second)
+        train(third, run, range(4, 6))
+        assert_same_state(third, expected)
+
+        process, _ = (each for each in multiprocessing.active_children() if each.daemon)
+        process.kill()
+        process.join()
+        for fails in (lambda: train(second, run, range(1)), lambda: second.state.checkpoint()):
+            with pytest.raises(UserError, match=r"^another rank of this peer has ended[^\n]*last checkpoint$"):
+                fails()
+    assert not [each for each in multiprocessing.active_children() if each.daemon]
+
+
+def allocate_too_much(model: object, rank: int) -> None:
+    if dist.get_rank() == rank:
+        torch.empty(1 << 60)
+    dist.barrier()
+
+
+@pytest.mark.slow
+def test_the_ranks_of_one_machine_start_again_after_memory_ran_out_on_any_of_them(tmp_path: Path) -> None:
+    run = tiny_run(tmp_path)
+    expected = train(learner_on(None, run), run, range(2))
+    with cluster_of(2) as cluster:
+        learner_on(cluster, run)
+        for rank in (0, 1):
+            with pytest.raises(OutOfMemoryError, match=f"^memory ran out on rank {rank}"):
+                cluster.run(allocate_too_much, rank)
+            cluster.unload()
+            assert not [each for each in multiprocessing.active_children() if each.daemon]
+            assert train(learner_on(cluster, run), run, range(2)) == pytest.approx(expected, abs=1e-4)
+
+
+def start_without_rank_0() -> None:
+    with mock.patch("node.learners.cluster.rank.PATIENCE", timedelta(seconds=0.5)):
+        Rank(RankPlace(1, 2, 0, 1, f"tcp://127.0.0.1:{free_port()}"))
+
+
+@pytest.mark.slow
+def test_a_rank_does_not_wait_for_ever_if_rank_0_never_starts() -> None:
+    """In a new process, because after a failed start torch cannot connect this one to any other."""
+    with (
+        multiprocessing.get_context("spawn").Pool(1) as pool,
+        pytest.raises(UserError, match=r"^rank 1 cannot reach the other ranks[^\n]*$"),
+    ):
+        pool.apply(start_without_rank_0)
+
+
+def test_ranks_with_different_versions_do_not_start() -> None:
+    def gather(versions: list[str], own: str) -> None:
+        versions[:] = [own, "1.999.0"]
+
+    with (
+        mock.patch("node.learners.cluster.rank.dist", all_gather_object=gather),
+        pytest.raises(UserError, match=r"and 1\.999\.0; run llm-node upgrade on each machine"),
+    ):
+        Rank(RankPlace(1, 2, 0, 1, "tcp://127.0.0.1:1"))

@@ -1,0 +1,47 @@
+"""The search for the plan of a live swarm."""
+
+import subprocess
+import sys
+
+import pytest
+
+from node.learners.pipeline.planning.initial_plan import construct
+from node.learners.pipeline.planning.live_search import MAX_FACTOR, make_plan, transfer_factor, with_slower_links
+from node.learners.pipeline.planning.variants import expected_s
+from tests.node.learners.pipeline.planning.cases import drawn_case, violations
+from tests.node.learners.pipeline.planning.live_swarm import problem
+from tests.node.learners.pipeline.records import peer_id
+
+
+def test_the_planner_does_not_import_torch() -> None:
+    """Each plan is made in a new process, for which importing torch would take seconds and much memory."""
+    code = "import sys, node.runtime.compute, node.learners.pipeline.planning.live_search; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code]).returncode == 0
+
+
+def test_a_plan_is_valid_and_avoids_slow_links() -> None:
+    case, members = problem()
+    plan, iteration_s = make_plan(case, None, seed=1)
+    assert violations(case, plan) == []
+    assert iteration_s == expected_s(case, plan)
+    half = {members.index(peer_id(number)): number % 2 for number in range(8)}
+    assert all(len({half[node] for node in path}) == 1 for path in plan.paths)
+
+
+@pytest.mark.parametrize("factor", [0.8, 1.0, 1.15, 1.45])
+@pytest.mark.parametrize("seed", range(4))
+def test_the_real_speed_of_transfers_is_estimated_from_the_length_of_iterations(seed: int, factor: float) -> None:
+    case = drawn_case(seed, spread=0.25, uplink_s=[0.4], downlink_s=[0.3])
+    plans = [construct(case, seed=number) for number in range(3)]
+    ran = [(case, plan, expected_s(with_slower_links(case, factor), plan)) for plan in plans]
+    found = transfer_factor(ran)
+    predicted_s = sum(expected_s(with_slower_links(case, found), plan) for plan in plans)
+    assert predicted_s == pytest.approx(sum(seconds for *_, seconds in ran), rel=0.02)
+
+
+def test_the_estimated_slowdown_of_transfers_is_limited() -> None:
+    case = drawn_case(1)
+    assert transfer_factor([]) == 1.0
+    assert transfer_factor([(case, construct(case), 1e6)]) == MAX_FACTOR
+    free = drawn_case(2, link_s=[[0.0] * len(drawn_case(2).link_s)] * len(drawn_case(2).link_s))
+    assert transfer_factor([(free, construct(free), 1e6)]) == 1.0

@@ -1,0 +1,58 @@
+"""Records of stage peers."""
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from protocol.discovery.directory import SwarmView
+from protocol.identity import Identity, PeerId, RunId
+from protocol.run.records import PeerRecord, SnapshotRef
+
+RUN = RunId("5a" * 32)
+
+
+def identity(number: int) -> Identity:
+    """The identity of peer `number`."""
+    return Identity.generate(bytes([number]) * 32)
+
+
+def peer_id(number: int) -> PeerId:
+    """The id of peer `number`."""
+    return identity(number).peer_id
+
+
+def record(number: int, stage: int | None, **fields: Any) -> PeerRecord:
+    """The record of peer `number`, which trains this stage."""
+    known = {"run": RUN, "role": "trainer", "state": "training", "sequence": 1, "sent_at_s": 0.0}
+    return PeerRecord.model_validate({"peer": peer_id(number), "stage": stage} | known | fields)
+
+
+class FixedView(SwarmView):
+    """A directory with these records of live peers and of peers that have left."""
+
+    def __init__(self, *records: PeerRecord, departed: Iterable[PeerRecord] = ()) -> None:
+        self.records = {PeerId(each.peer): each for each in records}
+        self.departed = {PeerId(each.peer): each for each in departed}
+        self.published: Iterator[list[SnapshotRef]] = iter(())
+        """The snapshots that the peers of stage 0 list after each refresh."""
+
+    @property
+    def peers(self) -> Mapping[PeerId, PeerRecord]:
+        return self.records
+
+    async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
+        for snapshots in itertools.islice(self.published, 1):
+            for peer in [each for each, r in self.records.items() if r.stage == 0]:
+                self.records[peer] = self.records[peer].model_copy(update={"snapshots": snapshots})
+        return self.records
+
+
+Records = dict[PeerId, PeerRecord]
+
+
+def swarm(*stages: int, **forward_s: float) -> Records:
+    """Records of peers, one for each stage given. A forward pass takes 0.1 s; `p2=0.5` changes that of peer 2."""
+    return {
+        peer_id(number): record(number, stage, forward_s=forward_s.get(f"p{number}", 0.1))
+        for number, stage in enumerate(stages)
+    }

@@ -1,0 +1,43 @@
+"""Inner steps while another program has taken the memory."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import torch
+
+from protocol.errors import OutOfMemoryError
+from tests.node.learners.learners import batches_of, learner_of
+from tests.node.runs import tiny_run
+from tests.node.virtual_swarm import StepCompute
+from tests.protocol.samples import virtual
+
+
+@virtual
+async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_check_is_skipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    signed, store = tiny_run(tmp_path)
+    learner, batches, free_at_s = learner_of(signed.manifest, store), batches_of(signed.manifest, store), float("inf")
+    source = Mock(next=AsyncMock(side_effect=batches.next), windows=batches)
+    learner._source = source
+    await learner.connect(Mock(compute=StepCompute(0.0, 0.0), progress=Mock(tokens_per_s=0.0), expected_tokens=1e6))
+    compute = learner.model.loss
+    clock = asyncio.get_running_loop().time
+
+    def loss(tokens: torch.Tensor) -> torch.Tensor:
+        if clock() < free_at_s:
+            raise RuntimeError("CUDA out of memory. Tried to allocate 8000 bytes.")
+        return compute(tokens)
+
+    monkeypatch.setattr(learner.model, "loss", loss)
+    with pytest.raises(OutOfMemoryError, match="Tried to allocate 8000 bytes"):
+        await learner.step(1.0)
+    assert "from now on this peer uses activation checkpointing" in caplog.messages[-1]
+    free_at_s = 0.0
+    await learner.step(1.0)
+    free_at_s = float("inf")
+    assert learner.sample_loss(slice(None), learner.flat.theta) is None

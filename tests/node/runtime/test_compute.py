@@ -1,0 +1,217 @@
+"""The threads and processes that do the computing."""
+
+import asyncio
+import multiprocessing
+import multiprocessing.connection
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from node.runtime.compute import NICENESS, ThreadCompute
+from protocol.errors import OutOfMemoryError, ProtocolError, is_out_of_memory
+
+
+@pytest.fixture
+def compute() -> Iterator[ThreadCompute]:
+    made = ThreadCompute()
+    yield made
+    made.close()
+
+
+async def test_calls_run_one_after_another_in_a_thread_of_their_own(compute: ThreadCompute) -> None:
+    running = 0
+    threads = set()
+
+    def work(number: int, *, twice: bool) -> int:
+        nonlocal running
+        running += 1
+        assert running == 1
+        threads.add(threading.get_ident())
+        time.sleep(0.001)
+        running -= 1
+        return 2 * number if twice else number
+
+    results = await asyncio.gather(*(compute.run(work, number, twice=True) for number in range(20)))
+    assert results == [2 * number for number in range(20)]
+    assert len(threads) == 1
+    assert threading.get_ident() not in threads
+
+
+async def test_training_waits_for_calls_that_follow_each_other(compute: ThreadCompute) -> None:
+    first_may_end, second_has_begun, second_may_end = (threading.Event() for _ in range(3))
+
+    def second() -> None:
+        second_has_begun.set()
+        second_may_end.wait()
+
+    async def run_two() -> None:
+        await compute.run(first_may_end.wait)
+        await compute.run(second)
+
+    others = asyncio.create_task(run_two())
+    await asyncio.sleep(0)
+    training = asyncio.create_task(compute.let_others_run())
+    await asyncio.sleep(0)
+    first_may_end.set()
+    await asyncio.to_thread(second_has_begun.wait)
+    has_waited = not training.done()
+    second_may_end.set()
+    await asyncio.gather(training, others)
+    assert has_waited
+
+
+async def test_an_error_is_raised_at_the_caller_and_the_next_call_works(compute: ThreadCompute) -> None:
+    with pytest.raises(ZeroDivisionError):
+        await compute.run(lambda: 1 // 0)
+    assert await compute.run(lambda: 1) == 1
+
+
+async def test_if_memory_runs_out_the_error_has_one_line_with_the_remedy() -> None:
+    for run in (ThreadCompute().run, ThreadCompute().run_in_second_thread):
+        with pytest.raises(OutOfMemoryError, match=r"^memory ran out \(.*\); close other programs"):
+            await run(torch.empty, 1 << 60)
+
+
+def test_a_bug_or_the_words_of_another_peer_are_no_lack_of_memory() -> None:
+    assert is_out_of_memory(ExceptionGroup("", [MemoryError(), ExceptionGroup("", [torch.OutOfMemoryError()])]))
+    assert not is_out_of_memory(ExceptionGroup("", [MemoryError(), KeyError()]))
+    assert not is_out_of_memory(ProtocolError("out of memory"))
+
+
+async def test_a_call_in_progress_is_finished_after_its_caller_was_cancelled(compute: ThreadCompute) -> None:
+    begun, may_end = threading.Event(), threading.Event()
+    ended = []
+
+    def work() -> None:
+        begun.set()
+        may_end.wait()
+        ended.append(True)
+
+    task = asyncio.create_task(compute.run(work))
+    await asyncio.to_thread(begun.wait)
+    task.cancel()
+    await asyncio.wait([task])
+    may_end.set()
+    await asyncio.to_thread(compute.close)
+    assert task.cancelled()
+    assert ended == [True], "close must wait for the call"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority per thread")
+async def test_only_the_computing_thread_has_a_low_priority(compute: ThreadCompute) -> None:
+    own = os.getpriority(os.PRIO_PROCESS, 0)
+    assert await compute.run(os.getpriority, os.PRIO_PROCESS, 0) == max(own, NICENESS)
+    assert os.getpriority(os.PRIO_PROCESS, 0) == own
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority per thread")
+async def test_a_priority_that_the_user_has_lowered_further_is_kept() -> None:
+    """Raising it needs administrator rights. Without them, `nice -n 19 llm-node join` would fail."""
+
+    def in_a_thread_of_lowest_priority() -> int:
+        os.setpriority(os.PRIO_PROCESS, 0, 19)
+        return asyncio.run(ThreadCompute().run(os.getpriority, os.PRIO_PROCESS, 0))
+
+    assert await asyncio.to_thread(in_a_thread_of_lowest_priority) == 19
+
+
+# ---- processes of their own
+
+
+async def test_run_in_process_uses_another_process_which_ends_when_the_caller_is_cancelled(
+    compute: ThreadCompute,
+) -> None:
+    there = await compute.run_in_process(os.getpid)
+    assert there != os.getpid()
+    with pytest.raises(ZeroDivisionError):
+        await compute.run_in_process(divmod, 1, 0)
+    slow = asyncio.create_task(compute.run_in_process(time.sleep, 3600))
+    children = multiprocessing.active_children
+    while not children():  # noqa: ASYNC110 - a process has no event to wait for
+        await asyncio.sleep(0.01)
+    (child,) = children()
+    slow.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await slow
+    # `child.join` may wait forever: the thread that started the process also joins it, and the exit status of a process
+    # can be read only once.
+    multiprocessing.connection.wait([child.sentinel])
+
+
+async def test_run_in_process_raises_an_error_if_its_process_is_killed(compute: ThreadCompute) -> None:
+    with pytest.raises(ChildProcessError):
+        await compute.run_in_process(os._exit, 1)
+
+
+async def test_ctrl_c_does_not_end_a_process_started_by_run_in_process(compute: ThreadCompute) -> None:
+    """The terminal sends SIGINT to all processes, but only the peer may react to it."""
+    interrupt = "__import__('signal').raise_signal(2) or 'still running'"
+    assert await compute.run_in_process(eval, interrupt) == "still running"
+
+
+def test_a_process_started_by_run_in_process_ends_silently_when_its_peer_is_killed() -> None:
+    aside = "import time; print('begun', flush=True); time.sleep(3600)"
+    peer = f"import asyncio, node.runtime.compute as c; asyncio.run(c.ThreadCompute().run_in_process(exec, {aside!r}))"
+    with subprocess.Popen([sys.executable, "-c", peer], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"begun\n"
+        process.send_signal(signal.SIGKILL)
+        # Returns when no process has the pipes open any more.
+        assert process.communicate() == (b"", b"")
+
+
+async def test_run_in_second_thread_does_not_wait_for_the_call_in_progress(compute: ThreadCompute) -> None:
+    begun, may_end = threading.Event(), threading.Event()
+
+    def long() -> None:
+        begun.set()
+        may_end.wait()
+
+    running = asyncio.create_task(compute.run(long))
+    await asyncio.to_thread(begun.wait)
+    try:
+        assert await compute.run_in_second_thread(lambda: 7) == 7
+        assert not running.done()
+    finally:
+        may_end.set()
+    await running
+
+
+# ---- the duration of a call
+
+
+async def test_the_time_before_a_call_begins_does_not_count(
+    compute: ThreadCompute, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = [0.0]
+    monkeypatch.setattr(time, "perf_counter", lambda: now_s[0])
+
+    def work(seconds: float) -> str:
+        now_s[0] += seconds
+        return f"{seconds}"
+
+    results = await asyncio.gather(*(compute.timed(work, seconds) for seconds in (2.0, 0.5)))
+    assert results == [("2.0", 2.0), ("0.5", 0.5)]
+
+
+async def test_a_duty_cycle_rests_after_each_computation(monkeypatch: pytest.MonkeyPatch) -> None:
+    rests: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        rests.append(seconds)
+
+    monkeypatch.setattr("node.runtime.compute._with_seconds", lambda function: (function(), 2.0))
+    monkeypatch.setattr("node.runtime.compute.asyncio.sleep", sleep)
+    compute = ThreadCompute()
+    assert await compute.timed(int) == (0, 2.0)
+    compute.duty = 0.25
+    assert await compute.timed(int) == (0, 8.0)
+    compute.close()
+    assert rests == [6.0]

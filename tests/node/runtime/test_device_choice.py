@@ -1,0 +1,57 @@
+"""Which device runs inference."""
+
+import pytest
+import torch
+
+from node.runtime.device_choice import copy_to, run_inference, usable_device
+from protocol.errors import OutOfMemoryError, UserError
+from tests.model.hardware.fake_gpus import GIB, FakeCard, plug_in, refuse_tensors
+
+
+@pytest.mark.parametrize("device", ["", "tpu", "cuda:77", "cpu:"])
+def test_a_device_that_torch_cannot_use_is_refused(device: str) -> None:
+    assert usable_device("cpu") == "cpu"
+    with pytest.raises(UserError, match=r"^cannot use --device[^\n]*$"):
+        usable_device(device)
+
+
+def test_a_gpu_that_torch_cannot_use_is_reported_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def zeros(size: int, device: torch.device) -> None:
+        raise RuntimeError("no kernel image is available\nfor this card")
+
+    plug_in(monkeypatch, FakeCard())
+    monkeypatch.setattr(torch, "zeros", zeros)
+    assert usable_device("auto") == usable_device("auto") == "cpu"
+    (message,) = caplog.messages
+    assert "torch cannot use the GPU (no kernel image is available)" in message
+
+
+def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    cards = plug_in(monkeypatch, FakeCard(taken_bytes=70 * GIB))
+    refuse_tensors(monkeypatch)
+    precisions: list[str] = []
+    monkeypatch.setattr(torch, "set_float32_matmul_precision", precisions.append)
+    assert run_inference(lambda device: (str(device), precisions[-1]), weight_bytes=GIB) == ("cuda:0", "highest")
+    assert cards.num_releases == 1
+    assert run_inference(str, weight_bytes=10 * GIB) == "cpu"
+    assert run_inference(str, weight_bytes=GIB, wanted="cpu") == "cpu"
+
+
+def test_the_cpu_takes_over_unless_the_gpu_was_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, FakeCard())
+    attempts = refuse_tensors(monkeypatch)
+    assert run_inference(torch.ones(1).to, weight_bytes=4).is_cpu
+    assert len(attempts) == 1
+    with pytest.raises(OutOfMemoryError, match="--device cpu"):
+        run_inference(torch.ones(1).to, weight_bytes=4, wanted="cuda")
+
+
+def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_main_memory() -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+    model[1].weight = model[0].weight
+    copied = copy_to(model, torch.device("meta"))
+    assert copied[1].weight is copied[0].weight
+    assert all(each.is_meta for each in copied.state_dict().values())
+    assert all(each.is_cpu for each in model.state_dict().values())

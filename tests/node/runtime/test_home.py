@@ -1,0 +1,120 @@
+"""The home folder of a node, and the manifests in it."""
+
+import os
+import pwd
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from node.runtime.home import Home, keep_manifest, kept_manifest
+from protocol.errors import UserError
+from protocol.identity import RunId
+from tests.node.runs import Run
+
+
+def test_the_home_is_created_where_the_environment_says_and_is_private(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LLM_NODE_HOME", str(tmp_path / "deep" / "home"))
+    home = Home.at(None)
+    assert home.root == tmp_path / "deep" / "home"
+    assert home.root.stat().st_mode & 0o777 == 0o700
+    assert Home.at(home.root) == home
+    assert Home.at(home.root).runtime == home.runtime
+    assert home.runs() == []
+
+
+def test_an_empty_environment_variable_counts_as_not_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the home, with the private key, would be the current folder."""
+    monkeypatch.setenv("LLM_NODE_HOME", "")
+    monkeypatch.setenv("HOME", str(tmp_path / "user"))
+    assert Home.at(None).root == tmp_path / "user" / ".llm-node"
+
+
+def test_a_user_without_a_home_folder_must_choose_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens in containers that run with a user id for which no account exists."""
+
+    def no_account(_: int) -> None:
+        raise KeyError
+
+    monkeypatch.delenv("HOME")
+    monkeypatch.delenv("LLM_NODE_HOME", raising=False)
+    monkeypatch.setattr(pwd, "getpwuid", no_account)
+    with pytest.raises(UserError, match="no home folder; set HOME or choose another with --home"):
+        Home.at(None)
+    assert Home.at(tmp_path).root == tmp_path
+
+
+def test_each_home_has_its_own_folder_for_sockets_with_a_short_path(tmp_path: Path) -> None:
+    first, second = Home.at(tmp_path / "a"), Home.at(tmp_path / "b")
+    assert first.runtime != second.runtime
+    assert len(os.fsencode(first.runtime)) < 80, "the path of a socket may have at most 107 bytes"
+
+
+def test_a_home_that_is_a_file_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    with pytest.raises(UserError, match="--home"):
+        Home.at(tmp_path / "file")
+    with pytest.raises(UserError, match="--home"):
+        Home.at(tmp_path / "file" / "below")
+
+
+def test_a_run_folder_that_cannot_be_created_is_an_error(tmp_path: Path) -> None:
+    home = Home.at(tmp_path)
+    (tmp_path / "runs" / "ab").write_text("in the way")
+    with pytest.raises(UserError, match="cannot write"):
+        home.run(RunId("ab"))
+
+
+def test_runs_are_listed_in_the_order_of_their_last_use(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    folders = [home.run(RunId(name * 32)) for name in ("aa", "bb", "cc")]
+    for age, folder in zip((3, 1, 2), folders, strict=True):
+        keep_manifest(folder, run[0])
+        os.utime(folder / "manifest.bin", (1.7e9 - age, 1.7e9 - age))
+    assert [folder.name[:2] for folder in home.runs()] == ["aa", "cc", "bb"]
+    keep_manifest(folders[0], run[0])  # as when the run is joined again
+    assert [folder.name[:2] for folder in home.runs()] == ["cc", "bb", "aa"]
+
+
+def test_a_stored_manifest_survives_a_full_disk(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    keep_manifest(tmp_path, run[0])
+    assert kept_manifest(tmp_path) == run[0]
+
+    def refuse(*_args: object) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", refuse)
+    keep_manifest(tmp_path, run[0])  # does not write, because the file is up to date
+    (tmp_path / "manifest.bin").rename(tmp_path / "elsewhere.bin")
+    with pytest.raises(UserError, match="No space left on device; free some space"):
+        keep_manifest(tmp_path, run[0])
+    (tmp_path / "elsewhere.bin").rename(tmp_path / "manifest.bin")
+    assert kept_manifest(tmp_path) == run[0]
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda d: d[:-1], lambda d: b"", lambda d: bytes([d[0] ^ 1]) + d[1:], lambda d: b"\0" * 99]
+)
+def test_a_damaged_manifest_is_an_error_with_a_remedy(
+    tmp_path: Path, run: Run, damage: Callable[[bytes], bytes]
+) -> None:
+    (tmp_path / "manifest.bin").write_bytes(damage(run[0].pack()))
+    with pytest.raises(UserError, match=r"is damaged .*--peer") as caught:
+        kept_manifest(tmp_path)
+    assert "\n" not in str(caught.value)
+
+
+def test_an_unreadable_manifest_is_an_error_with_a_remedy(tmp_path: Path) -> None:
+    (tmp_path / "manifest.bin").mkdir()
+    with pytest.raises(UserError, match=r"cannot read .*--peer"):
+        kept_manifest(tmp_path)
+
+
+def test_a_long_tmpdir_is_not_used_for_sockets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = Home.at(tmp_path)
+    monkeypatch.setattr("tempfile.tempdir", "/short")
+    assert home.runtime.parent == Path("/short")
+    monkeypatch.setattr("tempfile.tempdir", "/" + "t" * 89)
+    assert home.runtime.parent == Path("/tmp")

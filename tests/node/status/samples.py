@@ -1,0 +1,242 @@
+"""Peer records, manifests and status documents for tests."""
+
+import hashlib
+import math
+import random
+from typing import Any
+
+from node.status.document import MAX_POINTS, JoinOffer, Sample, SampleSet
+from node.status.own_node import OwnNodeStatus
+from node.status.store import StatusStore
+from node.status.summary import swarm_status
+from node.status.timeline import Timeline
+from protocol.identity import PeerId
+from protocol.run.control import Control
+from protocol.run.invitation_link import Link
+from protocol.run.manifest import Manifest, PipelineSpec
+from protocol.run.records import ExchangeNote, PeerRecord
+from tests.protocol import samples
+
+NOW_S = 1_800_000_000.0
+
+
+def peer_id(number: int) -> PeerId:
+    """A valid peer id, different for each number."""
+    return samples.identity(number).peer_id
+
+
+def manifest() -> Manifest:
+    """The manifest of a run that trains a model with a million parameters."""
+    sizes = {"vocab_size": 1024, "hidden_size": 128, "intermediate_size": 352, "num_layers": 4}
+    return samples.manifest(name="stdlib-1m", model=sizes | {"num_heads": 4, "num_kv_heads": 2})
+
+
+def custom_manifest(**custom: Any) -> Manifest:
+    """The manifest of a run for the organiser's own model."""
+    sections = {"custom": {"num_values": 50_000, "unit": "images"} | custom, "initial_state": {"files": ["33" * 32]}}
+    return Manifest.model_validate({"name": "digits", "organiser": peer_id(0)} | sections)
+
+
+def custom_document(losses: list[float]) -> dict[str, Any]:
+    """The document of an open custom run with this held-out loss in each round. Without losses, it measures none."""
+    run = custom_manifest(has_loss=bool(losses))
+    timeline = Timeline(None)
+    with StatusStore(":memory:") as store:
+        for round_, loss in enumerate(losses or [None]):
+            fields = {"train_loss": loss, "val_loss": loss, "val_round": None if loss is None else round_}
+            fields |= {"round": round_, "sequence": round_ + 1, "tokens": 150 * (round_ + 1), "tokens_per_s": 2.5}
+            store.observe([record(1, **fields)], now_s=NOW_S)
+            document = swarm_status(store, run, now_s=NOW_S)
+            timeline.add_point(document["swarm"], now_s=NOW_S + 60.0 * round_)
+    link = Link(run=run.run_id, addresses=[], ticket=samples.ticket(kind="public", run=run.run_id))
+    offer = JoinOffer(link=link.encode(), memory_bytes=10**8, disk_bytes=10**8, download_bytes=10**6, daily_bytes=10**9)
+    return document | {"curve": timeline.curve(), "join": offer.model_dump(mode="json") if losses else None}
+
+
+def record(number: int, **fields: Any) -> PeerRecord:
+    """The record of a training peer. `fields` replace its fields."""
+    base: dict[str, Any] = {
+        "run": manifest().run_id,
+        "name": f"peer-{number}",
+        "version": "1.0.0",
+        "sent_at_s": NOW_S,
+        "round": 8,
+        "step": 20,
+        "run_started_at_s": NOW_S - 500.0,
+        "tokens": 100_000,
+        "tokens_per_s": 500.0,
+        "train_loss": 4.0,
+        "sent_bytes": 2_000_000,
+        "received_bytes": 1_000_000,
+        "exchanges_ok": 7,
+        "exchanges_failed": 1,
+    }
+    return samples.record(samples.identity(number), **base | fields)
+
+
+def note(round_: int, partner: int | None, outcome: str = "averaged", seconds: float = 0.5) -> ExchangeNote:
+    """The entry of one exchange in a record."""
+    return ExchangeNote.model_validate(
+        {
+            "round": round_,
+            "partner": None if partner is None else peer_id(partner),
+            "outcome": outcome,
+            "seconds": seconds,
+        }
+    )
+
+
+def revoking(*keys: str) -> Control:
+    """A control record that revokes these invitations or peers."""
+    return Control.initial(manifest()).model_copy(update={"revoked": list(keys)})
+
+
+def document_of(*records: PeerRecord, now_s: float = NOW_S) -> dict[str, Any]:
+    """The status document at `now_s`, if these records arrived at NOW_S."""
+    with StatusStore(":memory:") as store:
+        store.observe(records, now_s=NOW_S)
+        return swarm_status(store, manifest(), now_s=now_s)
+
+
+def staged_document() -> dict[str, Any]:
+    """A pipeline of six stages, of which one has lost its last peer."""
+    staged = manifest().model_copy(update={"pipeline": PipelineSpec(stages=6)})
+    held = [(0, 0.2), (0, 0.25), (1, 0.1), (1, 0.3), (2, 0.2), (2, 0.0), (3, 0.6), (5, 0.15), (5, 0.15)]
+    with StatusStore(":memory:") as store:
+        store.observe(
+            [
+                record(number, stage=stage, forward_s=forward_s, run=staged.run_id, tokens_per_s=90.0)
+                for number, (stage, forward_s) in enumerate(held, start=1)
+            ],
+            now_s=NOW_S,
+        )
+        return swarm_status(store, staged, now_s=NOW_S)
+
+
+def busy_store() -> StatusStore:
+    """A store with three trainers, some failed exchanges, a bootstrap node, a silent peer and 24 rounds of history."""
+    store = StatusStore(":memory:")
+    store.observe([record(9, name="garage-pi", round=12, sequence=7, tokens=40_000)], now_s=NOW_S - 70.0)
+    for round_ in range(25):
+        late = round_ == 24
+        for number, name in ((1, "kitchen-laptop"), (2, "Zoë's tower"), (3, "")):
+            if number == 3 and late:
+                continue
+            loss = 2.6 + 4.3 * 0.86**round_ + 0.05 * (number - 2) * (1.0 + 3.0 * 0.8**round_)
+            partner = 1 + number % 3
+            kind = "clipped" if (round_, number) == (22, 2) else "averaged"
+            if number == 3 and round_ % 5 == 1:
+                partner_note = note(round_, None, "alone", 0.0)
+            elif number == 2 and round_ == 24:
+                partner_note = note(round_, 9, "timeout", 60.0)
+            else:
+                partner_note = note(round_, partner, kind, 0.31 * number)
+            store.observe(
+                [
+                    record(
+                        number,
+                        name=name,
+                        sequence=round_ + 1,
+                        round=round_ + 1,
+                        step=13 * number,
+                        val_loss=loss,
+                        val_round=round_,
+                        train_loss=loss - 0.08 * number,
+                        tokens=51_200 * (round_ + 1) * number,
+                        tokens_per_s=1480.0 * number,
+                        sent_bytes=3_300_000 * (round_ + 1),
+                        received_bytes=3_200_000 * (round_ + 1),
+                        exchanges_ok=round_,
+                        recent=[partner_note],
+                        sent_at_s=NOW_S + (63.0 if number == 2 else 0.0),
+                    )
+                ],
+                now_s=NOW_S,
+            )
+    boot = record(0, role="bootstrap", state="serving", name="", round=0, step=0, tokens=0, train_loss=None)
+    store.observe(
+        [boot.model_copy(update={"tokens_per_s": 0.0, "exchanges_ok": 0, "exchanges_failed": 0})], now_s=NOW_S
+    )
+    return store
+
+
+def sample_set(round_: int, text: str, *, prompt: str = "def main(") -> dict[str, Any]:
+    """The samples of one checkpoint, as they are in a document."""
+    texts = [Sample(prompt=prompt, text=text), Sample(prompt="class ", text=f"Round{round_}:\n\tpass")]
+    checkpoint = hashlib.sha256(text.encode()).hexdigest()
+    return SampleSet(round=round_, checkpoint=checkpoint, is_chat=False, samples=texts).model_dump(mode="json")
+
+
+def crowded_store(num_peers: int) -> StatusStore:
+    """A store with peers of different speeds in round 800. One in 10 is paused, joining or silent."""
+    draw = random.Random(0)
+    store = StatusStore(":memory:")
+    for number in range(num_peers):
+        special = {7: {"state": "paused", "pause_reason": "battery"}, 17: {"state": "joining"}}.get(number % 30, {})
+        speed = 2000.0 * draw.lognormvariate(0.0, 0.5)
+        partner = (number + draw.randrange(1, max(num_peers, 2))) % num_peers
+        recent = [note(799, partner, "timeout" if number % 25 == 24 else "averaged")]
+        fields = {"round": 800, "tokens_per_s": speed, "tokens": int(40_000 * speed), "recent": recent} | special
+        seen = record(number, val_loss=2.5, val_round=799, train_loss=2.45, **fields)
+        store.observe([seen], now_s=NOW_S - (70.0 if number % 150 == 27 else 0.0))
+    return store
+
+
+def full_document(store: StatusStore) -> dict[str, Any]:
+    """The document of an open run after 13 hours, with a full curve, a rollback and samples."""
+    document = swarm_status(store, manifest(), now_s=NOW_S, total_rounds=2000)
+    timeline = Timeline(None)
+    draw = random.Random(0)
+    last = 2 * MAX_POINTS - 3
+    for i in range(last + 1):
+        now_s = NOW_S - 40.0 * (last - i)
+        loss = 2.3 + 4.6 / math.sqrt(1 + i / 4) + (0.02 * (i - 700) if 700 < i < 740 else 0.0)
+        numbers = {"tokens": document["swarm"]["tokens"] * i // last, "train_loss": loss + draw.gauss(0.0, 0.02)}
+        if i % 20 == 0:
+            measured = {"val_loss": loss + 0.06, "val_round": i}
+        timeline.add_point(document["swarm"] | numbers | measured, now_s=now_s)
+        if i == 740:
+            timeline.note_rollbacks(1, to_round=460, now_s=now_s)
+        if i % 150 == 0:
+            here = list(store.latest.items())[i % 4 // 2 : 1 + i // 150]
+            timeline.note_peers(dict(here), now_s=now_s)
+    link = Link(run=manifest().run_id, addresses=[], ticket=samples.ticket(kind="public", run=manifest().run_id))
+    needs = {"memory_bytes": 6 * 10**8, "disk_bytes": 2 * 10**9, "download_bytes": 10**7, "daily_bytes": 3 * 10**9}
+    texts = {0: "q)) the_ ,,if", 40: "self, self):\n    return self", 796: "args):\n    return run(args)"}
+    return document | {
+        "curve": timeline.curve(),
+        "invitations": [
+            {"key": "4kQz7bWm", "name": "forum", "is_trusted": False, "is_harmful": True}
+            | {"used": 10, "refused": 70, "waited": 20},
+            {"key": "Hn2xV9cd", "name": "friends", "is_trusted": True, "is_harmful": False}
+            | {"used": 126, "refused": 0, "waited": 2},
+        ],
+        "samples": [sample_set(round_, text) for round_, text in texts.items()],
+        "join": JoinOffer(link=link.encode(), **needs).model_dump(mode="json"),
+    }
+
+
+class FakeNode:
+    """An `OwnNode` that only remembers the duration of its pause."""
+
+    pause_s = 0.0
+
+    def status(self) -> OwnNodeStatus:
+        return OwnNodeStatus(
+            peer=peer_id(1),
+            name="kitchen-laptop",
+            state="paused" if self.pause_s else "training",
+            why_paused="you asked for it; `llm-node resume` ends the pause" if self.pause_s else "",
+            can_resume=self.pause_s > 0.0,
+            tokens=1_280_000,
+            tokens_per_s=1480.0,
+            exchanges_ok=24,
+            month_bytes=10**9,
+            limits=["train only 22:00-07:00", "pause on battery"],
+        )
+
+    def pause(self, duration_s: float) -> None:
+        self.pause_s = duration_s
+
+    def resume(self) -> None:
+        self.pause_s = 0.0

@@ -1,0 +1,77 @@
+"""What the status says about the length of a run, and about a loss that rises."""
+
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from node.status.store import StatusStore
+from node.status.summary import swarm_status
+from protocol.run.ledger import Ledger
+from protocol.run.records import LedgerState, PeerRecord
+from protocol.run.work_units import Lots
+from tests.node.status.samples import NOW_S, manifest, peer_id, record
+from tests.protocol.samples import ticket
+
+FALLING = [2.5 + 2.0 / (1 + round) for round in range(30)]
+RISING = [2.57 + 0.02 * round for round in range(10)]
+
+
+def public(number: int, **fields: Any) -> PeerRecord:
+    invited = ticket("forum", kind="public", run=manifest().run_id)
+    return record(number, certificate=invited.certify(peer_id(number)), **fields)
+
+
+def notices_after(losses: Sequence[float], *, public_rounds: range = range(0), **options: Any) -> list[str]:
+    """One peer reports a loss in each round. In `public_rounds` it is a public one, and no trusted peer trains."""
+    with StatusStore(":memory:") as store:
+        for round, loss in enumerate(losses):
+            fields: dict[str, Any] = {"sequence": round + 1, "round": round, "val_round": round, "val_loss": loss}
+            now_s = NOW_S + 60.0 * round
+            store.observe([public(2, **fields) if round in public_rounds else record(1, **fields)], now_s=now_s)
+        return list(swarm_status(store, manifest(), now_s=now_s, **options)["notices"])
+
+
+def test_a_rising_loss_is_reported_with_a_remedy_until_the_run_ends() -> None:
+    (notice,) = notices_after(FALLING + RISING)
+    assert "lowest in round 29, at 2.567" in notice
+    assert "`llm-node finish`" in notice
+    assert not notices_after(FALLING + RISING, total_rounds=39)
+
+
+def test_noise_outliers_and_a_single_jump_are_no_rise() -> None:
+    draw = random.Random(0)
+    flat = [2.5 + draw.gauss(0.0, 0.015) for _ in range(100)]
+    assert not any(notices_after(flat[:length]) for length in range(1, 100, 7))
+    assert not notices_after([*FALLING, 4.0])
+    assert not notices_after([*FALLING, 1.0, *FALLING[-6:]])
+    assert not notices_after(FALLING + [2.8 - 0.005 * round for round in range(15)])
+
+
+def test_false_losses_of_public_peers_are_no_rise() -> None:
+    assert not notices_after(FALLING + RISING, public_rounds=range(30, 40))
+    assert not notices_after(FALLING[:20] + [0.1] * 10 + FALLING[-3:], public_rounds=range(20, 30))
+
+
+def half_done(*records: PeerRecord) -> dict[str, Any]:
+    """The status after one of two epochs of a million tokens."""
+    run = manifest().model_copy(update={"sync": manifest().sync.model_copy(update={"total_tokens": 2_000_000})})
+    ledger = Ledger(Lots.of_run(run))
+    ledger.merge(LedgerState(block=1))
+    with StatusStore(":memory:") as store:
+        store.observe(records, now_s=NOW_S)
+        return swarm_status(store, run, now_s=NOW_S, ledger=ledger)
+
+
+def test_the_time_left_follows_from_the_tokens_left_and_the_speed_of_the_trusted_peers() -> None:
+    document = half_done(record(1, tokens_per_s=100.0), public(2, tokens_per_s=1e9))
+    assert (document["swarm"]["epochs"], document["run"]["epochs"], document["swarm"]["done_share"]) == (1.0, 2.0, 0.5)
+    assert document["swarm"]["run_left_s"] == pytest.approx(10_000, abs=60)
+    assert not document["notices"]
+
+
+def test_the_status_says_that_public_peers_alone_do_not_end_a_run() -> None:
+    document = half_done(public(2))
+    assert document["swarm"]["run_left_s"] is None
+    assert document["notices"][0].startswith("No trusted peer is training")

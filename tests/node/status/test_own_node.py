@@ -1,0 +1,84 @@
+"""Only the owner's own browser can see the limits of a peer, and pause it."""
+
+import math
+from collections.abc import AsyncIterator
+from typing import Any
+
+import aiohttp
+import pytest
+import pytest_asyncio
+from aiohttp.test_utils import make_mocked_request
+
+from node.status.own_node import is_from_this_machine
+from node.status.web import serve_web
+from tests.node.status.samples import FakeNode, document_of
+
+pytestmark = pytest.mark.net
+
+
+class Site:
+    """A page with a node."""
+
+    def __init__(self, url: str, node: FakeNode) -> None:
+        self.origin = url.rstrip("/")
+        self.node = node
+
+    async def ask(self, method: str, path: str, headers: dict[str, str], **options: Any) -> tuple[int, str]:
+        async with (
+            aiohttp.ClientSession(**options) as session,
+            session.request(method, f"{self.origin}/api/v1/node{path}", headers=headers) as response,
+        ):
+            return response.status, await response.text()
+
+
+@pytest_asyncio.fixture
+async def site() -> AsyncIterator[Site]:
+    node = FakeNode()
+    async with serve_web("127.0.0.1", 0, document_of, node=node) as url:
+        yield Site(url, node)
+
+
+async def test_the_owner_can_see_pause_and_resume_the_node(site: Site) -> None:
+    assert "pause on battery" in (await site.ask("GET", "", {}))[1]
+    for path, code, pause_s in (
+        ("/pause", 200, math.inf),
+        ("/pause?hours=2", 200, 7200.0),
+        ("/pause?hours=nan", 400, 7200.0),
+        ("/resume", 200, 0.0),
+    ):
+        assert (await site.ask("POST", path, {"Origin": site.origin}))[0] == code
+        assert site.node.pause_s == pause_s
+
+
+@pytest.mark.parametrize("origin", [None, "null", "http://evil.example", "http://127.0.0.1:1"])
+async def test_another_site_cannot_pause_the_node(site: Site, origin: str | None) -> None:
+    headers = {} if origin is None else {"Origin": origin}
+    assert (await site.ask("POST", "/pause", headers))[0] == 403
+    assert (await site.ask("GET", "/pause", headers))[0] == 405
+    assert site.node.pause_s == 0.0
+
+
+@pytest.mark.parametrize(
+    ("headers", "version"),
+    [
+        ({"Host": "evil.example", "Origin": "http://evil.example"}, aiohttp.HttpVersion11),
+        ({"Host": "localhost.evil.example", "Origin": "http://localhost.evil.example"}, aiohttp.HttpVersion11),
+        ({"Host": "127.0.0.1.evil.example", "Origin": "http://127.0.0.1.evil.example"}, aiohttp.HttpVersion11),
+        ({"X-Forwarded-For": "203.0.113.9"}, aiohttp.HttpVersion11),
+        ({"Forwarded": "for=203.0.113.9"}, aiohttp.HttpVersion11),
+        ({}, aiohttp.HttpVersion10),
+    ],
+)
+async def test_requests_for_another_host_or_through_a_proxy_see_and_change_nothing(
+    site: Site, headers: dict[str, str], version: aiohttp.HttpVersion
+) -> None:
+    headers = {"Origin": site.origin} | headers
+    assert await site.ask("GET", "", headers, version=version) == (200, "null")
+    assert (await site.ask("POST", "/pause", headers, version=version))[0] == 403
+    assert site.node.pause_s == 0.0
+
+
+@pytest.mark.parametrize(("address", "is_local"), [("127.0.0.1", True), ("::1", True), ("192.168.1.7", False)])
+def test_another_machine_cannot_claim_to_be_localhost(address: str, is_local: bool) -> None:
+    request = make_mocked_request("GET", "/", headers={"Host": "localhost:8080"}).clone(remote=address)
+    assert is_from_this_machine(request) is is_local

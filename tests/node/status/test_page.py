@@ -1,0 +1,320 @@
+"""The status page in a real browser: it shows names as plain text, loads nothing from elsewhere, and updates itself."""
+
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import BrowserContext, Page, expect
+
+from node.status.own_node import OwnNode
+from node.status.store import StatusStore
+from node.status.summary import swarm_status
+from node.status.web import CONTENT_SECURITY_POLICY, serve_web
+from tests.node.status.browser import DESKTOP, NEEDS_CHROMIUM, PHONE, chromium, find_axe
+from tests.node.status.samples import (
+    NOW_S,
+    FakeNode,
+    busy_store,
+    crowded_store,
+    custom_document,
+    document_of,
+    full_document,
+    manifest,
+    note,
+    record,
+    sample_set,
+    staged_document,
+)
+from tests.protocol.samples import eventually
+
+pytestmark = [pytest.mark.net, pytest.mark.asyncio(loop_scope="module"), NEEDS_CHROMIUM]  # all tests share one browser
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[BrowserContext]:
+    async with chromium(refresh_ms=200) as context:
+        yield context
+
+
+@pytest.fixture
+def full() -> dict[str, Any]:
+    with busy_store() as store:
+        return full_document(store)
+
+
+@asynccontextmanager
+async def opened(
+    browser: BrowserContext, get_document: Callable[[], dict[str, Any]], *, node: OwnNode | None = None
+) -> AsyncIterator[Page]:
+    """Open the status page of a new server, and wait for the first update.
+
+    At the end of the block, the browser must have reported no error, and requested nothing from other servers.
+    """
+    complaints: list[str] = []
+    requests: list[str] = []
+    async with serve_web("127.0.0.1", 0, get_document, node=node) as url:
+        page = await browser.new_page()
+        page.on("console", lambda message: complaints.append(message.text))
+        page.on("pageerror", lambda error: complaints.append(str(error)))
+        page.on("request", lambda request: requests.append(request.url))
+        response = await page.goto(url)
+        assert response is not None
+        assert response.headers["content-security-policy"] == CONTENT_SECURITY_POLICY
+        await expect(page.locator("#link")).to_have_text("live")
+        yield page
+        assert all(request.startswith(url) for request in requests)
+        await page.close()
+    assert complaints == []
+
+
+async def _shoot(page: Page, name: str) -> None:
+    """Save a screenshot to the folder LLM_NODE_SCREENSHOTS, if that environment variable is set."""
+    folder = os.environ.get("LLM_NODE_SCREENSHOTS")
+    if folder:
+        await page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
+
+
+async def _check_fit(page: Page, name: str) -> None:
+    """Check that the page is not wider than the window of a phone and of a desktop."""
+    overflow = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+
+    async def fits() -> bool:
+        return bool(await page.evaluate(overflow) == 0)
+
+    for viewport in (PHONE, DESKTOP):
+        await page.set_viewport_size(viewport)
+        await eventually(fits)  # the chart follows the size of the window a moment later
+        await _shoot(page, f"{name}-{viewport['width']}")
+
+
+@pytest.mark.slow
+async def test_markup_in_names_and_samples_is_shown_as_text(browser: BrowserContext) -> None:
+    name = "<img src=x onerror=document.x=1>"
+    document = document_of(record(1, name=name, recent=[note(7, 2)]), record(2, name="<b>bold</b>", sent_at_s=0.0))
+    script = "</p><script>document.x=1</script>"
+    document["samples"] = [sample_set(1, script, prompt=name), sample_set(2, script, prompt=name)]
+    document["curve"]["marks"] = [{"at_s": NOW_S, "kind": "joined", "name": name}]
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#peers .name").get_by_text(name, exact=True)).to_be_visible()
+        await expect(page.locator("#exchanges .name").get_by_text(name, exact=True)).to_be_visible()
+        await expect(page.locator("#warnings")).to_contain_text("<b>bold</b>")
+        for place in ("#contributors", "#swarm", "#marks", "#prompts"):
+            await expect(page.locator(place)).to_contain_text(name)
+        for place in ("#sample-now", "#sample-then"):
+            await expect(page.locator(place)).to_have_text(name + script)
+        assert await page.locator("main img, main b, main script").count() == 0
+        assert await page.evaluate("document.x") is None
+
+
+async def test_the_page_cannot_run_inline_scripts_or_connect_to_other_servers(browser: BrowserContext) -> None:
+    document = document_of()
+    async with serve_web("127.0.0.1", 0, lambda: document) as url:
+        page = await browser.new_page()
+        await page.goto(url)
+        blocked = """() => new Promise((done) => {
+            addEventListener("securitypolicyviolation", (event) => done(event.effectiveDirective));
+            const script = document.createElement("script");
+            script.textContent = "document.x = 1";
+            document.body.append(script);
+        })"""
+        assert await page.evaluate(blocked) == "script-src-elem"
+        assert await page.evaluate("document.x") is None
+        assert await page.evaluate("fetch('http://203.0.113.9/').catch(() => 'refused')") == "refused"
+        await page.close()
+
+
+async def test_the_stages_of_a_pipeline_are_shown(browser: BrowserContext) -> None:
+    shown = [staged_document()]
+    async with opened(browser, lambda: shown[-1]) as page:
+        stages = page.locator("#swarm .stage")
+        await expect(stages).to_have_count(6)
+        await expect(stages.nth(1)).to_contain_text("2 computers")
+        await expect(stages.nth(3)).to_contain_text("1 computer")
+        await expect(stages.nth(4)).to_have_attribute("data-state", "lost")
+        await expect(page.locator("#warnings")).to_contain_text("No peer holds stage 4")
+        await expect(page.locator("#peers .id").first).to_contain_text("stage")
+        await _check_fit(page, "stages")
+        shown.append(document_of())
+        await expect(stages).to_have_count(0)
+
+
+async def test_the_page_shows_changes_without_being_reloaded(browser: BrowserContext) -> None:
+    with StatusStore(":memory:") as store:
+        store.observe([record(1, round=1, val_loss=6.0, val_round=0)], now_s=NOW_S)
+        async with opened(browser, lambda: swarm_status(store, manifest(), now_s=NOW_S)) as page:
+            await page.evaluate("window.mark = 'same page'")
+            await expect(page).to_have_title("6.000 · stdlib-1m")
+            await expect(page.locator("#peers tbody tr")).to_have_count(1)
+            await expect(page.locator("#exchanges-empty")).to_contain_text("trains alone")
+            store.observe([record(2, round=2, name="second", num_relayed=2)], now_s=NOW_S)
+            await expect(page.locator("#peers .id")).to_contain_text(["relayed to 2", "direct"])
+            new = record(1, sequence=2, round=2, val_loss=3.0, val_round=1, recent=[note(1, 2)])
+            store.observe([new], now_s=NOW_S)
+            await expect(page.locator("#swarm .exchange")).to_have_count(1)
+            await expect(page.locator("#peers tbody tr")).to_have_count(2)
+            await expect(page.locator("#exchanges li")).to_have_count(1)
+            await expect(page).to_have_title("3.000 · stdlib-1m")
+            store.observe([record(2, sequence=2, round=2, state="leaving")], now_s=NOW_S)
+            await expect(page.locator("#peers .pill").nth(1)).to_have_text("left")
+            await expect(page.locator("#num-peers")).to_have_text("1")
+            assert await page.evaluate("window.mark") == "same page"
+
+
+async def test_the_page_says_when_the_node_cannot_be_reached(browser: BrowserContext) -> None:
+    async with serve_web("127.0.0.1", 0, document_of) as url:
+        page = await browser.new_page()
+        await page.goto(url)
+        await expect(page.locator("#link")).to_have_text("live")
+    await expect(page.locator("#link")).to_have_text("not connected, retrying")
+    await page.close()
+
+
+async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: dict[str, Any]) -> None:
+    swarm = full["swarm"] | {"epochs": 1.25, "run_left_s": None, "done_share": 0.4}
+    run = full["run"] | {"epochs": 3.0, "total_rounds": 0}
+    async with opened(browser, lambda: full | {"run": run, "swarm": swarm, "notices": ["Use `<b>it</b>`."]}) as page:
+        await expect(page.locator("#left")).to_have_text("On hold")
+        await expect(page.locator("#left-note")).to_contain_text("1.25 of 3 epochs")
+        await expect(page.locator("#notices code")).to_have_text("<b>it</b>")
+
+
+async def test_the_page_shows_invitations_and_divergence(browser: BrowserContext, full: dict[str, Any]) -> None:
+    async with opened(browser, lambda: full | {"swarm": full["swarm"] | {"has_diverged": True}}) as page:
+        await expect(page.locator("#learning-note")).to_have_text("the run has diverged")
+        cells = page.locator("#invitations tbody tr").first.locator("td")
+        await expect(cells).to_have_text(["forum 4kQz7bWm · public harms the run", "100", "10 %", "70 %", "20 %"])
+
+
+@pytest.mark.slow
+async def test_a_swarm_of_several_peers_fits_on_the_page(browser: BrowserContext, full: dict[str, Any]) -> None:
+    async with opened(browser, lambda: full) as page:
+        await expect(page.locator("#chart canvas")).to_be_visible()
+        await expect(page.locator("#peers tbody tr")).to_have_count(5)
+        await expect(page.locator("#speed")).to_have_text("8,880 more each second")
+        await expect(page.locator("#val-loss")).to_have_text("2.690")
+        await expect(page.locator("#left")).to_have_text("32.9 h")
+        await expect(page.locator("#chart-marks")).to_contain_text("rollback")
+        await expect(page.locator("#own")).to_be_hidden()
+        for scheme in ("dark", "light"):
+            await page.emulate_media(color_scheme=scheme)
+            background = await page.evaluate("getComputedStyle(document.body).backgroundColor")
+            assert (background == "rgb(17, 21, 27)") is (scheme == "dark")
+            await _check_fit(page, f"busy-{scheme}")
+
+
+@pytest.mark.parametrize("case", ["empty", "one", "liars"])
+async def test_empty_swarms_and_huge_numbers_fit_on_the_page(browser: BrowserContext, case: str) -> None:
+    lone = record(
+        1, name="", round=1, train_loss=None, step=3, val_loss=6.94, val_round=0, exchanges_ok=0, exchanges_failed=0
+    )
+    wild = [
+        record(i, name="W" * 32, tokens=2**62, tokens_per_s=1e12, train_loss=1e6, sent_bytes=2**62, step=2**60)
+        for i in (1, 2)
+    ]
+    boot = record(3, name="", role="bootstrap", state="serving", round=0, tokens=0, recent=[])
+    document = {"empty": document_of(boot), "one": document_of(lone), "liars": document_of(*wild)}[case]
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#run-name")).to_have_text("stdlib-1m")
+        assert await page.locator("#contributors-empty").is_visible() is (case == "empty")
+        await expect(page.locator("#chart-empty")).to_be_visible()
+        await expect(page.locator("#join-closed")).to_contain_text("needs an invitation")
+        assert not await page.get_by_text("NaN").count()
+        assert not await page.get_by_text("undefined").count()
+        await _check_fit(page, case)
+
+
+@pytest.mark.slow
+async def test_a_swarm_of_500_peers_is_drawn_and_its_lists_are_short_at_first(browser: BrowserContext) -> None:
+    with crowded_store(500) as store:
+        document = full_document(store)
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#swarm .dot")).to_have_count(500)
+        await expect(page.locator('#swarm .dot[data-state="paused"]')).to_have_count(17)
+        await expect(page.locator("#peers tbody tr")).to_have_count(10)
+        await _check_fit(page, "crowded")
+        await page.get_by_role("button", name="Show 490 more").click()
+        await expect(page.locator("#peers tbody tr")).to_have_count(500)
+        await expect(page.locator("#peers .why", has_text="plugged in")).to_have_count(17)
+
+
+@pytest.mark.parametrize(
+    ("losses", "verdict"), [([6.0, 3.0], "Yes"), ([6.0, 6.0], "Not yet"), ([6.0, 3.0, 4.0], "Setback")]
+)
+async def test_the_page_says_whether_the_model_learns(
+    browser: BrowserContext, losses: list[float], verdict: str
+) -> None:
+    points = [[NOW_S + i, i, 100 * i, 5.0, 1, loss, None, None] for i, loss in enumerate(losses)]
+    document = document_of(record(1)) | {"curve": {"points": points, "marks": []}}
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#learning")).to_have_text(verdict)
+        await expect(page.locator("#chart canvas")).to_be_visible()  # without any held-out loss
+
+
+@pytest.mark.slow
+async def test_everything_can_be_used_with_the_keyboard(browser: BrowserContext, full: dict[str, Any]) -> None:
+    node = FakeNode()
+    await browser.grant_permissions(["clipboard-read"])
+    async with opened(browser, lambda: full, node=node) as page:
+
+        async def press_on(selector: str, key: str) -> None:
+            for _ in range(30):
+                await page.keyboard.press("Tab")
+                if await page.locator(selector).evaluate("element => element === document.activeElement"):
+                    return await page.keyboard.press(key)
+            raise AssertionError(f"Tab does not reach {selector}")
+
+        await press_on("#own-break", "Enter")
+        await expect(page.locator("#own-toggle")).to_have_text("Resume")
+        assert node.pause_s == 7200.0
+        await press_on("#axes [value=tokens]", "Space")
+        assert "over tokens" in str(await page.locator("#chart").get_attribute("aria-label"))
+        await press_on("#prompts [value='1']", "Enter")
+        await expect(page.locator("#sample-now")).to_contain_text("class Round796:")
+        await press_on("#sample-slider", "ArrowRight")
+        await expect(page.locator("#sample-then")).to_contain_text("class Round40:")
+        await press_on("#join-copy", "Enter")
+        assert await page.evaluate("navigator.clipboard.readText()") == f"llm-node join --peer {full['join']['link']}"
+
+
+@pytest.mark.slow
+async def test_axe_finds_no_violations(browser: BrowserContext, full: dict[str, Any]) -> None:
+    axe = find_axe()
+    if axe is None:
+        pytest.skip("there is no axe-core; install it with `npm install --global axe-core`")
+    shown = [full]
+    node = FakeNode()
+    node.pause(60.0)
+    check = "axe.run().then(({ violations }) => violations.map((each) => [each.id, each.nodes.map((n) => n.html)]))"
+    async with opened(browser, lambda: shown[-1], node=node) as page:
+        await page.evaluate(axe.read_text())
+        for scheme, viewport in (("light", DESKTOP), ("dark", PHONE)):
+            await page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
+            await page.set_viewport_size(viewport)
+            assert await page.evaluate(check) == []
+        shown.append(staged_document())
+        await expect(page.locator("#samples-empty")).to_be_visible()
+        assert await page.evaluate(check) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "losses", "verdict"),
+    [
+        ("tiny", [4e-5, 2e-5, 1.5e-5], "loss down from 4.00e-5 to 1.50e-5"),
+        ("negative", [20.0, -300.0, -45_000.0], "loss down from 20.000 to -45K"),
+        ("none", [], "no loss is reported"),
+    ],
+)
+async def test_a_custom_run_is_shown_with_its_own_unit_and_loss(
+    browser: BrowserContext, name: str, losses: list[float], verdict: str
+) -> None:
+    document = custom_document(losses)
+    async with opened(browser, lambda: document, node=FakeNode()) as page:
+        text = await page.locator("body").inner_text()
+        assert all(part in text for part in (verdict, "Images/s", "2.5 more each second"))
+        assert ('llm_node.Swarm("' in text) == bool(losses)
+        assert not [word for word in ("token", "text", "language", "writes", "llm-node join") if word in text.lower()]
+        await _check_fit(page, f"custom-{name}")

@@ -1,0 +1,173 @@
+"""The web server of the status page, over real sockets: its answers, and requests that it refuses."""
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import pytest_asyncio
+
+from node.status import static
+from node.status.document import parse_document
+from node.status.web import CONTENT_SECURITY_POLICY, MAX_HEADER_BYTES, serve_web
+from protocol.errors import UserError
+from tests.node.status.samples import document_of, record
+
+pytestmark = pytest.mark.net
+
+DOCUMENT = document_of(record(1, name="<img src=x onerror=alert(1)>", val_loss=3.0, val_round=7), record(2))
+
+
+@pytest_asyncio.fixture
+async def url() -> AsyncIterator[str]:
+    async with serve_web("127.0.0.1", 0, lambda: DOCUMENT) as address:
+        yield address
+
+
+@pytest_asyncio.fixture
+async def impatient_url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
+    """The address of a server that closes a connection after 0.1 s without a complete request header."""
+    monkeypatch.setattr("node.status.web.HEADER_TIMEOUT_S", 0.1)
+    async with serve_web("127.0.0.1", 0, lambda: DOCUMENT) as address:
+        yield address
+
+
+async def _raw(url: str, data: bytes) -> bytes:
+    host, port = url.removeprefix("http://").rstrip("/").split(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    writer.write(data)
+    try:
+        return await reader.read()
+    finally:
+        writer.close()
+
+
+async def test_the_status_document_is_served_as_json(url: str) -> None:
+    async with aiohttp.ClientSession() as session, session.get(f"{url}api/v1/status") as response:
+        assert response.status == 200
+        assert response.content_type == "application/json"
+        assert "Access-Control-Allow-Origin" not in response.headers
+        assert parse_document(await response.read()) == DOCUMENT
+
+
+@pytest.mark.parametrize("path", ["", "static/app.js", "static/nothing.js", "api/v1/status", "metrics", "nowhere"])
+async def test_every_answer_has_the_security_headers(url: str, path: str) -> None:
+    async with aiohttp.ClientSession() as session, session.get(url + path) as response:
+        assert response.status == (404 if "no" in path else 200)
+        assert response.headers["Content-Security-Policy"] == CONTENT_SECURITY_POLICY
+        assert response.headers["X-Content-Type-Options"] == "nosniff"
+
+
+async def test_every_static_file_is_served_and_can_be_cached(url: str) -> None:
+    async with aiohttp.ClientSession() as session:
+        folder = Path(static.__file__).parent
+        for file in folder.rglob("*.*"):
+            if file.name.startswith("__"):
+                continue
+            path = url if file.name == "index.html" else f"{url}static/{file.relative_to(folder)}"
+            async with session.get(path) as response:
+                assert response.status == 200, file.name
+                assert await response.read() == file.read_bytes()
+                tag = response.headers["ETag"]
+            async with session.get(path, headers={"If-None-Match": tag}) as response:
+                assert response.status == 304
+
+
+def test_the_page_has_no_inline_script_or_style_and_loads_nothing_from_elsewhere() -> None:
+    page = files("node.status.static").joinpath("index.html").read_text()
+    assert "style=" not in page
+    assert "<style" not in page
+    assert not re.search(r"\son\w+\s*=", page)
+    assert "http://" not in page
+    assert "https://" not in page
+    scripts = [file for file in files("node.status.static").iterdir() if file.name.endswith(".js")]
+    script = "".join(file.read_text() for file in scripts)
+    for risky in ("innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "http://", "https://"):
+        assert risky not in script
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"])
+@pytest.mark.parametrize("path", ["", "api/v1/status", "nowhere"])
+async def test_other_methods_are_refused(url: str, method: str, path: str) -> None:
+    async with aiohttp.ClientSession() as session, session.request(method, url + path) as response:
+        assert response.status == 405
+        assert response.headers["Allow"] == "GET,HEAD"
+
+
+@pytest.mark.parametrize("path", ["", "static/style.css", "api/v1/status", "metrics"])
+async def test_head_answers_without_a_body(url: str, path: str) -> None:
+    async with aiohttp.ClientSession() as session, session.head(url + path) as response:
+        assert response.status == 200
+        assert await response.read() == b""
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["static/../web.py", "static/..%2fweb.py", "static/%2e%2e/web.py", "static//etc/passwd", "static/__init__.py"],
+)
+async def test_only_listed_static_files_can_be_read(url: str, path: str) -> None:
+    answer = await _raw(url, f"GET /{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+    assert answer.startswith(b"HTTP/1.1 404 ")
+
+
+async def test_large_headers_are_refused(url: str) -> None:
+    many = "".join(f"X-Pad-{i}: {'y' * 400}\r\n" for i in range(25)).encode()
+    one = b"X-Pad: " + b"y" * (MAX_HEADER_BYTES + 100) + b"\r\n"
+    for headers, codes in ((many, (b"431",)), (one, (b"400", b"431"))):
+        answer = await _raw(url, b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n" + headers + b"\r\n")
+        assert answer.split(b" ")[1] in codes
+    answer = await _raw(url, b"GET /" + b"a" * (MAX_HEADER_BYTES + 100) + b" HTTP/1.1\r\nHost: x\r\n\r\n")
+    assert answer.split(b" ")[1] in (b"400", b"414")
+
+
+async def test_malformed_requests_are_not_logged_but_our_own_errors_are(caplog: pytest.LogCaptureFixture) -> None:
+    def fail() -> dict[str, Any]:
+        raise RuntimeError("a bug of ours")
+
+    async with serve_web("127.0.0.1", 0, fail) as url:
+        for junk in (b"\x16\x03\x01\x02", b"GET\r\n", b"GET / HTTP/9.9\r\n", b"GET / HTTP/1.1\r\nbad header\r\n"):
+            assert b" 400 " in await _raw(url, junk + b"\r\n\r\n")
+        assert caplog.records == []
+        answer = await _raw(url, b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+    assert b" 500 " in answer
+    assert b"a bug of ours" not in answer
+    assert len(caplog.records) == 1
+
+
+async def test_a_connection_without_a_complete_header_is_closed(impatient_url: str) -> None:
+    assert await _raw(impatient_url, b"GET / HTTP/1.1\r\nHost: x\r\n") == b""
+    assert await _raw(impatient_url, b"") == b""
+
+
+async def test_a_header_that_arrives_slowly_does_not_extend_the_deadline(impatient_url: str) -> None:
+    host, port = impatient_url.removeprefix("http://").rstrip("/").split(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    writer.write(b"GET / HTTP/1.1\r\n")
+    ended, num_headers = asyncio.ensure_future(reader.read()), 0
+    while not ended.done() and num_headers < 1000:
+        writer.write(b"X-Drip: 1\r\n")
+        num_headers += 1
+        await asyncio.wait([ended], timeout=0.02)
+    assert ended.done(), "the server waits as long as headers arrive"
+    assert ended.exception() or ended.result() == b"", "closed or reset without an answer"
+    writer.close()
+
+
+async def test_the_error_for_a_port_in_use_is_one_line(url: str) -> None:
+    port = int(url.rstrip("/").rsplit(":", 1)[1])
+    with pytest.raises(UserError, match=f"127.0.0.1:{port} is already in use") as caught:
+        async with serve_web("127.0.0.1", port, lambda: DOCUMENT):
+            pass
+    assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("host", "port"), [("203.0.113.7", 0), ("127.0.0.1", 70_000)])
+async def test_the_error_for_an_impossible_address_is_one_line(host: str, port: int) -> None:
+    with pytest.raises(UserError) as caught:
+        async with serve_web(host, port, lambda: DOCUMENT):
+            pass
+    assert "\n" not in str(caught.value)

@@ -1,0 +1,107 @@
+"""The checkup stream on a simulated network: who may use it, how much, and what it measures."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from protocol.discovery.checkup import (
+    CHECKUP_PROTOCOL,
+    MAX_CHECKUPS,
+    MAX_TEST_BYTES,
+    WINDOW_S,
+    Checkups,
+    SpeedTest,
+    begin_checkup,
+    measure_bytes_per_s,
+)
+from protocol.errors import StreamClosedError
+from protocol.identity import PeerId
+from protocol.run.gate import Gate
+from protocol.run.invitations import Certificate
+from protocol.run.membership import Membership
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.wire.messages import write_message
+from protocol.wire.transport import Stream
+from tests.protocol.samples import ORGANISER, Log, certificate, identity, manifest, offenders, ticket, virtual
+
+MEMBER = identity(1)
+CALLER = identity(2).peer_id
+VALID = certificate(MEMBER.peer_id)
+
+
+@asynccontextmanager
+async def caller_of_a_node(network: MemoryNetwork) -> AsyncIterator[MemoryTransport]:
+    async with MemoryTransport(network, ORGANISER.peer_id) as node, MemoryTransport(network, CALLER) as caller:
+        membership = Membership(manifest(ORGANISER), unix_time=time.time)
+        Gate(node, membership)
+        Checkups(node, membership)
+        yield caller
+
+
+async def begin(stream: Stream, shown: Certificate | None = VALID, signed_for: PeerId = CALLER) -> str:
+    return (await begin_checkup(stream, caller=signed_for, member=MEMBER, certificate=shown, ports=[4001])).status
+
+
+async def status(caller: MemoryTransport, shown: Certificate = VALID) -> str:
+    async with await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream:
+        return await begin(stream, shown)
+
+
+@pytest.mark.parametrize(("upload", "download"), [(2e4, 3e5), (1e7, 1e8)])
+@virtual
+async def test_both_directions_are_measured_with_few_bytes(upload: float, download: float) -> None:
+    def link(source: PeerId, target: PeerId) -> LinkSpec:
+        return LinkSpec(latency_s=0.02, bytes_per_s=upload if source == CALLER else download)
+
+    async with (
+        caller_of_a_node(MemoryNetwork(links=link)) as caller,
+        await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
+    ):
+        assert await begin(stream) == "ok"
+        assert await measure_bytes_per_s(stream, "upload") == pytest.approx(upload, rel=0.05)
+        assert await measure_bytes_per_s(stream, "download") == pytest.approx(download, rel=0.05)
+        assert caller.traffic.total_bytes < 2 * MAX_TEST_BYTES
+
+
+@pytest.mark.parametrize(
+    ("shown", "signed_for"),
+    [(None, CALLER), (certificate(identity(3).peer_id), CALLER), (VALID, identity(3).peer_id)],
+    ids=["no certificate", "another peer's certificate", "a signature for another caller"],
+)
+@virtual
+async def test_strangers_are_refused_and_get_no_bytes(shown: Certificate | None, signed_for: PeerId) -> None:
+    async with (
+        caller_of_a_node(MemoryNetwork()) as caller,
+        await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
+    ):
+        assert await begin(stream, shown, signed_for) == "refused"
+        with pytest.raises(StreamClosedError):
+            await measure_bytes_per_s(stream, "download")
+
+
+@virtual
+async def test_each_invitation_has_a_limited_number_of_checkups_in_a_while() -> None:
+    async with caller_of_a_node(MemoryNetwork()) as caller:
+        assert [await status(caller) for _ in range(MAX_CHECKUPS + 1)] == ["ok"] * MAX_CHECKUPS + ["busy"]
+        assert await status(caller, ticket("others").certify(MEMBER.peer_id)) == "ok"
+        await asyncio.sleep(WINDOW_S)
+        assert await status(caller) == "ok"
+
+
+@virtual
+async def test_asking_for_too_many_bytes_is_a_violation(caplog: Log) -> None:
+    async with (
+        caller_of_a_node(MemoryNetwork()) as caller,
+        await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
+    ):
+        await begin(stream)
+        await write_message(stream, SpeedTest(download_bytes=MAX_TEST_BYTES))
+        await stream.read_exactly(1 + MAX_TEST_BYTES)
+        await write_message(stream, SpeedTest(download_bytes=1))
+        with pytest.raises(StreamClosedError):
+            await stream.read_exactly(1)
+    assert offenders(caplog) == [CALLER]

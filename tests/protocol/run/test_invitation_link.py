@@ -1,0 +1,66 @@
+"""Links survive chat programs, and damaged ones are recognised."""
+
+import contextlib
+import hashlib
+import string
+
+import base58
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from protocol.errors import ProtocolError
+from protocol.identity import RunId
+from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.invitations import Kind
+from tests.protocol.samples import ORGANISER, RUN, damaged, fuzz, ticket
+
+
+def link_of(kind: Kind) -> Link:
+    addresses = (f"/ip4/203.0.113.7/tcp/4001/p2p/{ORGANISER.peer_id}",)
+    return Link(run=RunId(RUN), addresses=addresses, ticket=ticket("Zoë", kind=kind))
+
+
+LINK = link_of("trusted")
+TEXT = LINK.encode()
+CONTENT = base58.b58decode(TEXT.removeprefix(PREFIX))[:-4]
+
+
+@pytest.mark.parametrize("kind", ["trusted", "public"])
+def test_a_link_is_one_word_that_decodes_to_its_content(kind: Kind) -> None:
+    text = link_of(kind).encode()
+    assert text.isascii()
+    assert text.isalnum()
+    assert Link.decode(text) == link_of(kind)
+
+
+@given(st.lists(st.tuples(st.integers(0, len(TEXT)), st.text(" \t\r\n\N{NO-BREAK SPACE}", min_size=1)), max_size=5))
+def test_spaces_and_line_ends_are_ignored(insertions: list[tuple[int, str]]) -> None:
+    text = TEXT
+    for place, space in insertions:
+        text = text[:place] + space + text[place:]
+    assert Link.decode(text) == LINK
+
+
+@fuzz
+@given(st.integers(0, len(TEXT) - 1), st.sampled_from(string.ascii_letters + string.digits + ".,é"))
+def test_a_single_typing_error_is_recognised(place: int, char: str) -> None:
+    head, here, tail = TEXT[:place], TEXT[place], TEXT[place + 1 :]
+    wrong, added, omitted, swapped = char + tail, char + here + tail, tail, tail[:1] + here + tail[1:]
+    for text in {head + end for end in (wrong, added, omitted, swapped, "")} - {TEXT}:
+        with pytest.raises(ProtocolError, match="typing error"):
+            Link.decode(text)
+
+
+@fuzz
+@given(st.text() | st.text(string.ascii_letters + string.digits).map(PREFIX.__add__))
+def test_any_other_text_is_refused(text: str) -> None:
+    with pytest.raises(ProtocolError):
+        Link.decode(text)
+
+
+@fuzz
+@given(st.binary() | damaged(CONTENT))
+def test_any_content_with_the_right_checksum_gives_a_link_or_a_protocol_error(content: bytes) -> None:
+    with contextlib.suppress(ProtocolError):
+        Link.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode())

@@ -1,0 +1,82 @@
+"""Which certificates make a peer a member of a run."""
+
+import contextlib
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import protocol.run.membership
+from protocol.errors import ProtocolError
+from protocol.run.control import Control, pack_control
+from protocol.run.invitations import Certificate, Ticket
+from protocol.run.membership import Membership
+from protocol.wire.messages import decode_message, encode_message
+from tests.protocol.samples import ORGANISER, RUN, certificate, damaged, fuzz, identity, manifest, ticket
+
+MANIFEST = manifest(ORGANISER)
+PEER = identity(1).peer_id
+PUBLIC = ticket("forum", kind="public", run=MANIFEST.run_id)
+
+
+def new_membership() -> Membership:
+    return Membership(MANIFEST, unix_time=lambda: 1000.0)
+
+
+def control(number: int, **fields: Any) -> bytes:
+    return pack_control(Control(run=MANIFEST.run_id, number=number, leader=ORGANISER.peer_id, **fields), ORGANISER)
+
+
+def altered(**changes: Any) -> Certificate:
+    invitation = PUBLIC.invitation.model_copy(update=changes)
+    return PUBLIC.certify(PEER).model_copy(update={"invitation": invitation})
+
+
+@fuzz
+@given(st.binary() | damaged(encode_message(certificate(PEER))))
+def test_any_bytes_give_the_true_certificate_or_a_protocol_error(data: bytes) -> None:
+    with contextlib.suppress(ProtocolError):
+        found = decode_message(data, Certificate)
+        new_membership().admit(PEER, found)
+        assert found == certificate(PEER)
+
+
+@pytest.mark.parametrize(
+    ("presented", "reason"),
+    [
+        (None, "needs an invitation"),
+        (certificate(identity(2).peer_id), "not from the organiser"),
+        (Ticket.issue(identity(2), run=RUN, kind="trusted").certify(PEER), "not from the organiser"),
+        (altered(kind="trusted"), "not from the organiser"),
+        (altered(run=None), "not from the organiser"),
+        (altered(expires_at_s=10**10), "not from the organiser"),
+        (ticket("forum", kind="public", run=RUN).certify(PEER), "for another run"),
+        (Ticket.issue(ORGANISER, run=RUN, kind="trusted", expires_at_s=999).certify(PEER), "has expired"),
+    ],
+)
+def test_an_invalid_certificate_is_refused_with_the_reason(presented: Certificate | None, reason: str) -> None:
+    membership = new_membership()
+    with pytest.raises(ProtocolError, match=reason):
+        membership.admit(PEER, presented)
+    assert membership.member(PEER) is None
+
+
+def test_an_older_control_record_does_not_undo_a_revocation() -> None:
+    membership = new_membership()
+    membership.admit(PEER, certificate(PEER))
+    assert membership.trusted_peers() == [ORGANISER.peer_id, PEER]
+    assert membership.update(control(2, revoked=[PEER]))
+    assert not membership.update(control(1))
+    assert membership.member(PEER) is None
+    assert membership.trusted_peers() == [ORGANISER.peer_id]
+
+
+def test_the_peers_of_one_invitation_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(protocol.run.membership, "MAX_REMEMBERED", 3)
+    membership = new_membership()
+    membership.admit(PEER, certificate(PEER))
+    sybils = [identity(number).peer_id for number in range(10, 20)]
+    for peer in sybils:
+        assert not membership.admit(peer, PUBLIC.certify(peer)).is_trusted
+    assert [peer for peer in [PEER, *sybils] if membership.member(peer)] == [PEER, *sybils[-3:]]

@@ -1,0 +1,91 @@
+"""Peer records: valid, damaged and forged."""
+
+import math
+from typing import Any
+
+import pytest
+from hypothesis import given
+from pydantic import ValidationError
+
+from protocol.errors import ProtocolError
+from protocol.identity import RunId
+from protocol.run.records import pack_record, unpack_record
+from protocol.wire.messages import encode_message, pack
+from protocol.wire.transport import MAX_VALUE_BYTES
+from tests.protocol.samples import RUN, damaged, fuzz, identity, largest_record, record
+
+RUN_ID = RunId(RUN)
+
+A, B = identity(1), identity(2)
+
+PACKED = pack_record(record(A, name="a name", tokens_per_s=12.5), A)
+
+
+@pytest.mark.parametrize(
+    "original", [record(A), record(A, state="leaving", val_loss=2.5, val_round=3), largest_record(A)]
+)
+def test_a_record_is_read_back(original: object) -> None:
+    packed = pack_record(original, A)  # type: ignore[arg-type]
+    assert len(packed) <= MAX_VALUE_BYTES
+    assert unpack_record(packed, run=RUN_ID) == original
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"sequence": -1},
+        {"sequence": 2**63},
+        {"run": "AB" * 32},
+        {"run": "ab" * 32 + "\n"},
+        {"peer": "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"},
+        {"role": "king"},
+        {"name": "x" * 33},
+        {"addresses": ["/x"] * 9},
+        {"addresses": ["x" * 257]},
+        {"tokens_per_s": math.inf},
+        {"val_loss": -2e6},
+        {"ledger": {"block": -1}},
+        {"ledger": {"block": 2**62}},
+        {"ledger": {"marks": bytes(129)}},
+        {"ledger": {"marks": "ff"}},
+        {"ledger": {"last_round": 2**40}},
+        {"sent_at_s": 1e12},
+        {"recent": [{"round": 1, "partner": None, "outcome": "alone", "seconds": 1.0}] * 5},
+        {"recent": [{"round": 1, "partner": None, "outcome": "won", "seconds": 1.0}]},
+        {"snapshots": [{"round": 1, "root": "../../etc/passwd"}]},
+    ],
+)
+def test_invalid_fields_are_refused_when_written_and_when_read(changes: dict[str, Any]) -> None:
+    with pytest.raises(ValidationError):
+        record(A, **changes)
+    body = pack(record(A).model_dump() | changes)
+    with pytest.raises(ProtocolError) as error:
+        unpack_record(A.sign("record", body) + body, run=RUN_ID)
+    assert error.value.reason.isprintable()
+
+
+def test_a_record_of_a_newer_version_is_read_without_its_new_fields() -> None:
+    body = pack(record(A).model_dump() | {"temperature": 21.5})
+    assert unpack_record(A.sign("record", body) + body, run=RUN_ID) == record(A)
+
+
+def test_the_signature_run_and_length_of_a_record_are_checked() -> None:
+    body = encode_message(record(A))
+    no_key = pack(record(A).model_dump() | {"peer": "12D3KooW" + "z" * 44})
+    for signed in (B.sign("record", body) + body, A.sign("manifest", body) + body, A.sign("record", no_key) + no_key):
+        with pytest.raises(ProtocolError, match="not signed"):
+            unpack_record(signed, run=RUN_ID)
+    with pytest.raises(ProtocolError, match="another run"):
+        unpack_record(PACKED, run=RunId("cd" * 32))
+    with pytest.raises(ProtocolError, match="longer than"):
+        unpack_record(PACKED + bytes(MAX_VALUE_BYTES), run=RUN_ID)
+
+
+@fuzz
+@given(body=damaged(PACKED[64:]))
+def test_a_damaged_record_is_read_as_a_valid_one_or_raises_a_protocol_error(body: bytes) -> None:
+    try:
+        read = unpack_record(A.sign("record", body) + body, run=RUN_ID)
+    except ProtocolError:
+        return
+    assert unpack_record(pack_record(read, A), run=RUN_ID) == read

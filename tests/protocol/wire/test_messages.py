@@ -1,0 +1,286 @@
+"""Msgpack, messages, frames and bulk data: valid, damaged and malicious."""
+
+import asyncio
+import math
+import os
+import resource
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, Literal, TypeVar
+
+import msgpack
+import psutil
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import Field
+
+from protocol.blobs.store import MAX_BLOB_BYTES, LeafList
+from protocol.blobs.transfer import BlobReply, BlobRequest
+from protocol.discovery.directory import validate_entry
+from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError
+from protocol.identity import RunId
+from protocol.run.records import unpack_record
+from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
+from protocol.wire import messages as wire
+from protocol.wire.messages import Message, Value, decode_message, pack, unpack
+from protocol.wire.transport import Stream
+from tests.protocol.samples import RUN, ByteStream, bomb, damaged, fuzz, identity, stall
+
+T = TypeVar("T")
+A, B = identity(1).peer_id, identity(2).peer_id
+
+
+def attempt(action: Callable[[], T]) -> T | ProtocolError:
+    """What `action` returns, or the ProtocolError that it raises."""
+    try:
+        return action()
+    except ProtocolError as error:
+        return error
+
+
+# ---- msgpack ----
+
+
+def extension(code: int, payload: bytes) -> bytes:
+    packed: bytes = msgpack.packb(msgpack.ExtType(code, payload))
+    return packed
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"",
+        b"\x00\x00",
+        b"\xc1",
+        b"\x91" * 60_000 + b"\x00",
+        b"\x93\x00\x00",
+        b"\xc6\xff\xff\xff\xffabc",
+        pack([0] * 1025),
+        pack({str(i): 0 for i in range(1025)}),
+        b"\x81\x01\x02",  # a key that is not a string
+        b"\x82\xa1a\x00\xd9\x01a\x01",  # two encodings of one key
+        b"\xa3\xed\xa0\x80",  # a lone surrogate
+        extension(0x40, b"\xc0"),
+        b"\xd6\xff" + bytes(4),  # a timestamp, which msgpack would decode
+        bytes(wire.MAX_MESSAGE_BYTES + 1),
+    ],
+)
+def test_bad_msgpack_is_refused_with_a_reason(data: bytes) -> None:
+    with pytest.raises(ProtocolError, match=r"bad msgpack: .") as error:
+        unpack(data)
+    assert error.value.reason.isprintable()
+
+
+def test_values_at_the_limits_are_accepted() -> None:
+    assert unpack(pack([0] * 1024)) == [0] * 1024
+    assert unpack(pack("x" * 60_000)) == "x" * 60_000
+
+
+# ---- frames and messages ----
+
+
+class Greeting(Message):
+    kind: Literal["hello", "bye"]
+    number: Annotated[int, Field(ge=0, lt=2**32)]
+    share: float = 0.5
+    digest: Annotated[bytes, Field(max_length=32)] = b""
+    names: list[str] = Field(default=[], max_length=4)
+
+
+GREETING = Greeting(kind="hello", number=7, share=1.5, digest=b"\0\xff", names=["a", "b"])
+
+
+async def test_frames_and_messages_are_read_back() -> None:
+    stream = ByteStream()
+    for payload in (b"", b"x", bytes(70_000)):
+        await wire.write_frame(stream, payload)
+    await wire.write_message(stream, GREETING)
+    await wire.write_message(stream, Greeting(kind="bye", number=0))
+    reader = ByteStream(stream.written)
+    assert [await wire.read_frame(reader, max_bytes=70_000) for _ in range(3)] == [b"", b"x", bytes(70_000)]
+    assert await wire.read_message(reader, Greeting) == GREETING
+    assert await wire.read_message(reader, Greeting) == Greeting(kind="bye", number=0)
+
+
+@fuzz
+@given(data=st.binary(max_size=64) | damaged(b"\x00\x00\x00\x20" + bytes(32)) | st.just(b"\xff" * 100))
+def test_the_length_of_a_frame_is_checked_before_its_content_is_read(data: bytes) -> None:
+    stream = ByteStream(data)
+    try:
+        payload = asyncio.run(wire.read_frame(stream, max_bytes=48))
+    except (ProtocolError, StreamClosedError):
+        assert stream.largest_read_bytes <= 48
+    else:
+        assert data.startswith(len(payload).to_bytes(4) + payload)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        None,
+        [],
+        {},
+        {"kind": "hello"},
+        {"kind": "howdy", "number": 1},
+        {"kind": "hello", "number": "1"},
+        {"kind": "hello", "number": True},
+        {"kind": "hello", "number": 1.0},
+        {"kind": "hello", "number": 2**32},
+        {"kind": "hello", "number": 1, "share": math.nan},
+        {"kind": "hello", "number": 1, "share": math.inf},
+        {"kind": "hello", "number": 1, "digest": "text"},
+        {"kind": "hello", "number": 1, "digest": bytes(33)},
+        {"kind": "hello", "number": 1, "names": ["a"] * 5},
+        {"kind": "hello", "number": 1, "names": "abc"},
+    ],
+)
+async def test_the_error_for_an_invalid_message_names_its_sender(value: Value) -> None:
+    stream = ByteStream()
+    await wire.write_frame(stream, pack(value))
+    with pytest.raises(ProtocolError, match="bad Greeting") as error:
+        await wire.read_message(ByteStream(stream.written), Greeting)
+    assert error.value.peer == B
+    assert error.value.reason.isprintable()
+
+
+@fuzz
+@given(data=damaged(wire.encode_message(GREETING)))
+def test_a_damaged_message_is_read_as_a_valid_one_or_raises_a_protocol_error(data: bytes) -> None:
+    message = attempt(lambda: wire.decode_message(data, Greeting, peer=B))
+    if isinstance(message, ProtocolError):
+        assert message.peer == B
+        assert message.reason.isprintable()
+    else:
+        assert wire.decode_message(wire.encode_message(message), Greeting) == message
+
+
+# ---- short messages that claim huge contents, for every decoder ----
+
+ROOT = Path(__file__).parents[3]
+BLOB = LeafList.of_leaves([b"x" * 100]).blob
+
+MSGPACK_BOMBS = [
+    b"\xc6" + b"\xff" * 4,  # binary of 4 GiB
+    b"\xdb" + b"\xff" * 4,  # text of 4 GiB
+    b"\xdd" + b"\xff" * 4,  # list of 4 G entries
+    b"\xdf" + b"\xff" * 4,  # map of 4 G entries
+    b"\xc9" + b"\xff" * 4 + b"\x40",  # extension of 4 GiB
+    b"\x82\xa4blob\xdd" + b"\xff" * 4 + b"\xa4leaf\xc0",
+    b"\xdc\xff\xff" * 12,  # lists of 64 k in lists
+    bomb(300),
+    b"\x91" * 20_000,
+    b"\xdd\xff\xff\xff\xff" * 1000,  # many lists and extensions that claim 4 GiB
+    b"\xc9\xff\xff\xff\xff\x40" * 1000,
+    pack([[{}] * 1000] * 20),  # valid, with many empty maps
+]
+JSON_BOMBS = [
+    b"[" * 60_000,
+    b'{"a":' * 12_000,
+    b'{"model":' + b"[" * 60_000,
+    b'{"format":' + b"9" * 60_000 + b"}",
+    b'{"format":1e999999999}',
+    bytes(range(256)) * 100,
+    b"",
+]
+DECODERS: list[Callable[[bytes], object]] = [
+    lambda data: decode_message(data, BlobRequest),
+    lambda data: decode_message(data, BlobReply),
+    lambda data: unpack_record(bytes(64) + data, run=RunId(RUN)),
+    lambda data: SignedManifest.unpack(bytes(64) + data),
+    lambda data: LeafList.checked(BLOB, size_bytes=MAX_BLOB_BYTES, hashes=data),
+    lambda data: LeafList.checked(BLOB, size_bytes=2**63, hashes=data),
+]
+
+
+def decode_bombs() -> None:
+    """Give every bomb to every decoder, in a process that can allocate only 16 MiB more."""
+    used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * os.sysconf("SC_PAGE_SIZE")
+    resource.setrlimit(resource.RLIMIT_AS, (used_bytes + (16 << 20), resource.RLIM_INFINITY))
+    for data in MSGPACK_BOMBS + JSON_BOMBS:
+        for decoder in DECODERS:
+            with pytest.raises(LlmNodeError) as error:
+                decoder(data)
+            assert str(error.value).isprintable()
+        assert not validate_entry(f"{RUN}/peers/0/0", identity(1).peer_id, bytes(64) + data, 1e9)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can limit the memory of the test's process")
+def test_every_decoder_refuses_every_bomb_without_allocating_much_memory() -> None:
+    script = "from tests.protocol.wire.test_messages import decode_bombs; decode_bombs()"
+    done = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+# ---- bulk data ----
+
+BULK = bytes(range(256)) * 12_288 + b"tail"  # three chunks and 4 bytes
+CHUNK_DEADLINE_S = wire.CHUNK_TIMEOUT_S + wire.CHUNK_BYTES / wire.MIN_BYTES_PER_S
+
+
+def over_link(
+    link: LinkSpec, serve: Callable[[Stream], Awaitable[None]], call: Callable[[Stream], Awaitable[T]]
+) -> tuple[T, float]:
+    """Run `call` on a stream to a peer that runs `serve`. Returns its result and how many virtual seconds it took."""
+
+    async def scenario() -> tuple[T, float]:
+        network = MemoryNetwork(link=link)
+        async with MemoryTransport(network, A) as near, MemoryTransport(network, B) as far:
+            far.handle("/llm-node/test/1", serve)
+            async with await near.open(B, "/llm-node/test/1") as stream:
+                started_s = asyncio.get_running_loop().time()
+                result = await call(stream)
+                return result, asyncio.get_running_loop().time() - started_s
+
+    return run_virtual(scenario())
+
+
+async def send_bulk(stream: Stream) -> None:
+    await wire.write_bulk(stream, memoryview(BULK).cast("I"))
+
+
+@pytest.mark.parametrize("bytes_per_s", [1e6, 20_000.0])
+def test_bulk_data_arrives_completely_and_in_chunks(bytes_per_s: float) -> None:
+    out, seen = memoryview(bytearray(len(BULK))), []
+
+    async def call(stream: Stream) -> None:
+        await wire.read_bulk_into(stream, out, take_chunk=lambda chunk: seen.append(bytes(chunk)))
+
+    _, seconds = over_link(LinkSpec(latency_s=0.1, bytes_per_s=bytes_per_s), send_bulk, call)
+    assert seconds == pytest.approx(0.1 + len(BULK) / bytes_per_s, rel=0.1)
+    assert out == BULK == b"".join(seen)
+    assert [len(chunk) for chunk in seen] == [wire.CHUNK_BYTES] * 3 + [4]
+    assert over_link(LinkSpec(), send_bulk, lambda stream: wire.read_bulk(stream, len(BULK)))[0] == BULK
+
+
+def test_a_peer_that_sends_or_reads_too_slowly_is_given_up() -> None:
+    async def send_slowly(stream: Stream) -> None:
+        await stream.write(BULK)
+
+    async def read(stream: Stream) -> None:
+        with pytest.raises(DeadlineError, match="too slowly, 0 of 3145732 bytes"):
+            await wire.read_bulk(stream, len(BULK))
+
+    async def write(stream: Stream) -> None:
+        with pytest.raises(DeadlineError, match="too long to read"):
+            await wire.write_bulk(stream, BULK * 4)
+
+    assert over_link(LinkSpec(bytes_per_s=1000), send_slowly, read)[1] == pytest.approx(CHUNK_DEADLINE_S)
+    assert over_link(LinkSpec(), stall, write)[1] == pytest.approx(CHUNK_DEADLINE_S)
+
+
+async def test_memory_is_used_only_as_data_arrives() -> None:
+    process = psutil.Process()
+    before_bytes = process.memory_info().rss
+    with pytest.raises(StreamClosedError):
+        await wire.read_bulk(ByteStream(), 1 << 30)
+    buffer = wire.bulk_buffer(1 << 30)
+    buffer[5 << 20] = 1
+    assert process.memory_info().rss - before_bytes < 64 << 20
+    assert (buffer.nbytes, buffer[0], buffer[5 << 20]) == (1 << 30, 0, 1)
+    assert (await wire.read_bulk(ByteStream(), 0)).nbytes == 0
