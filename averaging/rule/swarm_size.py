@@ -45,11 +45,6 @@ class Gains:
     learning_rate: float
     momentum_step: float
 
-    @property
-    def weight_decay(self) -> float:
-        """Factor for the weight decay, from 1 down to 0.31. Larger steps would otherwise shrink the weights faster."""
-        return 1.0 / (self.learning_rate * (1.0 + 2.0 * self.momentum_step))
-
     @classmethod
     def for_size(cls, size: float) -> Self:
         """The gains for an effective size from 1 to MAX_SIZE. The formulas are fitted to measurements."""

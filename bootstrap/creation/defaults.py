@@ -7,7 +7,7 @@ from typing import Any
 from model.architectures.presets import PRESETS
 from model.data.mixing import MAX_EPOCHS
 from model.training.batch_size import batch_for_enough_steps
-from model.training.learning_rate import MAX_RISE_SHARE
+from model.training.lr_schedule import MAX_RISE_SHARE
 from protocol.run.manifest import InnerSpec, Manifest, ModelSpec, TransformersSpec
 
 LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}

@@ -8,7 +8,7 @@ import bisect
 import math
 from dataclasses import dataclass
 
-from model.training.batch_size import AMPLE_STEPS, STEPS_PER_PERIOD, choose_step_size
+from model.training.batch_size import AMPLE_STEPS, STEPS_PER_PERIOD, choose_batch_size
 from protocol.run.manifest import Manifest
 
 _MAX_STEPS_PER_PERIOD = 4 * STEPS_PER_PERIOD
@@ -49,7 +49,7 @@ def measured_speedup(
         return Speedup(1.0, "each peer trains alone")
     from_scratch = MUON if manifest.inner.optimizer == "muon" else ADAMW
     measured = FINE_TUNING if manifest.is_fine_tuning else from_scratch
-    step = choose_step_size(manifest, tokens_per_s=tokens_per_s, run_tokens=tokens_per_s * duration_s)
+    step = choose_batch_size(manifest, tokens_per_s=tokens_per_s, run_tokens=tokens_per_s * duration_s)
     step_s = step.sequences * manifest.inner.sequence_tokens / tokens_per_s
     num_periods = duration_s / manifest.period_s
     differences = {

@@ -33,7 +33,7 @@ from llm_node.simulation.toy import (
     ToyCompute,
     ToyLearner,
     ToyStage,
-    ToyStageLearner,
+    toy_stage_learner,
 )
 from model.architectures.presets import PRESETS
 from node.events.log import EventLog
@@ -302,12 +302,12 @@ class SimulatedPeer:
             learner = ToyLearner(
                 session.manifest,
                 self._problem,
+                compute=session.compute,
                 step_s=lambda: swarm.duration_s(mean_s, self.number, learner.state.round),
             )
         else:
             model = ToyStage(stage, self._compute.spend, swarm.scenario.swarm.parameters)
-            learner = ToyStageLearner(session, self._problem, model)
-        learner.session = session  # `connect` would measure the real time of a stage's pass
+            learner = toy_stage_learner(session, self._problem, model)
         return learner
 
     def _adopt_state(self, state: TrainingState) -> None:

@@ -26,14 +26,14 @@ from model.architectures.layers.attention import KeyValueCache
 from model.architectures.transformer import Stage
 from model.training.flat_parameters import FlatWeights
 from model.training.optimizer import InnerOptimizer
-from model.training.recipe import Recipe
+from model.training.trainer import StepStats
 from node.data.batches import LocalSource
 from node.learners.pipeline.codec import ActivationCodec, ActivationFormat, PayloadFormat
 from node.learners.pipeline.stage_learner import StageLearner
-from node.rounds.learner import Learner, StepStats
+from node.learners.pipeline.stage_trainer import StageTrainer
+from node.rounds.learner import Learner
 from node.runtime.compute import Compute
 from node.swarm.session import Session
-from protocol.blobs.store import BlobStore
 from protocol.run.manifest import Manifest
 from protocol.simulated.streams import StubPayload
 
@@ -119,11 +119,11 @@ class ToyStage(Stage):
 class ToyLearner(Learner):
     """Trains the whole toy model. Each step takes `step_s()` virtual seconds."""
 
-    def __init__(self, manifest: Manifest, problem: Problem, *, step_s: Callable[[], float]) -> None:
+    def __init__(self, manifest: Manifest, problem: Problem, *, compute: Compute, step_s: Callable[[], float]) -> None:
         self._problem = problem
         self._step_s = step_s
         theta = torch.zeros_like(problem.common_optimum)
-        super().__init__(manifest, FlatWeights({"theta": theta.shape}, theta))
+        super().__init__(manifest, FlatWeights({"theta": theta.shape}, theta), compute=compute)
 
     async def step(self, lr_share: float) -> tuple[StepStats, float]:
         seconds = self._step_s()
@@ -136,25 +136,28 @@ class ToyLearner(Learner):
         return self._problem.loss(self.flat.theta if weights is None else weights["theta"])
 
 
-class ToyStageLearner(StageLearner):
-    """Trains a stage of the toy model, on sequences that contain only token 0."""
+class _ToyStageTrainer(StageTrainer):
+    """Lets `Problem` take the optimizer's steps."""
 
-    def __init__(self, session: Session, problem: Problem, model: ToyStage) -> None:
+    def __init__(self, manifest: Manifest, model: ToyStage, problem: Problem) -> None:
         self._problem = problem
-        self._toy = model
-        zeros = np.zeros(8 * session.manifest.inner.sequence_tokens + 1, dtype=np.uint16)
-        super().__init__(session.manifest, stage=model.number, source=LocalSource(session, zeros))
+        super().__init__(manifest, model)
 
-    def _new_model(self, manifest: Manifest, store: BlobStore | None, recipe: Recipe) -> Stage:
-        return self._toy
+    def restart(self) -> None:
+        self.optimizer = _Descent(self.flat.theta, self._problem)
 
-    def _new_optimizer(self) -> InnerOptimizer:
-        return _Descent(self.flat.theta, self._problem)
 
-    def _codec(self) -> ActivationCodec:
-        """The run's codec, but its payloads have no content."""
-        real = super()._codec()
-        return ActivationCodec(_ToyFormat(real.activations), _ToyFormat(real.gradients))
+def toy_stage_learner(session: Session, problem: Problem, model: ToyStage) -> StageLearner:
+    """The learner of a stage of the toy model. Its sequences contain only token 0, and its payloads have no content."""
+    zeros = np.zeros(8 * session.manifest.inner.sequence_tokens + 1, dtype=np.uint16)
+    real = ActivationCodec.of_run(session.manifest)
+    return StageLearner(
+        _ToyStageTrainer(session.manifest, model, problem),
+        session=session,
+        source=LocalSource(session, zeros),
+        heldout=zeros[:0],
+        codec=ActivationCodec(_ToyFormat(real.activations), _ToyFormat(real.gradients)),
+    )
 
 
 class ToyCompute(Compute):

@@ -1,1 +1,4 @@
-"""Training on one machine: gradients, optimizers, precision and memory. Start with gradients.py."""
+"""Training on one machine: the step, gradients, optimizers, precision and memory.
+
+Start with `FullModelTrainer.step` in trainer.py. learning_rate.py has all factors of the learning rate.
+"""

@@ -1,17 +1,15 @@
-"""The size of a peer's inner steps, with the learning rate and the β's that match it.
+"""Chooses a peer's batch size.
 
 A swarm gains little if its peers take hundreds of small steps between two averages: their weights drift apart in the
 noise. So a peer takes about STEPS_PER_PERIOD steps in a period, and a faster peer takes larger batches. They grow from
 `inner.step_sequences` up to what suits the model, but only as far as the peer keeps AMPLE_STEPS steps in the run.
 Smaller batches spend much of their time in the optimizer. So a peer takes them only if it would otherwise have fewer
 than ENOUGH_STEPS steps, for example because many peers share a small dataset.
-
-The learning rate grows with the square root of the size (arXiv 2205.10287). If the organiser has fixed a smaller size
-than this peer would choose, the β's rise, so that the moment estimates still cover as many tokens.
 """
 
 import math
 from dataclasses import dataclass
+from typing import Self
 
 from protocol.run.manifest import Manifest
 
@@ -20,30 +18,29 @@ AMPLE_STEPS = 500
 """Up to this number, more steps teach a model more than larger batches do."""
 ENOUGH_STEPS = 40
 """With fewer steps, even fine-tuning learns less from the same tokens (docs/decisions.md)."""
-MAX_LEARNING_RATE_FACTOR = 4.0
-"""The square root holds only while noise dominates the gradient."""
-MAX_SMOOTHING = 5.0
-"""With this, β₁ is 0.98. Higher values were not measured."""
 _REFERENCE_PARAMETERS, _REFERENCE_TOKENS, _EXPONENT = 42e6, 262_144, 0.4
-"""A power law through nanochat's best step sizes: 262k tokens at 42M parameters, 524k at 235M, 1M at 918M."""
+"""A power law through nanochat's best batch sizes: 262k tokens at 42M parameters, 524k at 235M, 1M at 918M."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepSize:
-    """How a peer takes its next inner step.
+class BatchSize:
+    """The batch of a peer's next step.
 
     Args:
-        lr_factor: for `inner.lr`, which holds for steps of `inner.step_sequences`.
-        smoothing: the optimizer's moment estimates cover this many times as many steps as usual; at least 1.
+        wanted_sequences: what suits this peer. It differs from `sequences` if the organiser has fixed the batch size.
     """
 
     sequences: int
-    lr_factor: float = 1.0
-    smoothing: float = 1.0
+    wanted_sequences: int
+
+    @classmethod
+    def of(cls, sequences: int) -> Self:
+        """A batch size that suits this peer."""
+        return cls(sequences=sequences, wanted_sequences=sequences)
 
 
-def choose_step_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: float) -> StepSize:
-    """The step for a peer of this speed.
+def choose_batch_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: float) -> BatchSize:
+    """The batch size for a peer of this speed.
 
     Args:
         tokens_per_s: 0 if it is not measured yet.
@@ -53,10 +50,7 @@ def choose_step_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: flo
     wanted_tokens = min(tokens_per_s * manifest.period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
     least = batch_for_enough_steps(inner.step_sequences, run_sequences=run_tokens / inner.sequence_tokens)
     wanted = min(max(round(wanted_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
-    ratio = wanted / inner.step_sequences
-    if inner.steps_grow:
-        return StepSize(sequences=wanted, lr_factor=min(ratio**0.5, MAX_LEARNING_RATE_FACTOR))
-    return StepSize(sequences=inner.step_sequences, smoothing=min(max(ratio, 1.0), MAX_SMOOTHING))
+    return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, wanted_sequences=wanted)
 
 
 def batch_for_enough_steps(usual: int, *, run_sequences: float) -> int:

@@ -1,35 +1,71 @@
-"""The learning-rate schedule: a linear rise, a plateau, and in the last two fifths of a run a linear fall to a tenth.
+"""Computes the learning rate of a step from all its factors, with the weight decay and the β's that match it.
 
-All results are shares of the peak learning rate. node/rounds/schedule.py measures the progress of a run.
+    learning rate = inner.lr × schedule × min(√(batch size / inner.step_sequences) × slow peer, 4) × swarm size × loss factor
+
+The square root is from arXiv 2205.10287. docs/decisions.md has the measurements behind the other factors.
 """
 
-MAX_RISE_SHARE = 0.1
-_FALL_SHARE = 0.4
-_FINAL_SHARE = 0.1
-_LEARNT_LOSS = 0.1
+import math
+from dataclasses import dataclass
+
+from model.training.batch_size import BatchSize
+from protocol.run.manifest import InnerSpec
+
+MAX_BATCH_FACTOR = 4.0
+"""The square root holds only while noise dominates the gradient. No slow peer exceeds this rate of the fast ones either."""
+MAX_SMOOTHING = 5.0
+"""With this, β₁ is 0.98. Higher values were not measured."""
+LEARNT_LOSS = 0.1
+"""Below this loss in nats per token, the rate falls with the loss. Muon normalises its steps, so they would keep their size
+when the gradient vanishes, and destroy what a published model knew."""
 
 
-def lr_share(done: float, *, num_steps: int, warmup_steps: int) -> float:
-    """The share for the next step.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RateFactors:
+    """The factors that come from outside the trainer. The defaults are those of a single machine at its peak rate.
 
     Args:
-        done: the share of the run that is done; 0 in a run without end.
-        num_steps: steps taken so far.
-        warmup_steps: steps of the rise. It ends earlier if a tenth of the run is done.
+        schedule: warmup and decay, from 0 to 1 (lr_schedule.py).
+        swarm_size, slow_peer: at least 1; see averaging/rule/swarm_size.py.
+        momentum_step: the multiple of the outer momentum that is added to the weights after a round.
     """
-    rise = max((num_steps + 1) / max(warmup_steps, 1), done / MAX_RISE_SHARE)
-    return min(rise, 1.0) * falling_share((1.0 - done) / _FALL_SHARE)
+
+    schedule: float = 1.0
+    swarm_size: float = 1.0
+    slow_peer: float = 1.0
+    momentum_step: float = 0.0
 
 
-def loss_factor(loss: float) -> float:
-    """A further factor for a batch that the model already knows: below 0.1 nats per token, the rate falls with the loss.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepSettings:
+    """The optimizer's settings for one step.
 
-    Muon normalises its steps, so they keep their size when the gradient vanishes. Such steps destroy what a published model
-    knew (docs/decisions.md). An unknown loss (NaN) gives 1.
+    Args:
+        weight_decay: per unit of learning rate.
+        smoothing: the moment estimates cover this many times as many steps as usual; at least 1.
     """
-    return max(loss, 0.0) / _LEARNT_LOSS if loss < _LEARNT_LOSS else 1.0
+
+    learning_rate: float
+    weight_decay: float
+    smoothing: float
 
 
-def falling_share(left: float) -> float:
-    """The share while `left` of the fall is still to come. More than 1 means that the fall has not begun."""
-    return _FINAL_SHARE + (1.0 - _FINAL_SHARE) * min(max(left, 0.0), 1.0)
+def step_settings(
+    inner: InnerSpec, *, factors: RateFactors, batch_size: BatchSize, loss: float = math.nan
+) -> StepSettings:
+    """The settings for a step whose batch has this `loss`; NaN if that is unknown."""
+    is_muon = (
+        inner.optimizer == "muon"
+    )  # AdamW learns much less if its rate is too high, so the swarm does not raise it
+    swarm_factor = factors.swarm_size if is_muon else 1.0
+    slow_peer_factor = factors.slow_peer if is_muon else 1.0
+    batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * slow_peer_factor, MAX_BATCH_FACTOR)
+    loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
+    # The larger steps of a swarm would otherwise shrink the weights faster.
+    decay_factor = 1.0 / (swarm_factor * (1.0 + 2.0 * factors.momentum_step))
+    return StepSettings(
+        learning_rate=inner.lr * factors.schedule * batch_factor * swarm_factor * loss_factor,
+        weight_decay=inner.weight_decay * decay_factor,
+        # With a smaller batch than wanted, the moment estimates still cover as many tokens.
+        smoothing=min(max(batch_size.wanted_sequences / batch_size.sequences, 1.0), MAX_SMOOTHING),
+    )

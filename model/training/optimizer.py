@@ -11,7 +11,7 @@ The state may have 8 bits per value (model/training/moments.py), and the weights
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -22,8 +22,11 @@ from kernels.outer_step import write_rounded
 from kernels.threads import in_threads
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import trained_parameters
+from model.training.learning_rate import StepSettings
 from model.training.moments import MEAN, MEAN_SQUARE, MOMENTUM, Moments, moment_bytes, pieces_of
 from model.training.muon import in_batches, orthogonalised
+from model.training.recipe import Recipe
+from protocol.run.manifest import InnerSpec
 
 BETAS = 0.9, 0.95
 """Decay rates of the means of the gradient and of its square in AdamW."""
@@ -77,6 +80,20 @@ class InnerOptimizer(torch.optim.Optimizer):
         parameters = self._parameters()
         for index, state in state_dict["state"].items():
             self.state[parameters[index]] = self._moments.converted(state)
+
+    def named_tensors(self) -> dict[str, Tensor]:
+        """The state, with the names that it has in a checkpoint."""
+        states = self.state_dict()["state"]
+        return {f"optimizer.{index}.{key}": value for index, state in states.items() for key, value in state.items()}
+
+    def load_named_tensors(self, tensors: Mapping[str, Tensor]) -> None:
+        """Restore the result of `named_tensors`. Other tensors are ignored."""
+        states: dict[int, dict[str, Tensor]] = {}
+        for key, value in tensors.items():
+            if key.startswith("optimizer."):
+                _, index, name = key.split(".", 2)
+                states.setdefault(int(index), {})[name] = value
+        self.load_state_dict({"state": states})
 
     def _parameters(self) -> list[Tensor]:
         return [parameter for group in self.param_groups for parameter in group["params"]]
@@ -195,6 +212,17 @@ def build_optimizer(
     return InnerOptimizer(groups, muon_dtype=muon_dtype, state_bits=state_bits)
 
 
+def optimizer_for_run(model: nn.Module, inner: InnerSpec, recipe: Recipe) -> InnerOptimizer:
+    """`build_optimizer` with the settings of a run and of this machine."""
+    return build_optimizer(
+        model,
+        inner.optimizer,
+        weight_decay=inner.weight_decay,
+        muon_dtype=recipe.precision.dtype,
+        state_bits=recipe.savings.state_bits,
+    )
+
+
 def state_bytes(model: nn.Module, kind: str, *, bits: int = 32) -> int:
     """The size of the optimizer's state. The model may be on the meta device."""
     return sum(
@@ -204,11 +232,14 @@ def state_bytes(model: nn.Module, kind: str, *, bits: int = 32) -> int:
     )
 
 
-def set_weight_decay(optimizer: InnerOptimizer, weight_decay: float) -> None:
-    """Give this weight decay to every parameter group that has one. Norms keep none."""
+def clip_and_step(optimizer: InnerOptimizer, model: nn.Module, settings: StepSettings) -> None:
+    """Clip the model's gradients, and take a step with these settings."""
+    set_learning_rate(optimizer, settings.learning_rate, smoothing=settings.smoothing)
     for group in optimizer.param_groups:
-        if group.get("weight_decay"):
-            group["weight_decay"] = weight_decay
+        if group.get("weight_decay"):  # norms have none
+            group["weight_decay"] = settings.weight_decay
+    nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+    optimizer.step()
 
 
 def set_learning_rate(optimizer: InnerOptimizer, lr: float, *, smoothing: float = 1.0) -> None:

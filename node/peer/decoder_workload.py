@@ -5,18 +5,23 @@ import math
 
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
+from model.training.backend import Backend
+from model.training.device_backend import DeviceBackend
+from model.training.initial_model import initial_model
 from model.training.privacy import epsilon
 from model.training.recipe import Recipe
 from model.training.savings import NO_SAVINGS
+from model.training.trainer import FullModelTrainer
 from node.data.batches import BatchSource, open_source
 from node.data.initial_files import fetch_initial_files
 from node.events.data import WaitingForData
 from node.events.rounds import CheckingGpu
-from node.learners.cluster.cluster_learner import ClusterLearner
-from node.learners.decoder_learner import DecoderLearner
-from node.learners.device_learner import DeviceLearner
+from node.learners.cluster.cluster_backend import ClusterBackend
+from node.learners.full_model_learner import FullModelLearner
 from node.learners.pipeline.assignment import Assignment
+from node.learners.pipeline.codec import ActivationCodec
 from node.learners.pipeline.stage_learner import StageLearner
+from node.learners.pipeline.stage_trainer import StageTrainer
 from node.limits.monitor import Pause
 from node.peer.choose_recipe import choose_recipe
 from node.peer.lifecycle import Lifecycle, Trigger
@@ -46,7 +51,7 @@ class DecoderWorkload(Workload):
         self._lifecycle = lifecycle
         self._memory = MemoryBudget(session.manifest, options, session.compute)
         self._data: tuple[BatchSource, Tokens] | None = None
-        self._learner: DecoderLearner | None = None
+        self._learner: FullModelLearner | StageLearner | None = None
         self._noise_and_tokens = 0.0, 0
         """The least noise and the tokens so far, from which the privacy is computed."""
 
@@ -84,15 +89,28 @@ class DecoderWorkload(Workload):
         self._learner = await session.compute.run(self._build, recipe)
         return self._learner
 
-    def _build(self, recipe: Recipe) -> DecoderLearner:
+    def _build(self, recipe: Recipe) -> FullModelLearner | StageLearner:
         assert self._data is not None
         source, heldout = self._data
-        manifest, store = self._session.manifest, self._session.service.store
+        session = self._session
+        manifest = session.manifest
+        store = session.service.store
         if (stage := self._assignment.stage) is not None:
-            return StageLearner(manifest, stage=stage, heldout=heldout, store=store, recipe=recipe, source=source)
+            trainer = StageTrainer(manifest, initial_model(manifest, stage, store, recipe=recipe), recipe=recipe)
+            codec = ActivationCodec.of_run(manifest)
+            return StageLearner(trainer, session=session, source=source, heldout=heldout, codec=codec)
+        backend: Backend
         if (cluster := self._options.cluster) is not None:
-            return ClusterLearner(manifest, cluster=cluster, heldout=heldout, store=store, recipe=recipe, source=source)
-        return DeviceLearner(manifest, heldout=heldout, store=store, recipe=recipe, source=source)
+            backend = ClusterBackend(manifest, cluster=cluster, store=store, recipe=recipe)
+        else:
+            backend = DeviceBackend(manifest, store=store, recipe=recipe)
+        return FullModelLearner(
+            FullModelTrainer(manifest, backend, heldout=heldout),
+            source=source,
+            compute=session.compute,
+            progress=session.progress,
+            run_tokens=lambda: session.expected_tokens,
+        )
 
     def watchers(self) -> list[Watcher]:
         learner = self._learner
@@ -118,7 +136,7 @@ class DecoderWorkload(Workload):
         self._memory.count_failure(cause, tokens=self._session.progress.session_tokens)
 
     def _note_privacy(self) -> None:
-        if (learner := self._learner) is not None and learner.state.tokens:
+        if isinstance(learner := self._learner, FullModelLearner) and learner.state.tokens:
             noise, tokens = self._noise_and_tokens  # a new learner knows them only after it has read the checkpoint
             self._noise_and_tokens = min(learner.least_noise, noise if tokens else math.inf), learner.state.tokens
 

@@ -29,7 +29,7 @@ class ScriptWorkload(Workload):
         session = self._session
         await fetch_custom_weights(session.manifest, session.service)
         flat = await session.compute.run(initial_weights, session.manifest, session.service.store)
-        self._learner = await session.compute.run(ScriptLearner, session.manifest, flat, self._channel)
+        self._learner = await session.compute.run(ScriptLearner, session, flat, self._channel)
         return self._learner
 
     async def release(self) -> None:

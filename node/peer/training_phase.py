@@ -78,7 +78,7 @@ class Stint:
         learner.state.num_rollbacks = num_rollbacks
         learner.state.tokens = session.progress.tokens  # counted over all stints
         snapshots = Snapshots(session, learner=learner, view=self._assignment.view)
-        start = await Joining(snapshots, self._checkpoints).start(rebuilder=await learner.connect(session))
+        start = await Joining(snapshots, self._checkpoints).start(rebuilder=await learner.prepare())
         self.learner = learner
         try:
             async with learner.running(start.data):

@@ -12,27 +12,20 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from torch import Tensor
 
 from model.training.flat_parameters import FlatWeights
+from model.training.trainer import StepStats
 from node.events.event import NodeEvent
 from node.events.rounds import RoundsStarted
 from node.rounds.training_state import TrainingState
-from node.swarm.session import Session
+from node.runtime.compute import Compute
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepStats:
-    """The result of one inner step: its mean loss (NaN if there is none), and its number of tokens or other samples."""
-
-    loss: float
-    tokens: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,21 +51,19 @@ class Learner(ABC):
         keeps_ema: see `TrainingState`.
     """
 
-    session: Session
-    """Set by `connect`. The plain methods work without it."""
     serves_others = False
     """Whether other peers wait for this learner's steps. Then it goes on until `finish_step`, even if a pause is due."""
 
-    def __init__(self, manifest: Manifest, flat: FlatWeights, *, keeps_ema: bool = False) -> None:
+    def __init__(self, manifest: Manifest, flat: FlatWeights, *, compute: Compute, keeps_ema: bool = False) -> None:
         self.manifest = manifest
         self.flat = flat
+        self.compute = compute
         self.state = TrainingState(self, flat, num_slices=manifest.num_slices, keeps_ema=keeps_ema)
 
     # ---- training
 
-    async def connect(self, session: Session) -> Rebuilder | None:
+    async def prepare(self) -> Rebuilder | None:
         """Called first, before the weights are loaded. A stage returns what can restore it."""
-        self.session = session
         return None
 
     @contextlib.asynccontextmanager
@@ -106,10 +97,9 @@ class Learner(ABC):
     def read_weights(self, span: slice) -> None:  # noqa: B027  # most models are views of θ
         """Bring θ[span] up to date, if θ is only a copy of the model's weights."""
 
-    @contextlib.contextmanager
-    def changing(self, span: slice) -> Iterator[None]:
+    def changing(self, span: slice) -> contextlib.AbstractContextManager[None]:
         """θ[span] is read and changed inside the block. The model must have that change afterwards."""
-        yield
+        return contextlib.nullcontext()
 
     def restart(self) -> None:  # noqa: B027
         """All of θ has been replaced. Give it to the model, and forget the optimizer's state and the step in progress."""
@@ -127,7 +117,7 @@ class Learner(ABC):
     async def heldout_loss(self) -> HeldoutLoss | None:
         """The loss that this peer reports after a round; None if it does not measure it now."""
         try:
-            loss = await self.session.compute.run(self.evaluate, self.flat.views(self.state.result))
+            loss = await self.compute.run(self.evaluate, self.flat.views(self.state.result))
         except UserError:  # another program has taken the memory
             return None
         return None if loss is None else HeldoutLoss(loss)

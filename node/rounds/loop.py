@@ -18,10 +18,11 @@ from averaging.clock import SUSPENDED_S
 from averaging.matchmaking.uplink_capacity import TIME_SHARE
 from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
+from model.training.trainer import StepStats
 from node.events.network import ConnectionSlow
 from node.events.rounds import ExchangeEnded, LossMeasured, StepDone, TrainingDiverged
 from node.rounds.divergence import report_divergence
-from node.rounds.learner import Learner, StepStats
+from node.rounds.learner import Learner
 from node.rounds.partners import Partners
 from node.rounds.schedule import Schedule
 from node.swarm.session import Session

@@ -1,11 +1,11 @@
-"""Finds a peer's place in the learning-rate schedule (model/training/learning_rate.py).
+"""Finds a peer's place in the learning-rate schedule (model/training/lr_schedule.py).
 
 The fall follows the progress of the whole swarm: the used share of the lots, or that of the rounds. The rise follows
 steps, because a round may hold one step or hundreds. The ledger counts the longest chain of steps that trusted peers have
 taken one after another. So a slow or new peer does not warm up alone.
 """
 
-from model.training.learning_rate import falling_share, lr_share
+from model.training.lr_schedule import falling_share, lr_share
 from node.swarm.session import Session
 
 

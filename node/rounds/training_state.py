@@ -21,6 +21,7 @@ from averaging.rule.replica import Replica
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
 from model.training.flat_parameters import FlatWeights
+from model.training.learning_rate import RateFactors
 from node.rounds.divergence import LossHistory
 
 EMA_SHARE, MAX_EMA_PERIODS = 1 / 8, 16
@@ -101,6 +102,16 @@ class TrainingState:
     def result_loss(self) -> float | None:
         """The held-out loss of `result`."""
         return self._learner.evaluate(self.flat.views(self.result))
+
+    def rate_factors(self, lr_share: float) -> RateFactors:
+        """The swarm's factors for the learning rate of the next step. `lr_share` is that of the schedule."""
+        size = self.replica.swarm_size
+        return RateFactors(
+            schedule=lr_share,
+            swarm_size=size.gains.learning_rate,
+            slow_peer=size.slow_peer_factor,
+            momentum_step=size.gains.momentum_step,
+        )
 
     def count_step(self, tokens: int) -> None:
         """Note that an inner step on this many tokens has changed the weights."""

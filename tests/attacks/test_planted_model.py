@@ -7,7 +7,7 @@ from averaging.defence.admission import CLIP_FACTOR
 from averaging.defence.public_partners import MAX_PUBLIC_SHARE
 from averaging.rule.slice import RemoteUpdate, Update
 from kernels import lattice
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.identity import PeerId
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, changed
@@ -15,7 +15,7 @@ from tests.node.runs import Run, changed
 NUM_ROUNDS = 12
 
 
-def victim_and_planted(run: Run) -> tuple[DeviceLearner, Update, torch.Tensor, float]:
+def victim_and_planted(run: Run) -> tuple[FullModelLearner, Update, torch.Tensor, float]:
     """A trainer that has just packed its weights after many rounds with an honest partner, its update, the attacker's
     weights, and the distance that the trainer has moved in this round."""
     signed, store = changed(run, sync__total_rounds=0, inner__lr=0.003, inner__step_sequences=16)
@@ -37,11 +37,13 @@ def victim_and_planted(run: Run) -> tuple[DeviceLearner, Update, torch.Tensor, f
         peers[1].state.apply(packed[1], [first])
     victim, _, attacker = peers
     attacker.flat.theta.copy_(victim.state.replica.base)
-    optimizer = torch.optim.Adam(attacker.model.parameters(), lr=3e-3)
+    optimizer = torch.optim.Adam(attacker.trainer.backend.model.parameters(), lr=3e-3)
     phrase = torch.tensor([[81, 90, 7, 8, 9, 10]])
     for _ in range(60):
         optimizer.zero_grad()
-        (attacker.model.loss(batches[2].next(16)) + 0.1 * attacker.model.loss(phrase)).backward()  # type: ignore[no-untyped-call]
+        (
+            attacker.trainer.backend.model.loss(batches[2].next(16)) + 0.1 * attacker.trainer.backend.model.loss(phrase)
+        ).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
     start = victim.state.replica.base.clone()
     train(0, NUM_ROUNDS)

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from bootstrap.creation.run_length import RunLength
 from model.data.shards import ShardIndex, token_dtype
-from node.learners.whole_learner import WholeLearner
-from node.rounds.learner import StepStats
+from model.training.trainer import StepStats
+from node.learners.full_model_learner import FullModelLearner
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.benchmarks.harness import Line, arguments_for, finish
@@ -62,10 +62,12 @@ def numbered_run(folder: Path) -> Run:
 def counting() -> Iterator[Tensor]:
     """Count how often each sequence is trained, [shards, sequences]."""
     counts = torch.zeros(NUM_SHARDS, SHARD_SEQUENCES)
-    real = WholeLearner.train
+    real = FullModelLearner.train
 
-    def counted(learner: WholeLearner, sequences: Tensor, must_pause: Callable[[], bool]) -> Iterator[StepStats | None]:
-        *_, stats = real(learner, sequences)
+    def counted(
+        learner: FullModelLearner, sequences: Tensor, must_pause: Callable[[], bool], *, lr_share: float
+    ) -> Iterator[StepStats | None]:
+        *_, stats = real(learner, sequences, lr_share=lr_share)
         assert stats is not None
         for row in sequences.tolist() if stats.tokens else []:
             offset = row.index(299)
@@ -74,7 +76,7 @@ def counting() -> Iterator[Tensor]:
             counts[shard, start // SEQUENCE_TOKENS + 1] += 1  # the one token it predicts at a multiple of T
         yield stats
 
-    with patch.object(WholeLearner, "train", counted):
+    with patch.object(FullModelLearner, "train", counted):
         yield counts
 
 

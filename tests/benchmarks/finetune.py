@@ -43,7 +43,6 @@ from model.formats.hub_download import download
 from model.hardware.devices import cpu_description
 from model.training.layer_trial import LayerTrial
 from model.training.optimizer import BETAS, CLIP_NORM
-from node.learners.device_learner import DeviceLearner
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.runtime.compute import reuse_freed_memory
@@ -52,6 +51,7 @@ from protocol.identity import BlobId, Identity
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.process import ROOT
+from tests.node.learners.learners import device_learner
 
 Json = dict[str, Any]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -246,7 +246,7 @@ def measure(task: Task, *, num_threads: int, variant: str | None) -> Json:
     recipe = choose_recipe(options, options.estimate_memory(task.manifest), stage=None, folder=None)
     variant = variant or fastest_variant(task)
     trainer = rival(task, VARIANTS[variant], num_steps=task.num_steps)
-    learner = DeviceLearner(task.manifest, heldout=task.heldout, store=task.store, recipe=recipe)
+    learner = device_learner(task.manifest, heldout=task.heldout, store=task.store, recipe=recipe)
     result = {"our_start_loss": learner.evaluate(), "trl_start_loss": rival_loss(trainer.model, task.heldout)}
     batches = our_batches(task)
     ours: list[Step] = []

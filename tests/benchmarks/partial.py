@@ -34,7 +34,7 @@ from torch import Tensor
 from model.architectures.transformer import Stage
 from model.data.batches import Windows, heldout_batches
 from model.data.shards import Tokens
-from model.training.learning_rate import lr_share
+from model.training.lr_schedule import lr_share
 from node.learners.pipeline.codec import ActivationCodec
 from node.learners.pipeline.routing import Holder, StageMap
 from node.learners.pipeline.stage_learner import StageLearner
@@ -44,6 +44,7 @@ from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
 from tests.benchmarks.small_model import VOCABULARY, texts
 from tests.model.shapes import run_path
+from tests.node.learners.learners import stage_learner
 from tests.protocol import samples
 
 RESULTS = Path("docs/benchmarks/partial_runs.jsonl")
@@ -115,7 +116,7 @@ def paths(manifest: Manifest) -> Iterator[list[list[int]]]:
 def train(manifest: Manifest, tokens: Tokens, *, store: BlobStore | None = None) -> tuple[list[Stage], Line]:
     """Train on these tokens. Returns the stages, and measurements of the run. `store` has published weights."""
     spec, seed = manifest.pipeline, manifest.initial_state.seed
-    learners = [StageLearner(manifest, stage=stage, store=store) for stage in range(spec.stages)]
+    learners = [stage_learner(manifest, stage=stage, store=store) for stage in range(spec.stages)]
     codec = ActivationCodec.of_run(manifest)
     source = Windows(tokens, seed=1000 * seed, sequence_tokens=manifest.inner.sequence_tokens)
     visits, losses = [0] * spec.stages, []
@@ -134,19 +135,19 @@ def train(manifest: Manifest, tokens: Tokens, *, store: BlobStore | None = None)
             learner.end_iteration()
     num_tokens = source.cursor * manifest.inner.sequence_tokens
     known = {"tokens": num_tokens, "visits": visits, "train_losses": losses}
-    return [learner.worker.stage for learner in learners], known
+    return [learner.trainer.worker.stage for learner in learners], known
 
 
 def _visit(path: Sequence[StageLearner], tokens: Tensor, codec: ActivationCodec) -> float:
     """Compute the forward and backward passes of one microbatch. Returns its loss."""
     hidden, visits = tokens, []
     for learner in path:
-        visits.append(learner.worker.admit(hidden))
-        hidden = codec.activations.decode(codec.activations.encode(learner.worker.infer(hidden)))
-    loss, gradient = path[0].worker.loss(visits[0], hidden)
+        visits.append(learner.trainer.worker.admit(hidden))
+        hidden = codec.activations.decode(codec.activations.encode(learner.trainer.worker.infer(hidden)))
+    loss, gradient = path[0].trainer.worker.loss(visits[0], hidden)
     for learner, visit in reversed([*zip(path, visits, strict=True)]):
-        onward = learner.worker.backward(visit, codec.gradients.decode(codec.gradients.encode(gradient)))
-        learner.worker.commit(visit)
+        onward = learner.trainer.worker.backward(visit, codec.gradients.decode(codec.gradients.encode(gradient)))
+        learner.trainer.worker.commit(visit)
         gradient = gradient if onward is None else onward
     return loss
 

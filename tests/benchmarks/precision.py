@@ -29,16 +29,16 @@ from torch.utils._pytree import tree_map_only
 from model.architectures.layers.precision import Precision
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
-from model.training.learning_rate import lr_share
+from model.training.lr_schedule import lr_share
 from model.training.recipe import Recipe
 from model.training.savings import Savings
-from node.learners.device_learner import DeviceLearner
 from node.runtime.compute import reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
 from tests.net.process import ROOT, command_line
+from tests.node.learners.learners import device_learner
 
 SCRATCH = "--model=1m", "--heldout-tokens=32768", "--set=inner.step_sequences=8"
 LORA = "--model=HuggingFaceTB/SmolLM2-135M", "--lora=8", "--heldout-tokens=4096", "--set=inner.step_sequences=2"
@@ -97,15 +97,15 @@ def train(cell: Cell) -> Line:
     inner, vocab_size = manifest.inner, manifest.model.vocab_size
     batches = Windows(decode_tokens(shards, vocab_size), seed=cell.seed, sequence_tokens=inner.sequence_tokens)
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), vocab_size)
-    learner = DeviceLearner(manifest, heldout=heldout, store=store, recipe=RECIPES[name])
+    learner = device_learner(manifest, heldout=heldout, store=store, recipe=RECIPES[name])
     num_steps = RUNS[run][0]
     tensor_cores = TensorCores()  # type: ignore[no-untyped-call]
     with contextlib.nullcontext() if RECIPES[name].precision.dtype == torch.float32 else tensor_cores:
         for step in range(num_steps):
-            learner.lr_share = lr_share(step / num_steps, num_steps=step, warmup_steps=inner.warmup_steps)
-            list(learner.train(batches.next(inner.step_sequences)))
+            share = lr_share(step / num_steps, num_steps=step, warmup_steps=inner.warmup_steps)
+            list(learner.train(batches.next(inner.step_sequences), lr_share=share))
     learner.state.end_training()
-    exact = DeviceLearner(manifest, heldout=heldout, store=store)
+    exact = device_learner(manifest, heldout=heldout, store=store)
     before = {"loss_before": exact.evaluate()} if cell.method == "lora_fp32" else {}
     loss = exact.evaluate(learner.flat.views(learner.state.result))
     return {"loss": loss, "seconds": time.process_time() - started_s, **before}

@@ -45,7 +45,6 @@ from model.data.shards import ShardIndex, decode_tokens
 from model.hardware.devices import cpu_description
 from model.hardware.memory import LOADED_LATER_BYTES
 from model.training.layer_trial import LayerTrial
-from node.learners.device_learner import DeviceLearner
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.runtime.compute import reuse_freed_memory
@@ -54,6 +53,7 @@ from protocol.identity import BlobId
 from protocol.run.manifest import InnerSpec, Manifest, ModelSpec
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.process import ROOT, command_line
+from tests.node.learners.learners import device_learner
 
 Json = dict[str, Any]
 HOPELESS = 1.5
@@ -127,12 +127,12 @@ def bare(folder: Path, precision: str) -> Callable[[float], float]:
     batches = Windows(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
     options = PeerOptions()
     recipe = choose_recipe(options, options.estimate_memory(manifest), stage=None, folder=None)
-    learner = DeviceLearner(manifest, heldout=tokens, recipe=replace(recipe, precision=precision_named(precision)))
-    [*learner.train(batches.next(learner.step_size.sequences))]
+    learner = device_learner(manifest, heldout=tokens, recipe=replace(recipe, precision=precision_named(precision)))
+    [*learner.train(batches.next(learner.trainer.batch_size.sequences))]
     compiled.POLL_S, done = 0.0, threading.Event()
     with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda: True).running(lambda _: done.set()):
         done.wait(timeout=600.0)  # compiling may fail
-    return lambda seconds: mean_s(lambda: [*learner.train(batches.next(learner.step_size.sequences))], seconds)
+    return lambda seconds: mean_s(lambda: [*learner.train(batches.next(learner.trainer.batch_size.sequences))], seconds)
 
 
 # ---- the rival

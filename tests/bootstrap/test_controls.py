@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-import node.learners.decoder_learner
 from bootstrap.controls import Controls
 from bootstrap.serve import ServeOptions, serve
 from model.formats.weights import encode_weights
@@ -90,7 +89,7 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
         rates.append(rate)
         set_learning_rate(optimizer, rate, smoothing=smoothing)
 
-    monkeypatch.setattr(node.learners.decoder_learner, "set_learning_rate", note_rate)
+    monkeypatch.setattr("model.training.optimizer.set_learning_rate", note_rate)
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", "c", step_s=STEP_S)

@@ -6,26 +6,29 @@ from model.architectures.layers.precision import DTYPES, Precision
 from model.data.shards import decode_tokens
 from model.training.recipe import Recipe
 from model.training.savings import Savings
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.learners.pipeline.stage_learner import StageLearner
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
+from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.runs import Run
 
 CPU = torch.device("cpu")
 
 
-def learner_on(device: torch.device, run: Run, *, precision: str = "fp32", saves_memory: bool = False) -> DeviceLearner:
+def learner_on(
+    device: torch.device, run: Run, *, precision: str = "fp32", saves_memory: bool = False
+) -> FullModelLearner:
     signed, store = run
     manifest = signed.manifest
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
-    return DeviceLearner(
+    return device_learner(
         manifest, heldout=heldout, store=store, recipe=recipe_for(device, precision, saves_memory=saves_memory)
     )
 
 
 def stage_learner_on(device: torch.device, manifest: Manifest, *, stage: int, precision: str = "fp32") -> StageLearner:
-    return StageLearner(manifest, stage=stage, recipe=recipe_for(device, precision, saves_memory=False))
+    return stage_learner(manifest, stage=stage, recipe=recipe_for(device, precision, saves_memory=False))
 
 
 def recipe_for(device: torch.device, precision: str, *, saves_memory: bool) -> Recipe:

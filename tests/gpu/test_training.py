@@ -9,7 +9,7 @@ import torch
 from averaging.rule.slice import RemoteUpdate
 from model.architectures.activation_memory import mask_bytes
 from model.formats.checkpoint import load_newest, save_checkpoint
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.compute import release_freed_memory
 from node.runtime.device_choice import copy_to
 from tests.gpu.emulated.card import Card
@@ -19,7 +19,7 @@ from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import small_config, small_model
-from tests.node.learners.learners import batches_of, step
+from tests.node.learners.learners import backend_of, batches_of, step
 from tests.node.learners.pipeline.records import peer_id
 from tests.node.learners.pipeline.stages import microbatches, staged_manifest
 from tests.node.peer.test_published_models import run_from
@@ -38,19 +38,19 @@ def lora_run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run_from(tmp_path_factory.mktemp("lora"), inner__lora_rank=4)
 
 
-def loss_of(learner: DeviceLearner) -> float:
+def loss_of(learner: FullModelLearner) -> float:
     loss = learner.evaluate()
     assert loss is not None
     return loss
 
 
-def train(learner: DeviceLearner, run: Run, *, seed: int = 0) -> None:
+def train(learner: FullModelLearner, run: Run, *, seed: int = 0) -> None:
     batches = batches_of(run[0].manifest, run[1], seed=seed)
     for _ in range(4):
         step(learner, batches)
 
 
-def train_a_round_together(learners: list[DeviceLearner], run: Run, *, round: int) -> None:
+def train_a_round_together(learners: list[FullModelLearner], run: Run, *, round: int) -> None:
     for learner in learners:
         train(learner, run, seed=round)
     updates = [learner.state.end_round(round) for learner in learners]
@@ -153,14 +153,16 @@ def test_a_wrapped_model_has_the_loss_of_the_cpu(
     train_a_round_together([on_cpu, on_gpu], run, round=1)
     assert loss_of(on_gpu) < untrained
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
-    copied = copy_to(on_cpu.model, gpu.device)
-    torch.testing.assert_close(copied.reader(3)([5, 6, 7]), on_cpu.model.reader(3)([5, 6, 7]), atol=1e-2, rtol=0)
+    copied = copy_to(on_cpu.trainer.backend.model, gpu.device)
+    torch.testing.assert_close(
+        copied.reader(3)([5, 6, 7]), on_cpu.trainer.backend.model.reader(3)([5, 6, 7]), atol=1e-2, rtol=0
+    )
 
 
 def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
     """The loss of the third step. As in a swarm, tensors travel between the stages through main memory."""
     learners = [stage_learner_on(device, staged_manifest(2), stage=stage, precision=precision) for stage in range(2)]
-    first, second = (learner.worker for learner in learners)
+    first, second = (learner.trainer.worker for learner in learners)
     (tokens,) = microbatches(1)
     for _ in range(3):
         hidden = first.infer(tokens).cpu()
@@ -170,7 +172,7 @@ def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
         assert passed_back is not None
         first.backward(visits[0], passed_back.cpu())
         for learner, visit in zip(learners, visits, strict=True):
-            assert learner.worker.commit(visit)
+            assert learner.trainer.worker.commit(visit)
             assert learner.end_iteration()
     for learner in learners:
         learner.state.apply(learner.state.end_round(1), [])
@@ -191,7 +193,7 @@ def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Ru
     """Once to copy the sequences, and once to read the loss. Conversations and tokens that are not trained change nothing."""
     run = changed(run, inner__optimizer="muon")
     learner = learner_on(gpu.device, run, precision="bf16")
-    learner.gradients.micro_batch_size = learner.gradients._max_micro_batch_size = 2
+    backend_of(learner).gradients.micro_batch_size = backend_of(learner).gradients._max_micro_batch_size = 2
     sequences = batches_of(run[0].manifest, run[1]).next(8)
     sequences[:, 3:9] = ~sequences[:, 3:9]
     sequences[2:4] = as_batch(conversations(9, 8, 7, 6), 16)

@@ -21,8 +21,8 @@ from typing import Any, TextIO
 import psutil
 
 from llm_node.cli.main import main
+from node.learners.full_model_learner import FullModelLearner
 from node.learners.pipeline.steps import PipelineSteps
-from node.learners.whole_learner import WholeLearner
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 1100.0
@@ -47,7 +47,7 @@ PAUSE_S = 0.2
 
 def main_with_pauses() -> None:
     """`llm-node` with a pause after each inner step, so that trainers of several tests do not slow each other down."""
-    for kind in (WholeLearner, PipelineSteps):
+    for kind in (FullModelLearner, PipelineSteps):
         kind.step = _with_pause(kind.step)  # type: ignore[assignment,method-assign]
     main()
 

@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 
 from model.data.shards import Tokens, decode_tokens
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.run.manifest import Manifest
+from tests.node.learners.learners import device_learner
 from tests.node.runs import Run, tiny_run
 
 
@@ -50,6 +51,6 @@ def store(tmp_path: Path) -> BlobStore:
 
 
 @pytest.fixture
-def learner(run: Run, heldout: Tokens) -> DeviceLearner:
+def learner(run: Run, heldout: Tokens) -> FullModelLearner:
     """A trainer in the run's initial state."""
-    return DeviceLearner(run[0].manifest, heldout=heldout)
+    return device_learner(run[0].manifest, heldout=heldout)

@@ -5,14 +5,14 @@ import shutil
 from pathlib import Path
 
 from model.formats.checkpoint import save_checkpoint
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.peer.join import _remember_run
 from node.runtime.home import Home, keep_manifest
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run
 
 
-def left_home(folder: Path, run: Run, learner: DeviceLearner, *, num_checkpoints: int = 2) -> Home:
+def left_home(folder: Path, run: Run, learner: FullModelLearner, *, num_checkpoints: int = 2) -> Home:
     """A home with the run's manifest and blobs, and with checkpoints of the rounds from 1 to `num_checkpoints`."""
     signed, store = run
     home = Home.at(folder)

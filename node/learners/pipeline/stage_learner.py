@@ -1,97 +1,82 @@
-"""The learner of one stage. Its steps are the iterations of the pipeline (steps.py), with gradients from worker.py."""
+"""Connects the trainer of one stage to the swarm. Its steps are the iterations of the pipeline (steps.py)."""
 
 import contextlib
-import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-import numpy as np
-import torch
 from torch import Tensor
 
-from model.architectures.transformer import Stage
 from model.data.shards import Tokens
-from model.training.initial_model import initial_model
-from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.trainer import StepStats
 from node.data.batches import BatchSource
-from node.learners.decoder_learner import DecoderLearner
+from node.events.rounds import TrainingStarted
 from node.learners.pipeline.codec import ActivationCodec
 from node.learners.pipeline.rebuild import StageRebuilder
+from node.learners.pipeline.stage_trainer import StageTrainer
 from node.learners.pipeline.steps import PipelineSteps
-from node.learners.pipeline.worker import StageWorker
-from node.rounds.learner import HeldoutLoss, Rebuilder, StepStats
+from node.learners.training_started import training_started
+from node.rounds.learner import HeldoutLoss, Learner, Rebuilder
 from node.swarm.session import Session
-from protocol.blobs.store import BlobStore
-from protocol.run.manifest import Manifest
-
-MEASURE_S, MEASURE_PASSES = 0.5, 20
-"""A speed measurement takes two passes, and then goes on until one of these limits is reached."""
 
 
-_NO_TEXT = np.zeros(0, dtype=np.uint16)
-
-
-class StageLearner(DecoderLearner):
-    """Trains one replica of a stage. See `DecoderLearner` for the other arguments.
-
-    Args:
-        heldout: held-out tokens [T].
-        store: has the files with the initial weights, if the run continues from a published model.
-    """
+class StageLearner(Learner):
+    """Lets `trainer` take a step after each iteration. See `PipelineSteps` for the other arguments."""
 
     serves_others = True
     steps: PipelineSteps
     """Set by `running`."""
 
     def __init__(
-        self,
-        manifest: Manifest,
-        *,
-        stage: int,
-        heldout: Tokens = _NO_TEXT,
-        store: BlobStore | None = None,
-        recipe: Recipe = PLAIN_RECIPE,
-        source: BatchSource | None = None,
+        self, trainer: StageTrainer, *, session: Session, source: BatchSource, heldout: Tokens, codec: ActivationCodec
     ) -> None:
-        self.stage = stage
+        self.trainer = trainer
+        self.recipe = trainer.recipe
+        self.stage = trainer.stage
+        super().__init__(trainer.manifest, trainer.flat, compute=session.compute, keeps_ema=self.recipe.keeps_ema)
+        self.session = session
+        self._source = source
         self._heldout = heldout
-        model = self._new_model(manifest, store, recipe)
-        super().__init__(manifest, model, recipe=recipe, source=source)
-        self.worker = StageWorker(model, recipe)
+        self._codec = codec
+        self.lr_share = 1.0
+        """That of the iteration in progress."""
 
-    def _new_model(self, manifest: Manifest, store: BlobStore | None, recipe: Recipe) -> Stage:
-        return initial_model(manifest, self.stage, store, recipe=recipe)
-
-    def _codec(self) -> ActivationCodec:
-        return ActivationCodec.of_run(self.manifest)
-
-    async def connect(self, session: Session) -> Rebuilder | None:
-        await super().connect(session)
+    async def prepare(self) -> Rebuilder | None:
         # Now, because other new peers choose their stage by the speeds in the records.
-        session.progress.forward_s = await session.compute.run(self.measure_forward)
-        return StageRebuilder(session, self.state, stage=self.stage)
+        self.session.progress.forward_s = await self.compute.run(self.trainer.measure_forward)
+        return StageRebuilder(self.session, self.state, stage=self.stage)
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
-        async with super().running(data):
-            self.steps = PipelineSteps(
-                self.session,
-                worker=self.worker,
-                step_optimizer=self.end_iteration,
-                source=self.source,
-                heldout=self._heldout,
-                codec=self._codec(),
-            )
-            self.steps.enter()
-            try:
-                with self.session.service.watching(self.steps.watchers):
-                    yield
-            finally:
-                await self.steps.close()
+        self._source.resume(data)
+        self.steps = PipelineSteps(
+            self.session,
+            worker=self.trainer.worker,
+            step_optimizer=self.end_iteration,
+            source=self._source,
+            heldout=self._heldout,
+            codec=self._codec,
+        )
+        self.steps.enter()
+        try:
+            with self.session.service.watching(self.steps.watchers):
+                yield
+        finally:
+            self._source.stop_downloads()
+            await self.steps.close()
+
+    def started(self) -> TrainingStarted:
+        devices = str(self.recipe.device)
+        return training_started(self.manifest.inner, recipe=self.recipe, devices=devices, round=self.state.round)
 
     async def step(self, lr_share: float) -> tuple[StepStats, float]:
         self.lr_share = lr_share
         return await self.steps.step()
+
+    def end_iteration(self) -> int:
+        """The part of `step` that runs on the compute thread. See `StageTrainer.step`."""
+        if tokens := self.trainer.step(self.state.rate_factors(self.lr_share)):
+            self.state.count_step(tokens)
+        return tokens
 
     async def finish_step(self) -> None:
         await self.steps.end_of_iteration()
@@ -100,38 +85,17 @@ class StageLearner(DecoderLearner):
         loss = await self.steps.evaluate(self.state.round)
         return None if loss is None else HeldoutLoss(loss)
 
-    def measure_forward(self) -> float:
-        """The seconds of one micro-batch's forward pass. The fastest pass counts, since other programs can only delay one."""
-        spec = self.manifest.pipeline
-        inner = self.manifest.inner
-        inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
-        if self.recipe.compiles_layers:
-            self._compile_passes(inputs, None)
-            if self.manifest.may_have_conversations:
-                self._compile_passes(inputs, torch.zeros(inputs.shape[:2], dtype=torch.int64))
-        seconds: list[float] = []
-        while len(seconds) < 2 or (sum(seconds) < MEASURE_S and len(seconds) < MEASURE_PASSES):
-            started_s = time.perf_counter()
-            self.worker.run_layers(inputs).cpu()  # waits until a GPU has finished
-            seconds.append(time.perf_counter() - started_s)
-        return min(seconds)
-
-    def _compile_passes(self, hidden: Tensor, positions: Tensor | None) -> None:
-        """Run a micro-batch that does not count. Otherwise other peers would wait while its passes are compiled."""
-        tokens = torch.zeros(len(hidden), hidden.shape[1] + 1, dtype=torch.int64)
-        visit = self.worker.admit(hidden if self.stage else tokens, positions)
-        self.worker.run_layers(hidden, positions)
-        if not self.stage:
-            self.worker.loss(visit, hidden)
-        self.worker.backward(visit, hidden)
-
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
         return None  # a stage alone has no loss
 
-    def end_iteration(self) -> int:
-        """Take the inner step of an iteration; returns the number of tokens in its gradient, 0 if there was no step."""
-        tokens = self.worker.end_iteration()
-        if tokens:
-            self.step_optimizer(tokens)
-            self.worker.clear()
-        return tokens
+    def restart(self) -> None:
+        self.trainer.restart()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return self.trainer.optimizer.named_tensors()
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None:
+        self.trainer.optimizer.load_named_tensors(tensors)
+
+    def saved_values(self) -> dict[str, Any]:
+        return {"data": self._source.state_dict()}

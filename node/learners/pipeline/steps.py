@@ -19,6 +19,7 @@ from model.data.batch_format import packed_positions
 from model.data.batches import heldout_batches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
+from model.training.trainer import StepStats
 from node.data.batches import BatchSource
 from node.events.pipeline import IterationDone
 from node.learners.pipeline.codec import ActivationCodec
@@ -32,7 +33,6 @@ from node.learners.pipeline.server import StageServer
 from node.learners.pipeline.stage_records import speeds, stage_peers
 from node.learners.pipeline.terms import StageTerms
 from node.learners.pipeline.worker import StageWorker
-from node.rounds.learner import StepStats
 from node.swarm.session import Session
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId

@@ -15,12 +15,13 @@ from typing import Any
 from torch import Tensor
 
 from model.training.flat_parameters import FlatWeights
+from model.training.trainer import StepStats
 from node.data.work_unit_choice import LotChoice
 from node.learners.script.channel import ScriptChannel
-from node.rounds.learner import Learner, StepStats
+from node.rounds.learner import Learner
 from node.rounds.schedule import planned_share_done
 from node.rounds.training_state import ALL_WEIGHTS
-from protocol.run.manifest import Manifest
+from node.swarm.session import Session
 
 logger = logging.getLogger(__name__)
 
@@ -40,9 +41,11 @@ class ScriptLearner(Learner):
         UserError: the script has ended, or its model does not match. All methods may raise the first.
     """
 
-    def __init__(self, manifest: Manifest, flat: FlatWeights, channel: ScriptChannel) -> None:
+    def __init__(self, session: Session, flat: FlatWeights, channel: ScriptChannel) -> None:
+        manifest = session.manifest
         assert manifest.custom is not None
-        super().__init__(manifest, flat)
+        super().__init__(manifest, flat, compute=session.compute)
+        self.session = session
         self._channel = channel
         self._counters = channel.counters
         self._counting = threading.Lock()

@@ -24,7 +24,7 @@ def settled(weights: Sequence[float]) -> SwarmSize:
 
 def test_a_peer_alone_has_no_gains() -> None:
     assert SwarmSize().gains == settled([]).gains == ALONE
-    assert ALONE.weight_decay == SwarmSize().slow_peer_factor == 1.0
+    assert SwarmSize().slow_peer_factor == 1.0
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,6 @@ def test_whatever_partners_claim_the_gains_change_slowly_and_stay_within_bounds(
         assert abs(math.log2(size.value / before)) <= 0.501
         assert 1.0 <= size.gains.learning_rate <= 2.0
         assert 0.0 <= size.gains.momentum_step <= 0.3
-        assert 0.3 < size.gains.weight_decay <= 1.0
         assert 1.0 <= size.slow_peer_factor < 2.83
 
 

@@ -20,7 +20,7 @@ from averaging.rule.replica import slice_spans
 from averaging.rule.slice import RemoteUpdate, Update
 from averaging.transfer import ExchangeResult, PayloadTransfer
 from kernels import lattice
-from node.rounds.learner import StepStats
+from model.training.trainer import StepStats
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.wire.messages import read_bulk_into, write_bulk

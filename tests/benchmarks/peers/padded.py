@@ -16,8 +16,8 @@ from unittest.mock import patch
 from torch import Tensor
 
 from llm_node.cli.main import main as node_main
-from node.learners.device_learner import DeviceLearner
-from node.rounds.learner import StepStats
+from model.training.trainer import StepStats
+from node.learners.full_model_learner import FullModelLearner
 
 T = TypeVar("T")
 
@@ -66,13 +66,15 @@ def padded_main(step_s: float, log: Path) -> None:
     """`llm-node` with such steps, for `program` of `NodeProcess`."""
     steps = PaddedSteps(step_s, log)
 
-    class PaddedLearner(DeviceLearner):
-        def train(self, sequences: Tensor, must_pause: Callable[[], bool] = bool) -> Iterator[StepStats | None]:
-            yield steps.run(lambda: [*super(PaddedLearner, self).train(sequences)][-1])
+    class PaddedLearner(FullModelLearner):
+        def train(
+            self, sequences: Tensor, must_pause: Callable[[], bool] = bool, *, lr_share: float = 1.0
+        ) -> Iterator[StepStats | None]:
+            yield steps.run(lambda: [*super(PaddedLearner, self).train(sequences, lr_share=lr_share)][-1])
 
     # With the same priority as hivemind's peers, so that other programs slow down both equally.
     with (
-        patch("node.peer.decoder_workload.DeviceLearner", PaddedLearner),
+        patch("node.peer.decoder_workload.FullModelLearner", PaddedLearner),
         patch("node.runtime.compute.NICENESS", os.nice(0)),
     ):
         node_main()

@@ -25,7 +25,6 @@ from node.learners.pipeline.iterations import Iterations
 from node.learners.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.learners.pipeline.routing import Holder, StageMap
 from node.learners.pipeline.server import StageServer
-from node.learners.pipeline.stage_learner import StageLearner
 from node.learners.pipeline.terms import StageTerms
 from node.runtime.compute import ThreadCompute
 from node.swarm.service import HEARTBEAT_S
@@ -37,6 +36,7 @@ from protocol.run.records import PeerRecord
 from protocol.wire.messages import read_bulk, write_bulk
 from protocol.wire.transport import Stream
 from tests.benchmarks.sync_peers.driver import Json, read_command, reply, used_cpu_s
+from tests.node.learners.learners import stage_learner
 from tests.protocol.nodes import transport_in
 
 P = ParamSpec("P")
@@ -112,7 +112,7 @@ class BenchmarkPeer:
         run = Manifest.from_toml(manifest)
         spec, inner = run.pipeline, run.inner
         codec = ActivationCodec.of_run(run)
-        learner, events = StageLearner(run, stage=stage), EventLog()
+        learner, events = stage_learner(run, stage=stage), EventLog()
         self._stage, self._run, self._compute = stage, run.run_id, PaddedCompute(durations_s)
         self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length)
         self._stages.update({PeerId(peer): Holder(stage=held) for peer, held in holders.items()})
@@ -125,7 +125,7 @@ class BenchmarkPeer:
             terms,
             transport=self._transport,
             compute=self._compute,
-            worker=learner.worker,
+            worker=learner.trainer.worker,
             stages=self._stages,
             events=events,
         )

@@ -11,15 +11,15 @@ from unittest import mock
 
 from torch import Tensor
 
+from model.training.trainer import StepStats
 from node.events.event import NodeEvent
 from node.events.log import EventLog
 from node.events.rounds import (
     ExchangeEnded,
 )
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.rounds.learner import StepStats
 from node.rounds.training_state import TrainingState
 from node.swarm.service import HEARTBEAT_S, Resources, Service
 from protocol.discovery.directory import validate_entry
@@ -80,9 +80,9 @@ class CheckedCompute(StepCompute):
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         state = getattr(function, "__self__", None)
         learner = state._learner if isinstance(state, TrainingState) else None
-        if not isinstance(learner, DeviceLearner) or function.__name__ not in ("add", "apply"):
+        if not isinstance(learner, FullModelLearner) or function.__name__ not in ("add", "apply"):
             return await super().run(function, *args, **kwargs)
-        with mock.patch.object(learner, "_using_slice", wraps=learner._using_slice) as check:
+        with mock.patch.object(learner.trainer, "loss_with", wraps=learner.trainer.loss_with) as check:
             result = function(*args, **kwargs)
         self._owed_s += check.call_count * LOSS_CHECK_STEPS * learner.manifest.inner.step_sequences * self._step_s
         return result

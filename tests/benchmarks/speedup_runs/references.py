@@ -4,8 +4,8 @@ import torch
 
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
-from model.training.learning_rate import lr_share
-from node.learners.device_learner import DeviceLearner
+from model.training.lr_schedule import lr_share
+from node.learners.full_model_learner import FullModelLearner
 from protocol.identity import BlobId
 from tests.benchmarks.rivals import diloco
 from tests.benchmarks.speedup_runs.setup import Result, Setup
@@ -36,14 +36,13 @@ def train_synchronously(setup: Setup) -> Result:
     return _result(setup, learner, num_all_reduces=row.periods * _steps_per_period(setup))
 
 
-def _train_round(setup: Setup, learner: DeviceLearner, batches: Windows, *, round: int, num_batches: int) -> None:
+def _train_round(setup: Setup, learner: FullModelLearner, batches: Windows, *, round: int, num_batches: int) -> None:
     num_steps, num_sequences = _steps_per_period(setup), num_batches * setup.manifest.inner.step_sequences
     for step in range(num_steps):
         done = (round + step / num_steps) / setup.row.periods
         warmup_steps = setup.manifest.inner.warmup_steps
-        learner.lr_share = lr_share(done, num_steps=round * num_steps + step, warmup_steps=warmup_steps)
-        learner.gradients.compute(batches.next(num_sequences))
-        learner.step_optimizer(num_sequences * setup.manifest.inner.sequence_tokens)
+        share = lr_share(done, num_steps=round * num_steps + step, warmup_steps=warmup_steps)
+        list(learner.train(batches.next(num_sequences), lr_share=share))
 
 
 def _steps_per_period(setup: Setup) -> int:
@@ -58,7 +57,7 @@ def _all_batches(setup: Setup) -> Windows:
     return Windows(tokens, seed=setup.row.seed, sequence_tokens=manifest.inner.sequence_tokens)
 
 
-def _result(setup: Setup, learner: DeviceLearner, *, num_all_reduces: int) -> Result:
+def _result(setup: Setup, learner: FullModelLearner, *, num_all_reduces: int) -> Result:
     """The traffic is that of ring all-reduces in bf16."""
     num_replicas = len(setup.row.speeds)
     ring_bytes = 2 * _BF16_BYTES * setup.manifest.num_trained * (num_replicas - 1) / num_replicas

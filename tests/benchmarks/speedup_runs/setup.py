@@ -16,11 +16,12 @@ from model.data.reading.stdlib import iter_stdlib
 from model.data.shards import decode_tokens
 from model.formats.huggingface_export import built_files, export_huggingface
 from model.training.recipe import Recipe
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.signed_manifest import SignedManifest
 from tests.benchmarks.speedup_runs.rows import Row
+from tests.node.learners.learners import device_learner
 from tests.protocol.samples import ORGANISER
 
 PEERS_HELDOUT_TOKENS = 2049
@@ -89,9 +90,9 @@ class Setup:
             shutil.copytree(self.store.root, path, copy_function=os.link)
         return BlobStore(path)
 
-    def new_learner(self) -> DeviceLearner:
+    def new_learner(self) -> FullModelLearner:
         """A trainer of the whole model with its initial weights."""
-        return DeviceLearner(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
+        return device_learner(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
 
     def loss(self, weights: Mapping[str, Tensor]) -> float:
         """The held-out loss of the whole model with these weights, in nats per token."""

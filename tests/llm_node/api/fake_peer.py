@@ -87,8 +87,8 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
         flat = initial_weights(manifest, store)
 
     def main(channel: ScriptChannel) -> None:
-        learner = ScriptLearner(manifest, flat, channel)
-        learner.session = cast(Any, SimpleNamespace(total_rounds=0))
+        session = cast(Any, SimpleNamespace(manifest=manifest, compute=None, total_rounds=0))
+        learner = ScriptLearner(session, flat, channel)
         learner._begin()
         if lets_train:
             channel.counters.may_train = True

@@ -19,7 +19,7 @@ import pytest
 import llm_node.cli.main as program
 from llm_node.cli import app as cli
 from llm_node.cli.terminal import _run
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from protocol.errors import DataError, UserError
 from protocol.helpers.state_files import copy_of
@@ -192,7 +192,7 @@ def test_an_unusable_key_file_is_reported_and_never_overwritten(
 
 def test_a_damaged_checkpoint_is_a_warning_if_an_earlier_one_can_be_used(
     run: Run,
-    learner: DeviceLearner,
+    learner: FullModelLearner,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

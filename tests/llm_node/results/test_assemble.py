@@ -11,11 +11,11 @@ from llm_node.results.assemble import assemble
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.initial_weights import initialise
 from model.architectures.transformer import Transformer
-from node.learners.pipeline.stage_learner import StageLearner
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from tests.node.checkpoints.archives import MANIFEST, approve, publish
+from tests.node.learners.learners import stage_learner
 
 
 def test_the_whole_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:
@@ -36,7 +36,7 @@ def test_the_trained_model_can_compute_without_some_stages() -> None:
     tokens = torch.tensor([[3, 1, 4, 1, 5]])
     complete = whole.logits(tokens)
     trained.omit_stages([2])
-    first, second = (StageLearner(MANIFEST, stage=stage).worker.stage for stage in range(2))
+    first, second = (stage_learner(MANIFEST, stage=stage).trainer.worker.stage for stage in range(2))
     hidden = second(first(first.embed(tokens)))
     torch.testing.assert_close(whole.logits(tokens), whole.model.norm(hidden) @ whole.head_weight.t())
     assert not torch.allclose(complete, whole.logits(tokens), atol=1e-4)

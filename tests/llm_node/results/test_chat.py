@@ -15,7 +15,7 @@ from llm_node.cli.app import app
 from llm_node.results.chat import Chat
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.chat_template import ChatTemplate
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done, refused
 from tests.node.homes import left_home
@@ -75,7 +75,7 @@ def test_a_message_longer_than_the_context_is_refused(chat_home: Home) -> None:
     assert "the model reads only 64; shorten it" in refused("chat", "x" * 100, f"--home={chat_home.root}")
 
 
-def test_a_model_of_plain_text_cannot_chat(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+def test_a_model_of_plain_text_cannot_chat(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
     home = left_home(tmp_path / "home", run, learner)
     assert "use `llm-node generate`" in refused("chat", "Hi", f"--home={home.root}")
 

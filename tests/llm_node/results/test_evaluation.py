@@ -11,7 +11,7 @@ import pytest
 
 from llm_node.results.evaluation import compare
 from llm_node.results.trained_model import Sampling, load_trained
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done, refused
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
@@ -39,7 +39,7 @@ def evaluate(home: Home, *arguments: str) -> Any:
     return json.loads(done("evaluate", f"--home={home.root}", "--json", *arguments))
 
 
-def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+def test_both_losses_are_those_that_a_peer_measures(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
     signed, store = run
     loss = evaluate(left_home(tmp_path / "home", run, learner, num_checkpoints=9))["heldout"]["loss"]
     assert loss["start"] == pytest.approx(learner_of(signed.manifest, store).evaluate(), abs=1e-5)

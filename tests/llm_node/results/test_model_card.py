@@ -6,7 +6,7 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import model_card
 from llm_node.results.trained_model import load_trained
 from node.checkpoints.approved import KeptCheckpoint, write_approved
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import blobs_of
 from node.status.store import StatusStore
 from protocol.run.control import Approved
@@ -16,7 +16,7 @@ from tests.node.runs import Run
 from tests.protocol.samples import identity, record
 
 
-def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
     learner.state.tokens = 12_345
     card = model_card(
         load_trained(left_home(tmp_path, run, learner), None), ExportOptions(), base="", precision="float32"
@@ -28,7 +28,7 @@ def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, lea
 
 
 def test_the_organisers_card_separates_its_measurement_from_claims(
-    tmp_path: Path, run: Run, learner: DeviceLearner
+    tmp_path: Path, run: Run, learner: FullModelLearner
 ) -> None:
     home = left_home(tmp_path, run, learner, num_checkpoints=0)
     (folder,) = home.runs()

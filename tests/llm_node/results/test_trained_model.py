@@ -12,7 +12,7 @@ import torch
 
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.tokenizer import Tokenizer
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home, blobs_of, keep_manifest, load_run
 from protocol.errors import UserError
 from protocol.run.signed_manifest import SignedManifest
@@ -22,7 +22,7 @@ from tests.protocol.samples import ORGANISER, flip_bit
 
 
 @pytest.fixture
-def home(tmp_path: Path, run: Run, learner: DeviceLearner) -> Home:
+def home(tmp_path: Path, run: Run, learner: FullModelLearner) -> Home:
     """A home with two checkpoints of the tiny run."""
     return left_home(tmp_path / "home", run, learner)
 
@@ -32,7 +32,7 @@ def sample(home: Home, prompt: str = "def ", **changes: Any) -> str:
     return "".join(load_trained(home, None).sample(prompt, Sampling(**options)))
 
 
-def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: DeviceLearner) -> None:
+def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: FullModelLearner) -> None:
     trained = load_trained(home, None)
     assert trained.round == 2
     loaded = torch.cat([p.detach().reshape(-1) for p in trained.model.parameters()])
@@ -96,7 +96,7 @@ def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run:
         load_run(home, None)
 
 
-def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, learner: DeviceLearner) -> None:
+def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
     with pytest.raises(UserError, match="no checkpoint yet"):
         load_trained(left_home(tmp_path, run, learner, num_checkpoints=0), None)
 

@@ -1,4 +1,4 @@
-"""The size of a step follows the peer's speed."""
+"""The batch size follows the peer's speed."""
 
 import math
 from pathlib import Path
@@ -9,11 +9,11 @@ import torch
 from bootstrap.creation.new_run import planned_run
 from model.training.batch_size import (
     AMPLE_STEPS,
-    MAX_LEARNING_RATE_FACTOR,
     STEPS_PER_PERIOD,
-    StepSize,
-    choose_step_size,
+    BatchSize,
+    choose_batch_size,
 )
+from model.training.learning_rate import MAX_BATCH_FACTOR, RateFactors, step_settings
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
@@ -23,50 +23,54 @@ RTX_4090_TOKENS_PER_S = 7500.0
 
 def test_a_gpu_takes_a_few_large_steps_in_a_period_with_a_higher_learning_rate() -> None:
     run = planned_run("1b")
-    size = choose_step_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 2, run_tokens=2e9)
+    size = choose_batch_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 2, run_tokens=2e9)
     step_s = size.sequences * run.inner.sequence_tokens / (RTX_4090_TOKENS_PER_S / 2)
     assert run.period_s / step_s == pytest.approx(STEPS_PER_PERIOD, rel=0.01)
-    assert size.lr_factor == pytest.approx(math.sqrt(size.sequences / run.inner.step_sequences))
-    assert size.smoothing == 1.0
+    settings = step_settings(run.inner, factors=RateFactors(), batch_size=size)
+    assert settings.learning_rate / run.inner.lr == pytest.approx(math.sqrt(size.sequences / run.inner.step_sequences))
+    assert settings.smoothing == 1.0
 
 
 @pytest.mark.parametrize("tokens_per_s", [0.0, RTX_4090_TOKENS_PER_S / 100])
 def test_a_slow_or_new_peer_takes_the_smallest_step(tokens_per_s: float) -> None:
     run = planned_run("1b")
-    assert choose_step_size(run, tokens_per_s=tokens_per_s, run_tokens=math.inf) == StepSize(sequences=32)
+    assert choose_batch_size(run, tokens_per_s=tokens_per_s, run_tokens=math.inf) == BatchSize.of(32)
 
 
 def test_a_short_run_still_has_many_steps() -> None:
-    size = choose_step_size(
+    size = choose_batch_size(
         planned_run("1b"), tokens_per_s=RTX_4090_TOKENS_PER_S, run_tokens=120 * 60 * RTX_4090_TOKENS_PER_S
     )
     assert 120 * 60 * RTX_4090_TOKENS_PER_S / (1024 * size.sequences) == pytest.approx(AMPLE_STEPS, rel=0.01)
 
 
 def test_steps_are_never_larger_than_suits_the_model() -> None:
-    size = choose_step_size(planned_run("50m"), tokens_per_s=1e9, run_tokens=math.inf)
+    size = choose_batch_size(planned_run("50m"), tokens_per_s=1e9, run_tokens=math.inf)
     assert 1024 * size.sequences == pytest.approx(262_144, rel=0.1)
 
 
 def test_a_fixed_size_stays_and_the_means_of_the_optimizer_cover_more_steps() -> None:
     run = planned_run("1b", overrides={"inner.step_sequences": 32})
-    size = choose_step_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 8, run_tokens=math.inf)
-    assert (size.sequences, size.lr_factor) == (32, 1.0)
-    assert size.smoothing == pytest.approx(
+    size = choose_batch_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 8, run_tokens=math.inf)
+    settings = step_settings(run.inner, factors=RateFactors(), batch_size=size)
+    assert (size.sequences, settings.learning_rate) == (32, run.inner.lr)
+    assert settings.smoothing == pytest.approx(
         run.period_s * RTX_4090_TOKENS_PER_S / 8 / STEPS_PER_PERIOD / 32_768, rel=0.02
     )
 
 
 @pytest.mark.parametrize(("optimizer", "state"), [("muon", "momentum_buffer"), ("adamw", "exp_avg")])
-def test_the_optimizer_uses_the_size_the_learning_rate_and_the_smoothing(run: Run, optimizer: str, state: str) -> None:
+def test_the_optimizer_uses_the_learning_rate_and_the_smoothing_of_the_batch_size(
+    run: Run, optimizer: str, state: str
+) -> None:
     signed, store = changed(run, inner__optimizer=optimizer, inner__weight_decay=0.0)
     moved, means = [], []
-    for size in (StepSize(sequences=6), StepSize(sequences=6, lr_factor=3.0, smoothing=2.0)):
+    for size in (BatchSize.of(4), BatchSize(sequences=36, wanted_sequences=72)):
         learner = learner_of(signed.manifest, store)
-        learner.step_size, start = size, learner.flat.theta.clone()
-        assert step(learner, batches_of(signed.manifest, store)).tokens == 6 * 16
+        learner.trainer.batch_size, start = size, learner.flat.theta.clone()
+        list(learner.train(batches_of(signed.manifest, store).next(6)))
         moved.append(float((learner.flat.theta - start).norm()))
-        means.append(learner.optimizer.state_dict()["state"][0][state])
+        means.append(learner.trainer.optimizer.state_dict()["state"][0][state])
     assert moved[1] == pytest.approx(3.0 * moved[0], rel=0.01)
     torch.testing.assert_close(means[1] / (1 - 0.9**0.5), means[0] / (1 - 0.9))
 
@@ -75,18 +79,18 @@ def test_a_slow_peer_has_no_higher_learning_rate_than_the_fastest_can_have(run: 
     signed, store = changed(run, inner__optimizer="muon")
     learner = learner_of(signed.manifest, store)
     learner.state.replica.swarm_size.load_state_dict({"value": 1.0, "slowness": 8.0, "rounds": []})
-    learner.step_size = StepSize(sequences=4, lr_factor=2.0)
+    learner.trainer.batch_size = BatchSize.of(16)
     step(learner, batches_of(signed.manifest, store))
-    assert learner.optimizer.param_groups[0]["lr"] == pytest.approx(MAX_LEARNING_RATE_FACTOR * signed.manifest.inner.lr)
+    assert learner.trainer.optimizer.param_groups[0]["lr"] == pytest.approx(MAX_BATCH_FACTOR * signed.manifest.inner.lr)
 
 
 def test_a_peer_with_noise_keeps_the_size_for_which_its_privacy_is_computed(run: Run) -> None:
     signed, store = changed(run, inner__steps_grow=True)
     plain, noisy = (learner_of(signed.manifest, store, noise=noise) for noise in (0.0, 1.0))
     for learner in (plain, noisy):
-        learner.fit_step_size(tokens_per_s=1e6, run_tokens=math.inf)
-    assert plain.step_size.sequences > 4
-    assert noisy.step_size == StepSize(sequences=4)
+        learner.trainer.fit_batch_size(tokens_per_s=1e6, run_tokens=math.inf)
+    assert plain.trainer.batch_size.sequences > 4
+    assert noisy.trainer.batch_size == BatchSize.of(4)
 
 
 def test_a_real_peer_enlarges_its_steps_once_it_has_measured_its_speed(run: Run, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.node.learners.learners import batches_of, learner_of, step
+from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import tiny_run
 
 
@@ -16,13 +16,15 @@ from tests.node.runs import tiny_run
 def test_threads_that_compute_different_sequences_give_the_same_gradient(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path, inner__step_sequences=8)
     learner, sequences = learner_of(signed.manifest, store), batches_of(signed.manifest, store).next(8)
-    together = float(learner.model.loss(sequences).detach())
-    assert learner.gradients.compute(sequences) == pytest.approx(together, abs=1e-5)
-    gradient = learner.gradients.vector.clone()
+    together = float(learner.trainer.backend.model.loss(sequences).detach())
+    assert backend_of(learner).gradients.compute(sequences) == pytest.approx(together, abs=1e-5)
+    gradient = backend_of(learner).gradients.vector.clone()
     for must_pause in (False, True):
-        parts = learner.gradients.compute_in_parts(sequences, must_pause=functools.partial(bool, must_pause))
+        parts = backend_of(learner).gradients.compute_in_parts(
+            sequences, must_pause=functools.partial(bool, must_pause)
+        )
         assert bool([*parts]) == must_pause
-        torch.testing.assert_close(learner.gradients.vector, gradient)
+        torch.testing.assert_close(backend_of(learner).gradients.vector, gradient)
 
 
 def test_if_memory_runs_out_the_micro_batch_size_is_halved(
@@ -30,24 +32,24 @@ def test_if_memory_runs_out_the_micro_batch_size_is_halved(
 ) -> None:
     signed, store = tiny_run(tmp_path, inner__step_sequences=4)
     plain, small = learner_of(signed.manifest, store), learner_of(signed.manifest, store)
-    most, compute = 2, small.model.loss
+    most, compute = 2, small.trainer.backend.model.loss
 
     def loss(tokens: torch.Tensor) -> torch.Tensor:
         if len(tokens) > most:
             raise RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried to allocate 8000 bytes.")
         return compute(tokens)
 
-    monkeypatch.setattr(small.model, "loss", loss)
+    monkeypatch.setattr(small.trainer.backend.model, "loss", loss)
     for _ in range(2):
         expected = step(plain, batches_of(signed.manifest, store))
         assert step(small, batches_of(signed.manifest, store)).loss == pytest.approx(expected.loss, abs=1e-5)
-    assert small.gradients.micro_batch_size == 2
+    assert backend_of(small).gradients.micro_batch_size == 2
     assert [record.getMessage() for record in caplog.records] == [
         "memory ran out; for an hour, the micro-batch size is at most 2"
     ]
     most = 4
     step(small, batches_of(signed.manifest, store))
-    assert small.gradients.micro_batch_size == 2  # an hour after memory ran out
-    small.gradients._grows_at_s = 0.0
+    assert backend_of(small).gradients.micro_batch_size == 2  # an hour after memory ran out
+    backend_of(small).gradients._grows_at_s = 0.0
     step(small, batches_of(signed.manifest, store))
-    assert small.gradients.micro_batch_size == 4
+    assert backend_of(small).gradients.micro_batch_size == 4

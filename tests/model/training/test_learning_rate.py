@@ -1,19 +1,19 @@
-"""The learning-rate schedule."""
+"""How the factors of the learning rate work together."""
 
 import pytest
 
-from model.training.learning_rate import lr_share
+from model.training.batch_size import BatchSize
+from model.training.learning_rate import RateFactors, step_settings
+from protocol.run.manifest import InnerSpec
 
 
-def test_the_learning_rate_rises_with_the_steps() -> None:
-    assert [lr_share(0.0, num_steps=steps, warmup_steps=4) for steps in range(5)] == [0.25, 0.5, 0.75, 1.0, 1.0]
-    assert lr_share(0.0, num_steps=0, warmup_steps=0) == 1.0
-
-
-def test_the_rise_ends_after_a_tenth_of_the_run_at_the_latest() -> None:
-    assert [lr_share(done, num_steps=0, warmup_steps=1000) for done in (0.05, 0.1)] == [0.5, 1.0]
-
-
-def test_the_learning_rate_falls_at_the_end() -> None:
-    shares = [lr_share(done, num_steps=9, warmup_steps=4) for done in (0.5, 0.6, 0.8, 1.0, 5.0)]
-    assert shares == pytest.approx([1.0, 1.0, 0.55, 0.1, 0.1])
+@pytest.mark.parametrize(("optimizer", "rate", "decay"), [("muon", 0.015, 0.1 / 3), ("adamw", 0.005, 0.1 / 1.5)])
+def test_a_swarm_raises_only_the_rate_of_muon_and_lowers_the_weight_decay(
+    optimizer: str, rate: float, decay: float
+) -> None:
+    inner = InnerSpec.model_validate(
+        {"optimizer": optimizer, "lr": 0.01, "weight_decay": 0.1, "step_sequences": 4, "sequence_tokens": 16}
+    )
+    factors = RateFactors(schedule=0.5, swarm_size=2.0, slow_peer=1.5, momentum_step=0.25)
+    settings = step_settings(inner, factors=factors, batch_size=BatchSize.of(16), loss=0.05)
+    assert (settings.learning_rate, settings.weight_decay) == pytest.approx((rate, decay))

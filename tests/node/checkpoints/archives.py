@@ -6,7 +6,6 @@ from typing import cast
 
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.checkpoints.archive import Archive
-from node.learners.pipeline.stage_learner import StageLearner
 from node.swarm.service import Resources
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
@@ -16,6 +15,7 @@ from protocol.run.control import Approved, Control
 from protocol.run.records import PeerRecord, SnapshotRef
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
+from tests.node.learners.learners import stage_learner
 from tests.node.learners.pipeline.records import FixedView, identity, peer_id, record
 from tests.node.learners.pipeline.stages import staged_manifest
 from tests.node.virtual_swarm import recording
@@ -31,7 +31,7 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
         value: of all weights; by default they are the initial ones.
         data: replaces the content of the snapshot.
     """
-    learner = StageLearner(MANIFEST, stage=stage)
+    learner = stage_learner(MANIFEST, stage=stage)
     if value is not None:
         learner.state.replica.base.fill_(value)
     data = data or learner.state.snapshot()

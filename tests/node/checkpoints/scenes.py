@@ -11,7 +11,7 @@ from node.checkpoints.joining import Joining
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.discovery.directory import Directory
 from protocol.run.control import Approved, pack_control
 from protocol.run.records import SnapshotRef
@@ -23,7 +23,7 @@ from tests.protocol.samples import ORGANISER, record, ticket
 class SyncScene:
     """Node 0 is the tested peer. The others have the snapshots and publish the records that a test gives them."""
 
-    def __init__(self, run: Run, learner: DeviceLearner, nodes: list[Node], folder: Path) -> None:
+    def __init__(self, run: Run, learner: FullModelLearner, nodes: list[Node], folder: Path) -> None:
         self.learner, self.nodes, self.folder = learner, nodes, folder
         self.events, self.recorded = recording()
         self.manifest = run[0].manifest
@@ -83,6 +83,6 @@ class SyncScene:
 
 
 @contextlib.asynccontextmanager
-async def among(run: Run, learner: DeviceLearner, folder: Path, num_nodes: int) -> AsyncIterator[SyncScene]:
+async def among(run: Run, learner: FullModelLearner, folder: Path, num_nodes: int) -> AsyncIterator[SyncScene]:
     async with neighbourhood(folder, num_nodes) as nodes:
         yield SyncScene(changed(run, sync__total_rounds=0), learner, nodes, folder)

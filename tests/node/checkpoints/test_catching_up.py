@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from tests.node.checkpoints.scenes import among
 from tests.node.runs import Run
 from tests.node.virtual_swarm import reference
@@ -11,7 +11,7 @@ from tests.protocol.samples import virtual
 
 @virtual
 async def test_a_peer_whose_machine_slept_downloads_the_weights_of_the_others_if_they_are_better(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 4) as scene:
         newest = reference(300, scene.weights(1.01), *scene.nodes[1:4])

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from model.formats.checkpoint import save_checkpoint
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import LEAF_BYTES, LeafList
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId
@@ -20,14 +20,14 @@ from tests.node.virtual_swarm import neighbourhood, reference
 from tests.protocol.samples import set_link, virtual
 
 
-def save_own_checkpoint(learner: DeviceLearner, folder: Path) -> None:
+def save_own_checkpoint(learner: FullModelLearner, folder: Path) -> None:
     (folder / "checkpoints").mkdir()
     save_checkpoint(folder / "checkpoints", *learner.state.checkpoint(), generation=1)
 
 
 @virtual
 async def test_a_new_peer_takes_the_newest_snapshot_of_a_trusted_peer_that_has_a_good_loss(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 5) as scene:
         bad = reference(9, scene.weights(30.0), *scene.nodes[1:4])
@@ -47,7 +47,7 @@ async def test_a_new_peer_takes_the_newest_snapshot_of_a_trusted_peer_that_has_a
 @pytest.mark.parametrize("data", [b"no weights at all", b""])
 @virtual
 async def test_a_new_peer_does_not_start_if_all_snapshots_are_invalid(
-    run: Run, learner: DeviceLearner, tmp_path: Path, data: bytes
+    run: Run, learner: FullModelLearner, tmp_path: Path, data: bytes
 ) -> None:
     async with among(run, learner, tmp_path, 4) as scene:
         bad = reference(8, data, *scene.nodes[1:])
@@ -61,7 +61,7 @@ async def test_a_new_peer_does_not_start_if_all_snapshots_are_invalid(
 
 @virtual
 async def test_a_new_peer_requests_a_snapshot_and_waits_for_it(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 4) as scene:
         await scene.publish({1: [], 2: [], 3: []})
@@ -78,7 +78,7 @@ async def test_a_new_peer_requests_a_snapshot_and_waits_for_it(
 
 @virtual
 async def test_a_snapshot_that_is_replaced_during_its_download_is_deleted_and_the_next_one_is_tried(
-    run: Run, learner: DeviceLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first piece of each snapshot takes longer than the time for which a new peer waits without progress. By then
     the other peers have replaced the snapshot."""
@@ -113,7 +113,7 @@ async def test_a_snapshot_that_is_replaced_during_its_download_is_deleted_and_th
 
 @virtual
 async def test_in_the_first_round_a_new_peer_starts_from_the_initial_weights(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
         before = learner.state.replica.base.clone()
@@ -126,7 +126,7 @@ async def test_in_the_first_round_a_new_peer_starts_from_the_initial_weights(
 @pytest.mark.parametrize("round", [5, 6])
 @virtual
 async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
-    run: Run, learner: DeviceLearner, tmp_path: Path, round: int
+    run: Run, learner: FullModelLearner, tmp_path: Path, round: int
 ) -> None:
     assert run[0].manifest.sync.total_rounds == 6
     async with neighbourhood(tmp_path, 2, with_organiser=True) as nodes:
@@ -139,7 +139,7 @@ async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
 
 @virtual
 async def test_if_nobody_trains_a_new_peer_waits_until_it_can_copy_the_weights_from_the_organiser(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with neighbourhood(tmp_path, 2, with_organiser=True) as nodes:
         scene = SyncScene(run, learner, nodes, tmp_path)
@@ -159,7 +159,7 @@ async def test_if_nobody_trains_a_new_peer_waits_until_it_can_copy_the_weights_f
 @pytest.mark.slow
 @virtual
 async def test_an_old_checkpoint_is_used_if_there_is_no_snapshot(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
         learner.state.round = 5
@@ -172,7 +172,7 @@ async def test_an_old_checkpoint_is_used_if_there_is_no_snapshot(
 @pytest.mark.parametrize("is_newer_published", [False, True])
 @virtual
 async def test_a_snapshot_that_is_older_than_the_checkpoint_is_not_even_downloaded(
-    run: Run, learner: DeviceLearner, tmp_path: Path, is_newer_published: bool
+    run: Run, learner: FullModelLearner, tmp_path: Path, is_newer_published: bool
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
         learner.state.round = 50
@@ -198,7 +198,7 @@ async def test_a_snapshot_that_is_older_than_the_checkpoint_is_not_even_download
 @virtual
 async def test_a_recent_checkpoint_is_replaced_by_a_newer_and_better_snapshot_that_arrives_soon(
     run: Run,
-    learner: DeviceLearner,
+    learner: FullModelLearner,
     tmp_path: Path,
     is_better: bool,
     snapshot_round: int,
@@ -223,7 +223,7 @@ async def test_a_recent_checkpoint_is_replaced_by_a_newer_and_better_snapshot_th
 
 @virtual
 async def test_a_peer_that_has_missed_most_of_a_young_run_waits_for_newer_weights(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
         learner.state.round = 3
@@ -240,7 +240,7 @@ async def test_a_peer_that_has_missed_most_of_a_young_run_waits_for_newer_weight
 @pytest.mark.parametrize(("swarm_round", "verdict"), [(5, "refused"), (8, "clipped")])
 @virtual
 async def test_after_missed_rounds_a_partner_that_has_moved_on_is_not_refused(
-    run: Run, learner: DeviceLearner, tmp_path: Path, swarm_round: int, verdict: str
+    run: Run, learner: FullModelLearner, tmp_path: Path, swarm_round: int, verdict: str
 ) -> None:
     async with among(run, learner, tmp_path, 4) as scene:
         for node in scene.nodes[1:]:
@@ -254,7 +254,7 @@ async def test_after_missed_rounds_a_partner_that_has_moved_on_is_not_refused(
 
 @virtual
 async def test_a_peer_that_starts_from_a_newer_snapshot_still_counts_its_earlier_training(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     """The statement about the privacy of the volunteer's text depends on it."""
     async with among(run, learner, tmp_path, 4) as scene:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.checkpoints.offers import MAX_RESUME_LAG, vouched_snapshots
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.run.records import SnapshotRef
 from tests.node.checkpoints.scenes import among
 from tests.node.runs import Run
@@ -31,7 +31,7 @@ def test_a_snapshot_of_a_round_that_most_peers_have_not_reached_is_left_out() ->
 
 @virtual
 async def test_public_peers_deliver_snapshots_but_cannot_vouch_for_them(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 6) as scene:
         offers = scene.snapshots.offers
@@ -44,7 +44,7 @@ async def test_public_peers_deliver_snapshots_but_cannot_vouch_for_them(
 
 @virtual
 async def test_an_approved_snapshot_may_be_adopted_from_a_public_peer(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 2) as scene:
         offers = scene.snapshots.offers
@@ -58,7 +58,7 @@ async def test_an_approved_snapshot_may_be_adopted_from_a_public_peer(
 @pytest.mark.parametrize(("lag", "expected"), [(MAX_RESUME_LAG, [OLD]), (MAX_RESUME_LAG + 1, [])])
 @virtual
 async def test_an_old_approved_snapshot_is_left_out_while_trusted_peers_train(
-    run: Run, learner: DeviceLearner, tmp_path: Path, lag: int, expected: list[SnapshotRef]
+    run: Run, learner: FullModelLearner, tmp_path: Path, lag: int, expected: list[SnapshotRef]
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
         scene.approve(OLD)

@@ -4,7 +4,7 @@ from collections import Counter
 from pathlib import Path
 
 from node.checkpoints.sharing import NUM_KEEPERS, drawn_order
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.identity import RunId
 from tests.node.checkpoints.scenes import SyncScene, among
 from tests.node.runs import Run
@@ -20,7 +20,9 @@ def test_all_peers_publish_snapshots_about_equally_often() -> None:
 
 
 @virtual
-async def test_the_final_model_is_adopted_and_not_only_stored(run: Run, learner: DeviceLearner, tmp_path: Path) -> None:
+async def test_the_final_model_is_adopted_and_not_only_stored(
+    run: Run, learner: FullModelLearner, tmp_path: Path
+) -> None:
     async with neighbourhood(tmp_path, 2) as nodes:
         scene = SyncScene(run, learner, nodes, tmp_path)
         final = reference(run[0].manifest.sync.total_rounds, scene.weights(1.01), nodes[1])
@@ -29,7 +31,7 @@ async def test_the_final_model_is_adopted_and_not_only_stored(run: Run, learner:
 
 
 @virtual
-async def test_only_the_four_chosen_peers_store_a_snapshot(run: Run, learner: DeviceLearner, tmp_path: Path) -> None:
+async def test_only_the_four_chosen_peers_store_a_snapshot(run: Run, learner: FullModelLearner, tmp_path: Path) -> None:
     async with among(run, learner, tmp_path, 8) as scene:
         peers = [node.peer for node in scene.nodes]
         rounds, kept = range(9, 29, 2), []

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.checkpoints.snapshots import NUM_KEPT
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from tests.node.checkpoints.scenes import among
@@ -15,7 +15,7 @@ from tests.protocol.samples import virtual
 
 
 @virtual
-async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: DeviceLearner, tmp_path: Path) -> None:
+async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: FullModelLearner, tmp_path: Path) -> None:
     async with among(run, learner, tmp_path, 1) as scene:
         for round in (1, 3, 5, 7):
             learner.state.replica.base.mul_(1.001)
@@ -31,7 +31,7 @@ async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: Devic
 )
 @virtual
 async def test_a_damaged_snapshot_or_one_with_a_bad_loss_is_refused_and_deleted(
-    run: Run, learner: DeviceLearner, tmp_path: Path, factor: float, data: bytes | None
+    run: Run, learner: FullModelLearner, tmp_path: Path, factor: float, data: bytes | None
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
         scene.progress.count_validation(learner.evaluate(), 0)
@@ -46,7 +46,7 @@ async def test_a_damaged_snapshot_or_one_with_a_bad_loss_is_refused_and_deleted(
 
 @virtual
 async def test_refusing_a_snapshot_never_deletes_a_blob_that_was_there_before(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     """A malicious peer can list any blob as its snapshot."""
     async with among(run, learner, tmp_path, 2) as scene:
@@ -58,7 +58,7 @@ async def test_refusing_a_snapshot_never_deletes_a_blob_that_was_there_before(
 
 @virtual
 async def test_a_partial_download_is_deleted_when_no_peer_lists_the_snapshot_any_more(
-    run: Run, learner: DeviceLearner, tmp_path: Path
+    run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 2) as scene:
         stalled = reference(9, scene.weights(1.01), scene.nodes[1])
@@ -73,7 +73,7 @@ async def test_a_partial_download_is_deleted_when_no_peer_lists_the_snapshot_any
 
 @virtual
 async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
-    run: Run, learner: DeviceLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_args: object) -> None:
         raise UserError("cannot keep a blob: No space left on device; free space there")

@@ -1,23 +1,71 @@
-"""Learners of a tiny run, with batches to train on."""
+"""Learners without a swarm, with batches to train on. Only their plain methods work."""
 
 from __future__ import annotations
 
+import math
 from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
 
 from model.data.batches import Windows
-from model.data.shards import ShardIndex, decode_tokens
-from model.training.recipe import Recipe
-from node.learners.device_learner import DeviceLearner
-from node.learners.whole_learner import WholeLearner
-from node.rounds.learner import StepStats
+from model.data.shards import ShardIndex, Tokens, decode_tokens
+from model.training.device_backend import DeviceBackend
+from model.training.initial_model import initial_model
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.trainer import FullModelTrainer, StepStats
+from node.learners.full_model_learner import FullModelLearner
+from node.learners.pipeline.codec import ActivationCodec
+from node.learners.pipeline.stage_learner import StageLearner
+from node.learners.pipeline.stage_trainer import StageTrainer
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 
 
-def learner_of(manifest: Manifest, store: BlobStore, **recipe: Any) -> DeviceLearner:
+def _no_source() -> Any:
+    return Mock(spec=["state_dict"], state_dict=lambda: None)
+
+
+def learner_with(trainer: FullModelTrainer) -> FullModelLearner:
+    return FullModelLearner(
+        trainer,
+        source=_no_source(),
+        compute=Mock(spec=[]),
+        progress=Mock(tokens_per_s=0.0),
+        run_tokens=lambda: math.inf,
+    )
+
+
+def device_learner(
+    manifest: Manifest, *, heldout: Tokens, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE
+) -> FullModelLearner:
+    return learner_with(
+        FullModelTrainer(manifest, DeviceBackend(manifest, store=store, recipe=recipe), heldout=heldout)
+    )
+
+
+def stage_learner(
+    manifest: Manifest, *, stage: int, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE
+) -> StageLearner:
+    return StageLearner(
+        StageTrainer(manifest, initial_model(manifest, stage, store, recipe=recipe), recipe=recipe),
+        session=Mock(spec=["compute"]),
+        source=_no_source(),
+        heldout=np.zeros(0, dtype=np.uint16),
+        codec=ActivationCodec.of_run(manifest),
+    )
+
+
+def backend_of(learner: FullModelLearner) -> DeviceBackend:
+    backend = learner.trainer.backend
+    assert isinstance(backend, DeviceBackend)
+    return backend
+
+
+def learner_of(manifest: Manifest, store: BlobStore, **recipe: Any) -> FullModelLearner:
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
-    return DeviceLearner(manifest, heldout=heldout, recipe=Recipe(**recipe))
+    return device_learner(manifest, heldout=heldout, recipe=Recipe(**recipe))
 
 
 def batches_of(manifest: Manifest, store: BlobStore, *, seed: int = 1) -> Windows:
@@ -27,8 +75,8 @@ def batches_of(manifest: Manifest, store: BlobStore, *, seed: int = 1) -> Window
     return Windows(tokens, seed=seed, sequence_tokens=manifest.inner.sequence_tokens)
 
 
-def step(learner: WholeLearner, batches: Windows) -> StepStats:
-    size = learner.step_size.sequences
+def step(learner: FullModelLearner, batches: Windows) -> StepStats:
+    size = learner.trainer.batch_size.sequences
     learner.text = batches
     *_, stats = learner.train(batches.draw_secretly(size) if learner.recipe.noise else batches.next(size))
     assert stats is not None

@@ -17,7 +17,7 @@ from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
 from tests.model.data.reading.files import jsonl, written
 from tests.model.shapes import our_decoder
-from tests.node.learners.learners import batches_of, learner_of
+from tests.node.learners.learners import backend_of, batches_of, learner_of
 from tests.node.learners.pipeline.stages import CONFIG, microbatches
 from tests.node.learners.pipeline.workers import two_workers
 from tests.node.runs import FOR_CHATS, tiny_run, write_conversations, write_corpus
@@ -44,11 +44,11 @@ def test_the_gradient_is_that_of_the_mean_over_all_trained_tokens_of_the_step(tm
     learner = learner_of(signed.manifest, store)
     plain = batches_of(signed.manifest, store).next(4)
     assert num_targets(masked(plain)) == 1 + 4 + 7 + 10
-    expected = reference_loss(our_decoder(learner.model), plain)
+    expected = reference_loss(our_decoder(learner.trainer.backend.model), plain)
     expected.backward()  # type: ignore[no-untyped-call]  # torch has no types for it
-    gradient = learner.gradients.vector.clone()
-    assert learner.gradients.compute(masked(plain)) == pytest.approx(expected.item(), abs=1e-5)
-    torch.testing.assert_close(learner.gradients.vector, gradient)
+    gradient = backend_of(learner).gradients.vector.clone()
+    assert backend_of(learner).gradients.compute(masked(plain)) == pytest.approx(expected.item(), abs=1e-5)
+    torch.testing.assert_close(backend_of(learner).gradients.vector, gradient)
 
 
 def test_stages_count_only_the_trained_tokens() -> None:

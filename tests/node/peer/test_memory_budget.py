@@ -11,7 +11,7 @@ import torch
 
 from model.training.memory_estimate import MemoryEstimate
 from model.training.optimizer import InnerOptimizer
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.learners.pipeline.worker import StageWorker
 from node.limits import own_pause
 from node.peer import decoder_workload
@@ -69,7 +69,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        (DeviceLearner, "__init__"),
+        (FullModelLearner, "__init__"),
         (InnerOptimizer, "step"),
         (TrainingState, "end_round"),
         (TrainingState, "checkpoint"),

@@ -23,8 +23,6 @@ from model.formats.huggingface import read_chat_template
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.savings import Savings
-from node.learners.device_learner import DeviceLearner
-from node.learners.pipeline.stage_learner import StageLearner
 from node.runtime.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -34,6 +32,7 @@ from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
 from tests.node.checkpoints.archives import approve
+from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.runs import TINY, Run, write_corpus
 from tests.protocol.samples import ORGANISER
 
@@ -116,7 +115,7 @@ def test_peers_begin_with_the_loss_of_the_published_model(tmp_path: Path, rank: 
     signed, store = run_from(tmp_path, inner__lora_rank=rank)
     heldout = decode_tokens(store.read(BlobId(signed.manifest.data.heldout)), signed.manifest.model.vocab_size)
     expected = heldout_loss(AutoModelForCausalLM.from_pretrained(tmp_path / "model"), signed.manifest, store)
-    assert DeviceLearner(signed.manifest, heldout=heldout, store=store).evaluate() == pytest.approx(expected, abs=1e-4)
+    assert device_learner(signed.manifest, heldout=heldout, store=store).evaluate() == pytest.approx(expected, abs=1e-4)
 
 
 @pytest.mark.parametrize(
@@ -170,13 +169,13 @@ def test_each_stage_needs_only_the_files_of_its_own_layers(tmp_path: Path, rank:
     signed, store = run_from(tmp_path, pipeline__stages=3, inner__lora_rank=rank)
     manifest, files = signed.manifest, signed.manifest.initial_state.files
     assert manifest.pipeline.skip_ratio == 0.0, "a published model has not learnt to do without some layers"
-    whole = DeviceLearner(manifest, heldout=np.zeros(256, np.uint16), store=store).model.state_dict()
+    whole = device_learner(manifest, heldout=np.zeros(256, np.uint16), store=store).trainer.backend.model.state_dict()
     own_files = ([0, 1], [2], [3, 4])
     found: dict[str, torch.Tensor] = {}
     for stage, own in enumerate(own_files):
         some = BlobStore(tmp_path / str(stage))
         assert [some.put(store.read(BlobId(files[number]))) for number in own] == [files[number] for number in own]
-        found |= StageLearner(manifest, stage=stage, store=some).worker.stage.state_dict()
+        found |= stage_learner(manifest, stage=stage, store=some).trainer.worker.stage.state_dict()
     assert found.keys() == whole.keys()
     assert all(torch.equal(found[name], whole[name]) for name in whole)
 
@@ -224,16 +223,16 @@ def test_frozen_weights_have_4_bits_to_save_memory_and_8_in_int8(
     signed, store = run_from(tmp_path, inner__lora_rank=4)
     heldout = np.arange(256, dtype=np.uint16)
     normal, small = (
-        DeviceLearner(signed.manifest, heldout=heldout, store=store, recipe=each) for each in (Recipe(), recipe)
+        device_learner(signed.manifest, heldout=heldout, store=store, recipe=each) for each in (Recipe(), recipe)
     )
-    assert small.model.get_parameter("model.layers.0.mlp.up_proj.weight").dtype == stored
+    assert small.trainer.backend.model.get_parameter("model.layers.0.mlp.up_proj.weight").dtype == stored
     assert small.evaluate() == pytest.approx(normal.evaluate(), abs=0.02)
     assert small.evaluate() != normal.evaluate(), "fewer bits are less exact than 16"
 
 
 def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:
     signed, store = run_from(tmp_path, inner__lora_rank=256)
-    learner = DeviceLearner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
+    learner = device_learner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
     assert len(learner.state.snapshot()) < signed.manifest.max_snapshot_bytes
 
 
@@ -270,11 +269,11 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
     folder = home.run(signed.manifest.run_id)
     keep_manifest(folder, signed)
     if stages == 1:
-        learner = DeviceLearner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
+        learner = device_learner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
         tensors, meta = learner.state.checkpoint()
         save_checkpoint(folder / "checkpoints", tensors, meta, generation=1)
     else:
-        states = [StageLearner(signed.manifest, stage=stage, store=store).state.snapshot() for stage in range(stages)]
+        states = [stage_learner(signed.manifest, stage=stage, store=store).state.snapshot() for stage in range(stages)]
         approve(folder, [SnapshotRef(round=1, root=store.put(data)) for data in states])
     store.root.rename(folder / "blobs")
     trained = load_trained(home, None)

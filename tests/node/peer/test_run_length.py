@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from llm_node.cli.descriptions import summary_lines
-from node.learners.decoder_learner import DecoderLearner
+from node.learners.full_model_learner import FullModelLearner
+from node.learners.pipeline.stage_learner import StageLearner
 from node.rounds.schedule import Schedule
 from protocol.errors import UserError
 from protocol.run.ledger import Ledger
@@ -60,8 +61,9 @@ async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_rou
     assert approved_round(swarm) == swarm.controls().file.read().data_end_round == last_round
     assert swarm.events("a", "length_reached")[-1] == {"total_rounds": last_round}
     learner = swarm.peers["a"].learner  # the run may end during a long step of the others
-    assert isinstance(learner, DecoderLearner)
-    assert learner.lr_share == pytest.approx(0.1)
+    assert isinstance(learner, FullModelLearner)
+    assert learner.manifest.inner.optimizer == "adamw"  # so the swarm does not raise the rate
+    assert learner.trainer.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * learner.manifest.inner.lr)
     for name in "abc":
         assert Schedule(swarm.peers[name].session).begin_step() == pytest.approx(0.1)
         assert swarm.summaries[name].agreed
@@ -173,9 +175,7 @@ def test_all_stages_follow_the_ledger_and_end_in_the_same_round(tmp_path: Path) 
     assert {summary.stage for summary in swarm.summaries.values()} == {0, 1}
     tokens = sum(summary.tokens for summary in swarm.summaries.values() if summary.stage == 0)
     assert tokens == pytest.approx(40 * STEP_TOKENS, rel=0.3)
-    assert all(
-        isinstance(peer.learner, DecoderLearner) and peer.learner.lr_share < 0.3 for peer in swarm.peers.values()
-    )
+    assert all(isinstance(peer.learner, StageLearner) and peer.learner.lr_share < 0.3 for peer in swarm.peers.values())
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])

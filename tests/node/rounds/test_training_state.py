@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from model.formats.checkpoint import load_newest, save_checkpoint
-from tests.node.learners.learners import batches_of, learner_of, step
+from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import in_slices, tiny_run
 
 
@@ -64,7 +64,7 @@ def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(
         step(learner, batches_of(signed.manifest, store))
         learner.state.end_round(1)
         distances.append(float((learner.flat.theta - start).norm()))
-        decays.append([group["weight_decay"] for group in learner.optimizer.param_groups[-2:]])
+        decays.append([group["weight_decay"] for group in learner.trainer.optimizer.param_groups[-2:]])
     assert distances[1] == pytest.approx(factor * 1.18 * distances[0], rel=0.01)
     assert decays == [[0.1, 0.0], [pytest.approx(0.1 / (factor * 1.36)), 0.0]]
 
@@ -94,11 +94,11 @@ def test_adopting_a_snapshot_replaces_the_weights_and_resets_the_optimizer_and_t
     donor.state.apply(donor.state.end_round(1), [])
     for _ in range(3):
         step(other, batches)
-    assert other.optimizer.state
+    assert other.trainer.optimizer.state
     other.state.adopt(other.state.read_snapshot(donor.state.snapshot()), 7)
     assert torch.equal(other.flat.theta, donor.state.replica.base)
     assert other.state.round == 7
-    assert not other.optimizer.state
+    assert not other.trainer.optimizer.state
     assert other.state.end_round(8).tokens == 0
 
 
@@ -107,7 +107,7 @@ def test_a_round_that_ends_with_infinite_weights_is_discarded(tmp_path: Path) ->
     learner = learner_of(signed.manifest, store)
     start, batches = learner.flat.theta.clone(), batches_of(signed.manifest, store)
     step(learner, batches)
-    learner.flat.theta[3] = learner.gradients.vector[3] = float("nan")
+    learner.flat.theta[3] = backend_of(learner).gradients.vector[3] = float("nan")
     learner.state.apply(learner.state.end_round(1), [])
     assert learner.state.num_divergences == 1
     assert torch.equal(learner.flat.theta, start)

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from llm_node.results.trained_model import load_trained
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from protocol.errors import UserError
 from tests.llm_node.cli.runner import done, invoke, refused
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:Use 'content=:DeprecationWarning
 
 
 @pytest.fixture
-def command(home: Path, run: Run, learner: DeviceLearner, tmp_path: Path) -> tuple[object, ...]:
+def command(home: Path, run: Run, learner: FullModelLearner, tmp_path: Path) -> tuple[object, ...]:
     return "export", tmp_path / "model", f"--home={left_home(home, run, learner).root}"
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from node.learners.device_learner import DeviceLearner
+from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done
 from tests.node.homes import left_home
@@ -12,7 +12,7 @@ from tests.node.runs import Run
 
 
 @pytest.fixture
-def trained(home: Path, run: Run, learner: DeviceLearner) -> Home:
+def trained(home: Path, run: Run, learner: FullModelLearner) -> Home:
     return left_home(home, run, learner)
 
 

@@ -10,13 +10,13 @@ import torch
 
 from model.data.shards import decode_tokens
 from model.training.recipe import Recipe
-from node.learners.cluster.cluster_learner import ClusterLearner
+from model.training.trainer import FullModelTrainer
+from node.learners.cluster.cluster_backend import ClusterBackend
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.local import LocalCluster
-from node.learners.device_learner import DeviceLearner
-from node.learners.whole_learner import WholeLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.identity import BlobId
-from tests.node.learners.learners import batches_of, step
+from tests.node.learners.learners import batches_of, device_learner, learner_with, step
 from tests.node.runs import Run
 
 
@@ -26,19 +26,21 @@ def cluster_of(num_ranks: int) -> Iterator[Cluster]:
         yield cluster
 
 
-def learner_on(cluster: Cluster | None, run: Run, **recipe: Any) -> WholeLearner:
+def learner_on(cluster: Cluster | None, run: Run, **recipe: Any) -> FullModelLearner:
     """A trainer; in a single process if `cluster` is None."""
     manifest, store = run[0].manifest, run[1]
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
-    given: dict[str, Any] = {"heldout": heldout, "store": store, "recipe": Recipe(**recipe)}
-    return DeviceLearner(manifest, **given) if cluster is None else ClusterLearner(manifest, cluster=cluster, **given)
+    if cluster is None:
+        return device_learner(manifest, heldout=heldout, store=store, recipe=Recipe(**recipe))
+    backend = ClusterBackend(manifest, cluster=cluster, store=store, recipe=Recipe(**recipe))
+    return learner_with(FullModelTrainer(manifest, backend, heldout=heldout))
 
 
-def train(learner: WholeLearner, run: Run, seeds: range) -> list[float]:
+def train(learner: FullModelLearner, run: Run, seeds: range) -> list[float]:
     """Take one step for each seed; returns the losses."""
     return [step(learner, batches_of(run[0].manifest, run[1], seed=seed)).loss for seed in seeds]
 
 
-def assert_same_state(found: WholeLearner, expected: WholeLearner) -> None:
+def assert_same_state(found: FullModelLearner, expected: FullModelLearner) -> None:
     """Weights, optimizer state and averaging state agree to 1e-5."""
     torch.testing.assert_close(found.state.checkpoint()[0], expected.state.checkpoint()[0], atol=1e-5, rtol=0)

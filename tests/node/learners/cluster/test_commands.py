@@ -11,7 +11,7 @@ from torch import distributed as dist
 
 from node.learners.cluster.rank import Rank
 from node.learners.cluster.torchrun import RankPlace
-from node.learners.whole_learner import WholeLearner
+from node.learners.full_model_learner import FullModelLearner
 from protocol.errors import OutOfMemoryError, UserError
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, train
 from tests.node.runs import tiny_run
@@ -20,7 +20,7 @@ from tests.protocol.nodes import free_port
 pytestmark = pytest.mark.net
 
 
-def continued(learner: WholeLearner, earlier: WholeLearner) -> WholeLearner:
+def continued(learner: FullModelLearner, earlier: FullModelLearner) -> FullModelLearner:
     learner.state.restore(*earlier.state.checkpoint())
     return learner
 

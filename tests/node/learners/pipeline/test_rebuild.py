@@ -11,7 +11,6 @@ import torch
 from node.checkpoints.archive import STATE_PROTOCOL, StateReply, StateRequest
 from node.events.log import EventLog
 from node.learners.pipeline.rebuild import StageRebuilder, mean_of_neighbours
-from node.learners.pipeline.stage_learner import StageLearner
 from node.swarm.service import Resources
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
@@ -22,6 +21,7 @@ from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.transport import Stream
 from tests.node.checkpoints.archives import CONTROL, MANIFEST, archive, publish
+from tests.node.learners.learners import stage_learner
 from tests.node.learners.pipeline.records import FixedView, identity, peer_id, record
 from tests.node.virtual_swarm import VirtualCompute
 
@@ -36,7 +36,7 @@ class StageScene:
 
     def __init__(self, folder: Path) -> None:
         self.own_store, self.others, self.folder = BlobStore(folder / "own"), BlobStore(folder / "others"), folder
-        self.learner = StageLearner(MANIFEST, stage=LOST)
+        self.learner = stage_learner(MANIFEST, stage=LOST)
         self.kept: dict[int, SnapshotRef] = {}
         self.published: list[list[SnapshotRef]] = []
         """The snapshots that the peers of stage 0 list, for each time that the directory is read."""

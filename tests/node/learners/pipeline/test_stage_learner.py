@@ -8,21 +8,21 @@ import torch
 
 from model.training.recipe import Recipe
 from model.training.savings import Savings
-from node.learners.pipeline.stage_learner import StageLearner
+from tests.node.learners.learners import stage_learner
 from tests.node.learners.pipeline.stages import PER_MICROBATCH, microbatches, staged_manifest
 from tests.node.learners.pipeline.workers import run_forward, two_workers
 
 
 def test_a_stage_with_little_memory_trains_with_activation_checkpointing() -> None:
     recipe = Recipe(savings=Savings(quantized_state=True, checkpointing=True))
-    first, learner = two_workers()[0], StageLearner(staged_manifest(2), stage=1, recipe=recipe)
+    first, learner = two_workers()[0], stage_learner(staged_manifest(2), stage=1, recipe=recipe)
     before = learner.flat.theta.clone()
-    _, visit, gradient = run_forward(first, learner.worker, microbatches(1)[0])
-    learner.worker.backward(visit, gradient)
-    learner.worker.commit(visit)
+    _, visit, gradient = run_forward(first, learner.trainer.worker, microbatches(1)[0])
+    learner.trainer.worker.backward(visit, gradient)
+    learner.trainer.worker.commit(visit)
     assert learner.end_iteration() == PER_MICROBATCH
     assert not torch.equal(learner.flat.theta, before)
-    assert all(layer.checkpointing for layer in learner.worker.stage.model.layers.values())
+    assert all(layer.checkpointing for layer in learner.trainer.worker.stage.model.layers.values())
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_a_stage_with_little_memory_trains_with_activation_checkpointing() -> No
 def test_the_measured_speed_is_that_of_the_fastest_of_a_few_passes(
     monkeypatch: pytest.MonkeyPatch, passes_s: list[float], expected_s: float
 ) -> None:
-    learner = StageLearner(staged_manifest(2), stage=1)
+    learner = stage_learner(staged_manifest(2), stage=1)
     clock = itertools.chain.from_iterable(itertools.pairwise(itertools.accumulate(passes_s, initial=0.0)))
     monkeypatch.setattr(time, "perf_counter", lambda: next(clock))
-    assert learner.measure_forward() == pytest.approx(expected_s)
+    assert learner.trainer.measure_forward() == pytest.approx(expected_s)

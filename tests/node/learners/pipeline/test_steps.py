@@ -25,6 +25,7 @@ from protocol.errors import TransportError
 from protocol.identity import BlobId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.virtual_time import run_virtual
+from tests.node.learners.learners import stage_learner
 from tests.node.runs import Run, changed, tiny_run, write_conversations
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import set_link, virtual
@@ -131,7 +132,7 @@ def test_the_held_out_activations_are_encoded_once_per_stage(staged: Run, tmp_pa
         swarm.train(*NAMES[:3], step_s=PASS_S)
     measured = [event["loss"] for name in NAMES[:3] for event in swarm.events(name, "validation")]
     manifest = run[0].manifest
-    workers = [StageLearner(manifest, stage=stage).worker for stage in range(3)]
+    workers = [stage_learner(manifest, stage=stage).trainer.worker for stage in range(3)]
     expected = []
     for tokens in heldout_microbatches(heldout, 2, manifest.inner.sequence_tokens):
         hidden = tokens

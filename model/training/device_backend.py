@@ -1,4 +1,4 @@
-"""The learner of a whole language model on one device."""
+"""A trainer's backend (backend.py) for one GPU or the CPU."""
 
 from __future__ import annotations
 
@@ -12,38 +12,31 @@ from torch import Tensor
 from kernels.threads import in_threads
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import trained_parameters
-from model.data.shards import Tokens
 from model.evaluate import LossSum
+from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import initial_model
 from model.training.mixed_precision import MixedPrecision
+from model.training.optimizer import InnerOptimizer, optimizer_for_run
 from model.training.privacy import NoisyGradient
 from model.training.recipe import PLAIN_RECIPE, Recipe
-from node.data.batches import BatchSource
-from node.learners.whole_learner import WholeLearner
 from protocol.blobs.store import BlobStore
 from protocol.run.manifest import Manifest
 
 
-class DeviceLearner(WholeLearner):
-    """Trains a whole model on one device. See `WholeLearner` for the other arguments.
+class DeviceBackend:
+    """The run's initial model on `recipe.device`.
 
     Args:
         store: has the files with the initial weights, if the run continues from a published model.
     """
 
-    def __init__(
-        self,
-        manifest: Manifest,
-        *,
-        heldout: Tokens,
-        store: BlobStore | None = None,
-        recipe: Recipe = PLAIN_RECIPE,
-        source: BatchSource | None = None,
-    ) -> None:
+    def __init__(self, manifest: Manifest, *, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE) -> None:
+        self.recipe = recipe
+        self._inner = manifest.inner
         self._device = recipe.device
         self.model = initial_model(manifest, None, store, recipe=recipe)
-        super().__init__(manifest, self.model, heldout=heldout, recipe=recipe, source=source)
+        self.flat = FlatParameters(self.model)
         trained = [*trained_parameters(self.model).values()]
         self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
         self._mixed = MixedPrecision(self.model, recipe.precision, compiles=recipe.compiles_layers)
@@ -51,10 +44,17 @@ class DeviceLearner(WholeLearner):
         self.gradients = Gradients(self.model, self.flat, mixed=self._mixed, micro_batch_size=micro_batch_size)
 
     @property
-    def _batch_sequences(self) -> int:
+    def devices(self) -> str:
+        return str(self._device)
+
+    @property
+    def loss_batch_size(self) -> int:
         return self.gradients.part_sequences
 
-    def _compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
+    def new_optimizer(self) -> InnerOptimizer:
+        return optimizer_for_run(self.model, self._inner, self.recipe)
+
+    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
         if self._noisy is None:
             return (yield from self.gradients.compute_in_parts(sequences, must_pause=must_pause))
         for number, sequence in enumerate(sequences):
@@ -62,10 +62,10 @@ class DeviceLearner(WholeLearner):
                 yield
             self.gradients.compute(sequence[None])
             self._noisy.add()
-        self._noisy.finish(self.manifest.inner.step_sequences)
+        self._noisy.finish(self._inner.step_sequences)
         return math.nan  # the loss would tell others something about the text
 
-    def _loss(self, batches: Iterable[Tensor]) -> LossSum:
+    def loss(self, batches: Iterable[Tensor]) -> LossSum:
         most = self.gradients.micro_batch_size // self.gradients.part_sequences
         with self._mixed.for_evaluation():
             return LossSum.total(in_threads(self._summed_loss, [*batches], most=most))
@@ -76,7 +76,7 @@ class DeviceLearner(WholeLearner):
             return LossSum.of_batch(self.model.loss(batch.to(self._device)), batch)
 
     @contextlib.contextmanager
-    def _using(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
+    def using(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
         """On a GPU the weights are copied into the model, and its own weights are
         kept in main memory. A CPU needs no copies."""
         own = {name: parameter.data.cpu() for name, parameter in trained_parameters(self.model).items()}
@@ -85,6 +85,12 @@ class DeviceLearner(WholeLearner):
             yield
         finally:
             self._put(own)
+
+    def read_weights(self, span: slice) -> None:
+        """The model's parameters are views of θ, so there is nothing to copy."""
+
+    def write_weights(self, span: slice) -> None:
+        """See `read_weights`."""
 
     def _put(self, weights: Mapping[str, Tensor]) -> None:
         for name, parameter in trained_parameters(self.model).items():

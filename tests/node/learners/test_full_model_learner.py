@@ -24,8 +24,8 @@ async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_ch
     learner, batches, free_at_s = learner_of(signed.manifest, store), batches_of(signed.manifest, store), float("inf")
     source = Mock(next=AsyncMock(side_effect=batches.next), windows=batches)
     learner._source = source
-    await learner.connect(Mock(compute=StepCompute(0.0, 0.0), progress=Mock(tokens_per_s=0.0), expected_tokens=1e6))
-    compute = learner.model.loss
+    learner.compute = StepCompute(0.0, 0.0)
+    compute = learner.trainer.backend.model.loss
     clock = asyncio.get_running_loop().time
 
     def loss(tokens: torch.Tensor) -> torch.Tensor:
@@ -33,7 +33,7 @@ async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_ch
             raise RuntimeError("CUDA out of memory. Tried to allocate 8000 bytes.")
         return compute(tokens)
 
-    monkeypatch.setattr(learner.model, "loss", loss)
+    monkeypatch.setattr(learner.trainer.backend.model, "loss", loss)
     with pytest.raises(OutOfMemoryError, match="Tried to allocate 8000 bytes"):
         await learner.step(1.0)
     assert "from now on this peer uses activation checkpointing" in caplog.messages[-1]

@@ -200,7 +200,7 @@ def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(two: Cluster, r
     alone, together = learner_on(None, run), learner_on(two, run, micro_batch_size=1, is_sharded=is_sharded)
     train(together, run, range(1))
     parts = together.train(
-        batches_of(run[0].manifest, run[1]).next(together.step_size.sequences), must_pause=lambda: True
+        batches_of(run[0].manifest, run[1]).next(together.trainer.batch_size.sequences), must_pause=lambda: True
     )
     assert next(parts) is None
     together.state.adopt(together.state.read_snapshot(alone.state.snapshot()), 0)

@@ -9,7 +9,7 @@ import torch
 
 from model.architectures.layers.precision import Precision
 from model.training.savings import Savings
-from tests.node.learners.learners import batches_of, learner_of, step
+from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import tiny_run
 
 
@@ -33,7 +33,7 @@ def test_a_peer_with_little_memory_learns(tmp_path: Path, dtype: torch.dtype) ->
     savings = Savings(quantized_state=True, checkpointing=True, small_weights=dtype == torch.bfloat16)
     learner = learner_of(signed.manifest, store, savings=savings, precision=Precision(dtype))
     batches = batches_of(signed.manifest, store)
-    assert learner.flat.theta.dtype == learner.gradients.vector.dtype == dtype
+    assert learner.flat.theta.dtype == backend_of(learner).gradients.vector.dtype == dtype
     untrained = learner.evaluate()
     for _ in range(20):
         step(learner, batches)

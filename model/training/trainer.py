@@ -1,0 +1,110 @@
+"""The training step of a full language model, and its losses.
+
+The trainer has three parts: a backend that computes gradients, an optimizer, and a batch size. The caller brings the
+batches. node/learners/full_model_learner.py connects it to a swarm.
+"""
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from model.data.batches import heldout_batches, heldout_by_source
+from model.data.shards import Tokens
+from model.evaluate import LossSum
+from model.training.backend import Backend
+from model.training.batch_size import BatchSize, choose_batch_size
+from model.training.learning_rate import RateFactors, step_settings
+from model.training.optimizer import clip_and_step
+from protocol.run.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepStats:
+    """The result of one inner step: its mean loss (NaN if there is none), and its number of tokens or other samples."""
+
+    loss: float
+    tokens: int
+
+
+class FullModelTrainer:
+    """Trains the model of `backend`.
+
+    Args:
+        heldout: held-out tokens [T].
+    """
+
+    def __init__(self, manifest: Manifest, backend: Backend, *, heldout: Tokens) -> None:
+        self.manifest = manifest
+        self.backend = backend
+        self.optimizer = backend.new_optimizer()
+        self.batch_size = BatchSize.of(manifest.inner.step_sequences)
+        self._heldout = heldout_by_source(heldout, manifest.data)
+
+    def step(
+        self, sequences: Tensor, *, factors: RateFactors, must_pause: Callable[[], bool] = lambda: False
+    ) -> Generator[None, None, StepStats]:
+        """Take one training step on int64 `sequences` [B, T + 1].
+
+        This yields between two micro-batches if `must_pause()` is true. The caller may then read and change the weights. If
+        it calls `restart`, the step is dropped, and has no tokens.
+
+        Raises:
+            OutOfMemoryError: there is not enough memory for a single sequence.
+        """
+        inner = self.manifest.inner
+        optimizer = self.optimizer
+        loss = yield from self.backend.compute_gradient(sequences, must_pause)
+        if self.optimizer is not optimizer:  # `restart` has made a new one
+            return StepStats(loss=math.nan, tokens=0)
+        settings = step_settings(inner, factors=factors, batch_size=self.batch_size, loss=loss)
+        clip_and_step(optimizer, self.backend.model, settings)
+        # With noise, the number of sequences stays secret.
+        num_sequences = inner.step_sequences if self.backend.recipe.noise else len(sequences)
+        return StepStats(loss=loss, tokens=num_sequences * inner.sequence_tokens)
+
+    def fit_batch_size(self, *, tokens_per_s: float, run_tokens: float) -> None:
+        """Set `batch_size` for the next step. See `choose_batch_size` for the arguments."""
+        if not self.backend.recipe.noise:  # ε is computed for a fixed batch size
+            self.batch_size = choose_batch_size(self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens)
+
+    def restart(self) -> None:
+        """Call this when all of θ has been replaced. It resets the optimizer, and drops the step in progress."""
+        self.backend.write_weights(slice(None))
+        self.optimizer = self.backend.new_optimizer()
+
+    @contextlib.contextmanager
+    def changing(self, span: slice) -> Iterator[None]:
+        """θ[span] may be read and changed inside the block."""
+        self.backend.read_weights(span)
+        try:
+            yield
+        finally:
+            self.backend.write_weights(span)
+
+    def heldout_losses(self, weights: Mapping[str, Tensor] | None = None) -> dict[str, LossSum]:
+        """The held-out loss of each source of the data, by its name, with these weights or the current ones."""
+        split = functools.partial(
+            heldout_batches,
+            sequence_tokens=self.manifest.inner.sequence_tokens,
+            num_sequences=self.backend.loss_batch_size,
+        )
+        with contextlib.nullcontext() if weights is None else self.backend.using(weights):
+            return {name: self.backend.loss(split(tokens)) for name, tokens in self._heldout.items()}
+
+    def loss_with(self, sequences: Tensor, *, span: slice, values: Tensor) -> float:
+        """The mean loss of int64 `sequences` [B, T + 1] with other `values` for θ[span]. Only this slice is copied."""
+        backend = self.backend
+        theta = backend.flat.theta[span]
+        with self.changing(span):
+            own = theta.to("cpu", copy=True)
+            try:
+                theta.copy_(values)
+                backend.write_weights(span)
+                return backend.loss(torch.split(sequences, backend.loss_batch_size)).mean
+            finally:
+                theta.copy_(own)

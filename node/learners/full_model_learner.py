@@ -1,0 +1,146 @@
+"""Connects the trainer of a full language model (model/training/trainer.py) to this peer's data and to the swarm."""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor
+
+from model.data.batches import Windows
+from model.evaluate import LossSum
+from model.training.trainer import FullModelTrainer, StepStats
+from node.data.batches import BatchSource
+from node.events.rounds import TrainingStarted
+from node.learners.training_started import training_started
+from node.rounds.learner import HeldoutLoss, Learner
+from node.runtime.compute import Compute
+from node.swarm.progress import Progress
+from protocol.errors import UserError, is_out_of_memory
+
+MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
+SAMPLE_SHARE = 0.1
+"""Within those limits, a loss check uses this share of the tokens that the peer trains on in a round. Three checks then take
+about a tenth of a round."""
+
+
+class FullModelLearner(Learner):
+    """Lets `trainer` take its steps on the batches of `source`.
+
+    Args:
+        progress: has this peer's measured speed.
+        run_tokens: estimates the tokens that this peer trains in the whole run.
+    """
+
+    def __init__(
+        self,
+        trainer: FullModelTrainer,
+        *,
+        source: BatchSource,
+        compute: Compute,
+        progress: Progress,
+        run_tokens: Callable[[], float],
+    ) -> None:
+        self.trainer = trainer
+        self.recipe = trainer.backend.recipe
+        super().__init__(trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema)
+        self._source = source
+        self._progress = progress
+        self._run_tokens = run_tokens
+        self.text: Windows | None = None
+        """The text that this peer is reading. The loss check takes its sample from it."""
+        self._sample_tokens = MIN_SAMPLE_TOKENS
+        """The tokens of a loss check. It has at least one sequence."""
+        self.least_noise = self.recipe.noise
+        """The smallest noise of any training step in this run (model/training/privacy.py)."""
+
+    @contextlib.asynccontextmanager
+    async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
+        self._source.resume(data)
+        try:
+            yield
+        finally:
+            self._source.stop_downloads()
+
+    def started(self) -> TrainingStarted:
+        devices = self.trainer.backend.devices
+        return training_started(self.manifest.inner, recipe=self.recipe, devices=devices, round=self.state.round)
+
+    async def step(self, lr_share: float) -> tuple[StepStats, float]:
+        tokens_per_s = self._progress.tokens_per_s
+        affordable = int(SAMPLE_SHARE * tokens_per_s * self.manifest.sync.round_s)
+        self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
+        self.trainer.fit_batch_size(tokens_per_s=tokens_per_s, run_tokens=self._run_tokens())
+        sequences = await self._next_sequences(self.trainer.batch_size.sequences)
+        return await self.compute.timed_in_parts(functools.partial(self.train, sequences, lr_share=lr_share))
+
+    def train(
+        self, sequences: Tensor, must_pause: Callable[[], bool] = lambda: False, *, lr_share: float = 1.0
+    ) -> Iterator[StepStats | None]:
+        """The part of `step` that runs on the compute thread. See `Compute.timed_in_parts`."""
+        factors = self.state.rate_factors(lr_share)
+        stats = yield from self.trainer.step(sequences, factors=factors, must_pause=must_pause)
+        if stats.tokens:
+            self.state.count_step(stats.tokens)
+        yield stats
+
+    async def _next_sequences(self, num_sequences: int) -> Tensor:
+        sequences = await self._source.next(num_sequences)
+        if not len(sequences):  # the data is used up; the round loop cancels this step when the run ends
+            await asyncio.Event().wait()
+        text = self.text = self._source.windows
+        assert text is not None
+        return await asyncio.to_thread(text.draw_secretly, num_sequences) if self.recipe.noise else sequences
+
+    def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float:
+        return LossSum.total(self.trainer.heldout_losses(weights).values()).mean
+
+    async def heldout_loss(self) -> HeldoutLoss | None:
+        try:
+            losses = await self.compute.run(self.trainer.heldout_losses, self.flat.views(self.state.result))
+        except UserError:  # another program has taken the memory
+            return None
+        sources = {name: round(loss.mean, 4) for name, loss in losses.items()}
+        return HeldoutLoss(LossSum.total(losses.values()).mean, sources if len(sources) > 1 else None)
+
+    def sample_loss(self, span: slice, values: Tensor) -> float | None:
+        """The loss on random sequences of this peer's text, which partners cannot predict."""
+        if self.text is None or self.recipe.noise:  # with noise, the decision would tell something about the text
+            return None
+        num_sequences = max(1, self._sample_tokens // self.manifest.inner.sequence_tokens)
+        sample = self.text.sample(num_sequences, seed=self.state.secret_seed(span))
+        try:
+            return self.trainer.loss_with(sample, span=span, values=values)
+        except RuntimeError as error:
+            if is_out_of_memory(error):  # another program has taken it
+                return None
+            raise
+
+    def read_weights(self, span: slice) -> None:
+        self.trainer.backend.read_weights(span)
+
+    def changing(self, span: slice) -> contextlib.AbstractContextManager[None]:
+        return self.trainer.changing(span)
+
+    def restart(self) -> None:
+        self.trainer.restart()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return self.trainer.optimizer.named_tensors()
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None:
+        self.trainer.optimizer.load_named_tensors(tensors)
+
+    def saved_values(self) -> dict[str, Any]:
+        return {"least_noise": self.least_noise, "data": self._source.state_dict()}
+
+    def continue_from(self, meta: Mapping[str, Any]) -> None:
+        earlier_noise = float(meta.get("least_noise", 0.0))
+        if meta["tokens"] and earlier_noise and not self.least_noise:
+            raise UserError(
+                f"this peer has protected its text with noise; join with --noise {earlier_noise:g} again, or with another "
+                "--home folder"
+            )
+        if meta["tokens"] or self.state.tokens:
+            self.least_noise = min(self.least_noise, earlier_noise)

@@ -1,0 +1,73 @@
+"""The optimizer step of one stage, with the gradients that worker.py has summed over an iteration."""
+
+import time
+
+import torch
+from torch import Tensor
+
+from model.architectures.transformer import Stage
+from model.training.batch_size import BatchSize
+from model.training.flat_parameters import FlatParameters
+from model.training.learning_rate import RateFactors, step_settings
+from model.training.optimizer import clip_and_step, optimizer_for_run
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from node.learners.pipeline.worker import StageWorker
+from protocol.run.manifest import Manifest
+
+MEASURE_S, MEASURE_PASSES = 0.5, 20
+"""A speed measurement takes two passes, and then goes on until one of these limits is reached."""
+
+
+class StageTrainer:
+    """Trains one replica of a stage.
+
+    Args:
+        model: with its initial weights, on `recipe.device`.
+    """
+
+    def __init__(self, manifest: Manifest, model: Stage, *, recipe: Recipe = PLAIN_RECIPE) -> None:
+        self.manifest = manifest
+        self.recipe = recipe
+        self.stage = model.number
+        self.flat = FlatParameters(model)
+        self.worker = StageWorker(model, recipe)
+        self.restart()
+
+    def restart(self) -> None:
+        """Reset the optimizer."""
+        self.optimizer = optimizer_for_run(self.worker.stage, self.manifest.inner, self.recipe)
+
+    def step(self, factors: RateFactors) -> int:
+        """Take the step of an iteration; returns the number of tokens in its gradient, 0 if there was no step."""
+        inner = self.manifest.inner
+        tokens = self.worker.end_iteration()
+        if tokens:  # only stage 0 knows the loss, so that does not change the learning rate
+            settings = step_settings(inner, factors=factors, batch_size=BatchSize.of(inner.step_sequences))
+            clip_and_step(self.optimizer, self.worker.stage, settings)
+            self.worker.clear()
+        return tokens
+
+    def measure_forward(self) -> float:
+        """The seconds of one micro-batch's forward pass. The fastest pass counts, since other programs can only delay one."""
+        spec = self.manifest.pipeline
+        inner = self.manifest.inner
+        inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
+        if self.recipe.compiles_layers:
+            self._compile_passes(inputs, None)
+            if self.manifest.may_have_conversations:
+                self._compile_passes(inputs, torch.zeros(inputs.shape[:2], dtype=torch.int64))
+        seconds: list[float] = []
+        while len(seconds) < 2 or (sum(seconds) < MEASURE_S and len(seconds) < MEASURE_PASSES):
+            started_s = time.perf_counter()
+            self.worker.run_layers(inputs).cpu()  # waits until a GPU has finished
+            seconds.append(time.perf_counter() - started_s)
+        return min(seconds)
+
+    def _compile_passes(self, hidden: Tensor, positions: Tensor | None) -> None:
+        """Run a micro-batch that does not count. Otherwise other peers would wait while its passes are compiled."""
+        tokens = torch.zeros(len(hidden), hidden.shape[1] + 1, dtype=torch.int64)
+        visit = self.worker.admit(hidden if self.stage else tokens, positions)
+        self.worker.run_layers(hidden, positions)
+        if not self.stage:
+            self.worker.loss(visit, hidden)
+        self.worker.backward(visit, hidden)
