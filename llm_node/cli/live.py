@@ -128,8 +128,8 @@ def _rows(rows: list[tuple[str, RenderableType]]) -> Table:
 
 
 def _round(peer: Peer, width: int) -> RenderableType:
-    sync, progress, clock = peer.manifest.sync, peer.progress, peer.session.clock
-    total = peer.session.total_rounds
+    sync, progress, clock = peer.manifest.sync, peer.progress, peer.session.run.clock
+    total = peer.session.run.total_rounds
     if 0 < total <= progress.round:
         return f"{total} of {total}"
     number = f"{progress.round} of {total}" if total else str(progress.round)
@@ -144,16 +144,14 @@ def _run(peer: Peer) -> str:
     """The epochs that the swarm has done, and the time left."""
     manifest, session = peer.manifest, peer.session
     left = "time left not known yet" if manifest.has_end else "no fixed end"
-    if 0 < session.total_rounds <= peer.progress.round:
+    if 0 < session.run.total_rounds <= peer.progress.round:
         left = "training is done"
-    elif (rounds := session.expected_rounds) < math.inf:
-        position = peer.progress.round if session.clock.started_at_s is None else session.clock.position
-        left = (
-            f"{'about ' * (rounds != session.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"
-        )
+    elif (rounds := session.run.expected_rounds) < math.inf:
+        position = peer.progress.round if session.run.clock.started_at_s is None else session.run.clock.position
+        left = f"{'about ' * (rounds != session.run.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"
     if not manifest.train_tokens:
         return left
-    return f"{epochs_done_text(session.ledger.epochs, manifest.num_epochs)} · {left}"
+    return f"{epochs_done_text(session.run.ledger.epochs, manifest.num_epochs)} · {left}"
 
 
 def _exchanges(peer: Peer) -> RenderableType:

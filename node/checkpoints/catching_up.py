@@ -5,7 +5,9 @@ from dataclasses import dataclass
 
 from node.checkpoints.offers import max_lag
 from node.checkpoints.snapshots import Snapshots
+from node.events.log import EventLog
 from node.events.weights import DivergedFromSwarm
+from node.swarm.progress import Progress
 from protocol.errors import UserError
 
 
@@ -24,16 +26,21 @@ class CatchUp:
         resumed_round: the round of the checkpoint from which this peer continues, if it does.
     """
 
-    def __init__(self, snapshots: Snapshots, *, resumed_round: int | None = None) -> None:
+    def __init__(
+        self, snapshots: Snapshots, *, progress: Progress, events: EventLog, resumed_round: int | None = None
+    ) -> None:
         self._snapshots = snapshots
-        self._session = snapshots.session
+        self._run = snapshots.offers.run
+        self._compute = snapshots.learner.compute
+        self._progress = progress
+        self._events = events
         self._state = snapshots.state
         self._last_round = resumed_round
         self._sleep: _Sleep | None = None
 
     async def after_round(self, round: int) -> None:
         """Adopt a snapshot if that is needed. If there is no memory or disk space now, this is tried after the next round."""
-        manifest = self._session.manifest
+        manifest = self._run.manifest
         if self._last_round is not None and round - self._last_round > max_lag(manifest):
             self._sleep = _Sleep(after_round=self._last_round, poll_until_round=round + manifest.sync.snapshot_rounds)
         self._last_round = round
@@ -45,9 +52,9 @@ class CatchUp:
 
     async def _after_divergence(self, round: int) -> None:
         snapshots, state = self._snapshots, self._state
-        self._session.events.emit(DivergedFromSwarm(round=round))
+        self._events.emit(DivergedFromSwarm(round=round))
         # A peer that is much faster than the others is far away, too, but its weights are better than theirs.
-        own_loss = await self._session.compute.run(state.result_loss)
+        own_loss = await self._compute.run(state.result_loss)
         snapshots.last_loss = None
         if found := await snapshots.download_best(better_than=own_loss):
             await snapshots.adopt(found, round=state.round)
@@ -56,7 +63,7 @@ class CatchUp:
 
     async def _after_sleep(self, sleep: _Sleep) -> None:
         # Hostile peers can pretend that many rounds have passed. So only weights with a lower loss are adopted.
-        own_loss = self._session.progress.val_loss
+        own_loss = self._progress.val_loss
         if found := await self._snapshots.download_best(newer_than=sleep.after_round, better_than=own_loss):
             await self._snapshots.adopt(found, round=self._state.round)
             self._sleep = None

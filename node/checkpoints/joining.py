@@ -21,8 +21,10 @@ from model.formats.checkpoint import LoadedCheckpoint
 from node.checkpoints.offers import max_lag
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.snapshots import Downloaded, Snapshots
+from node.events.log import EventLog
 from node.events.weights import CheckpointResumed, WaitingForSnapshot
 from node.rounds.learner import Rebuilder
+from node.swarm.announcement import Announcement
 from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import BlobUnavailableError
 from protocol.errors import LlmNodeError, TransportError, UserError
@@ -52,10 +54,15 @@ class Start:
 class Joining:
     """Loads the weights from which a peer starts into its learner."""
 
-    def __init__(self, snapshots: Snapshots, checkpoints: Checkpoints) -> None:
+    def __init__(
+        self, snapshots: Snapshots, checkpoints: Checkpoints, *, announcement: Announcement, events: EventLog
+    ) -> None:
         self._snapshots = snapshots
         self._checkpoints = checkpoints
-        self._session = snapshots.session
+        self._run = snapshots.offers.run
+        self._compute = snapshots.learner.compute
+        self._announcement = announcement
+        self._events = events
         self._state = snapshots.state
         self._offers = snapshots.offers
         self._waiting_since_s = 0.0
@@ -85,7 +92,7 @@ class Joining:
         others_round = swarm_round or self._approved_round
         if swarm_round is None and rebuilder is not None:
             others_round = rebuilder.swarm_round()
-        is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._session.manifest)
+        is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._run.manifest)
         if swarm_round is None and rebuilder is not None:
             newer_than = saved.meta["round"] if saved is not None and is_recent else None
             if await rebuilder.rebuild(newer_than=newer_than, has_checkpoint=saved is not None):
@@ -95,7 +102,7 @@ class Joining:
         if saved is None:
             if not await self._wait_for_snapshot() and swarm_round:
                 self._state.round = swarm_round
-        elif is_recent and others_round <= max(2 * saved.meta["round"], self._session.manifest.num_slices):
+        elif is_recent and others_round <= max(2 * saved.meta["round"], self._run.manifest.num_slices):
             start = await self._resume_recent(saved)
         else:
             start = await self._replace_old(saved, others_round=others_round)
@@ -107,7 +114,7 @@ class Joining:
 
     @property
     def _approved_round(self) -> int:
-        approved = self._session.control.approved
+        approved = self._run.control.approved
         return 0 if approved is None else approved.round
 
     async def _resume_recent(self, saved: LoadedCheckpoint) -> Start:
@@ -117,8 +124,8 @@ class Joining:
             return start
         newer = None
         with contextlib.suppress(UserError, TimeoutError):  # UserError: too little memory
-            own_loss = await self._session.compute.run(state.result_loss)
-            async with asyncio.timeout(self._session.manifest.period_s):
+            own_loss = await self._compute.run(state.result_loss)
+            async with asyncio.timeout(self._run.manifest.period_s):
                 newer = await self._snapshots.download_best(newer_than=state.round, better_than=own_loss)
         if newer is None:
             return start
@@ -143,9 +150,9 @@ class Joining:
     async def _resume(self, saved: LoadedCheckpoint) -> Start:
         state = self._state
         await self._checkpoints.restore(state, saved)
-        self._session.events.emit(
+        self._events.emit(
             CheckpointResumed(
-                round=state.round, step=state.steps_in_round, tokens=state.tokens, unit=self._session.manifest.unit
+                round=state.round, step=state.steps_in_round, tokens=state.tokens, unit=self._run.manifest.unit
             )
         )
         return Start(resumed_round=state.round)
@@ -153,10 +160,10 @@ class Joining:
     def _check_not_over(self, own_round: int | None) -> None:
         """Refuse to start if the run has ended, because this peer would train it again, alone. A peer that has nearly
         finished may finish it."""
-        total = self._session.total_rounds
-        if not self._session.has_ended:
+        total = self._run.total_rounds
+        if not self._run.has_ended:
             return
-        if own_round is None or total - own_round > max_lag(self._session.manifest):
+        if own_round is None or total - own_round > max_lag(self._run.manifest):
             raise UserError(
                 f"this run ended after {total} rounds; join another run, or ask its organiser for the model"
             )
@@ -175,11 +182,11 @@ class Joining:
         """Adopt a snapshot. Returns False without one if the run has only just begun, because the weights of the other peers
         are then still close to the initial ones. The same holds for the run's first trusted peer, because only public peers
         could offer it a snapshot."""
-        snapshots, offers, sync = self._snapshots, self._offers, self._session.manifest.sync
+        snapshots, offers, sync = self._snapshots, self._offers, self._run.manifest.sync
         patience_s = max(WAIT_FOR_STATE_S, (sync.snapshot_rounds + 1) * sync.round_s)
         self._waiting_since_s = asyncio.get_running_loop().time()
         num_polls = swarm_round = 0
-        is_first_trusted = self._session.member.is_trusted and offers.approved is None
+        is_first_trusted = self._run.member.is_trusted and offers.approved is None
         try:
             while not (
                 found := await snapshots.download_best(newer_than=newer_than, on_failure=self._note_failed_download)
@@ -188,10 +195,10 @@ class Joining:
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
                 is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
-                has_just_begun = swarm_round < 2 * self._session.manifest.num_slices
+                has_just_begun = swarm_round < 2 * self._run.manifest.num_slices
                 is_first_trusted &= not offers.view.trusted_trainers
                 if (has_just_begun or is_first_trusted) and not is_approved and num_polls >= NUM_POLLS:
-                    if self._session.ledger.used_share < EARLY_SHARE or self._session.announcement.stage is not None:
+                    if self._run.ledger.used_share < EARLY_SHARE or self._run.stage is not None:
                         return False
                     if is_first_trusted:
                         raise UserError(
@@ -201,13 +208,13 @@ class Joining:
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError(self._why_no_snapshot())
                 if num_polls == NUM_POLLS:
-                    self._session.announcement.wants_state = True
-                    self._session.events.emit(WaitingForSnapshot())
+                    self._announcement.wants_state = True
+                    self._events.emit(WaitingForSnapshot())
                 await asyncio.sleep(POLL_INTERVAL_S)
             await self._adopt(found)
             return True
         finally:
-            self._session.announcement.wants_state = False
+            self._announcement.wants_state = False
 
     def _why_no_snapshot(self) -> str:
         if self._offers.approved is None and not self._offers.view.trusted_trainers and not self._snapshots.refused:

@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Mapping
 
 from averaging.clock import median_per_invitation
-from node.swarm.session import Session
+from node.swarm.run_state import RunState
 from protocol.discovery.directory import SwarmView
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
@@ -34,15 +34,15 @@ class Offers:
         view: the peers that train this part.
     """
 
-    def __init__(self, session: Session, view: SwarmView) -> None:
-        self._session = session
+    def __init__(self, run: RunState, view: SwarmView) -> None:
+        self.run = run
         self.view = view
 
     @property
     def approved(self) -> SnapshotRef | None:
         """This part of the newest approved checkpoint."""
-        approved = self._session.control.approved
-        return None if approved is None else approved.parts[self._session.announcement.stage or 0]
+        approved = self.run.control.approved
+        return None if approved is None else approved.parts[self.run.stage or 0]
 
     @property
     def snapshots(self) -> list[SnapshotRef]:
@@ -53,9 +53,7 @@ class Offers:
         trusted, swarm_round = self.view.trusted_trainers, self.swarm_round or 0
         found = set(vouched_snapshots(trusted))
         approved = self.approved
-        is_old = (
-            approved is not None and bool(trusted) and swarm_round - approved.round > max_lag(self._session.manifest)
-        )
+        is_old = approved is not None and bool(trusted) and swarm_round - approved.round > max_lag(self.run.manifest)
         if approved is not None and not is_old and self.holders(approved):
             found.add(approved)
         return sorted(found, key=lambda ref: (-ref.round, ref != approved, ref.root))
@@ -64,7 +62,7 @@ class Offers:
         """The nodes that offer this snapshot, trusted ones first."""
         listing = {peer: record for peer, record in self.view.trainers.items() if ref in record.snapshots}
         if ref == self.approved:
-            listing |= self._session.leader_record
+            listing |= self.run.leader_record
         return sorted(listing, key=lambda peer: not listing[peer].is_trusted)
 
     @property
@@ -72,8 +70,8 @@ class Offers:
         """The current round of the live trainers; None if there are none, or if no trusted source confirms their round."""
         if trusted := self.view.trusted_trainers:
             return int(median_per_invitation([(record.invitation, record.round) for record in trusted.values()]))
-        round = self._session.clock.confirmed_round(self.view.trainers)
-        return round and min(round, self._session.total_rounds or round)
+        round = self.run.clock.confirmed_round(self.view.trainers)
+        return round and min(round, self.run.total_rounds or round)
 
     @property
     def reported_loss(self) -> float:
@@ -81,7 +79,7 @@ class Offers:
 
         The scripts of a custom model may measure it on different data, so their reports set no limit.
         """
-        manifest = self._session.manifest
+        manifest = self.run.manifest
         records = self.view.trusted_trainers.values()
         losses = [(record.invitation, record.val_loss) for record in records if record.val_loss is not None]
         return median_per_invitation(losses) if losses and not manifest.custom else manifest.guessing_loss

@@ -12,7 +12,10 @@ import math
 from collections.abc import Iterable
 
 from node.checkpoints.snapshots import Snapshots
+from node.events.log import EventLog
 from node.events.weights import SnapshotKept
+from node.swarm.announcement import Announcement
+from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 
 NUM_KEEPERS = 4
@@ -31,11 +34,16 @@ def drawn_order(run: RunId, round: int, peers: Iterable[PeerId]) -> list[PeerId]
 class Sharing:
     """Publishes and stores snapshots when it is this peer's turn."""
 
-    def __init__(self, snapshots: Snapshots) -> None:
+    def __init__(
+        self, snapshots: Snapshots, *, progress: Progress, announcement: Announcement, events: EventLog
+    ) -> None:
         self._snapshots = snapshots
-        self._session = snapshots.session
+        self._run = snapshots.offers.run
+        self._progress = progress
+        self._announcement = announcement
+        self._events = events
         self._offers = snapshots.offers
-        self._peer = self._session.identity.peer_id
+        self._peer = self._run.peer
 
     async def after_round(self, round: int) -> None:
         """Publish a snapshot if one is due and it is this peer's turn."""
@@ -58,21 +66,21 @@ class Sharing:
             donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
             if donors and await snapshots.download(ref, donors, max_loss=functools.partial(self._max_loss, ref.round)):
                 snapshots.hold(ref)
-                self._session.events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
+                self._events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
                 return
 
     def _max_loss(self, round: int) -> float:
-        own = self._session.progress.val_loss_after(round)
-        return math.inf if own is None else own + self._session.manifest.loss_margin(KEEPER_MARGIN, at=own)
+        own = self._progress.val_loss_after(round)
+        return math.inf if own is None else own + self._run.manifest.loss_margin(KEEPER_MARGIN, at=own)
 
     def _is_due(self, round: int) -> bool:
         """Whether a snapshot may be published after `round`. New peers can request additional snapshots. Requests can
         be faked, so they increase the rate at most fourfold."""
         if self._is_final(round):
             return False
-        interval = self._session.manifest.sync.snapshot_rounds
+        interval = self._run.manifest.sync.snapshot_rounds
         publishers = self._offers.view.trusted_trainers or (
-            {} if self._session.member.is_trusted else self._offers.view.trainers
+            {} if self._run.member.is_trusted else self._offers.view.trainers
         )
         is_wanted = any(record.wants_state for record in self._offers.view.peers.values())
         known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
@@ -81,12 +89,11 @@ class Sharing:
 
     def _is_final(self, round: int) -> bool:
         """Whether the weights after `round` are the final model, which all peers adopt instead of only storing it."""
-        return 0 < self._session.total_rounds <= round
+        return 0 < self._run.total_rounds <= round
 
     def _order(self, round: int) -> list[PeerId]:
         """`drawn_order` of all trainers, with the trusted ones first. Among those, peers with a limited rate come last,
         because a snapshot is as large as eight exchanges."""
-        session = self._session
         ranks = {peer: (not each.is_trusted, each.is_throttled) for peer, each in self._offers.view.trainers.items()}
-        ranks[self._peer] = not session.member.is_trusted, session.announcement.is_throttled
-        return sorted(drawn_order(session.manifest.run_id, round, ranks), key=ranks.__getitem__)
+        ranks[self._peer] = not self._run.member.is_trusted, self._announcement.is_throttled
+        return sorted(drawn_order(self._run.manifest.run_id, round, ranks), key=ranks.__getitem__)

@@ -19,9 +19,9 @@ from node.checkpoints.offers import Offers
 from node.checkpoints.snapshot_store import SnapshotStore
 from node.events.weights import SnapshotAdopted, SnapshotFailed, SnapshotPublished, SnapshotRefused, SnapshotUnavailable
 from node.rounds.learner import Learner
-from node.swarm.session import Session
+from node.swarm.announcement import Announcement
+from node.swarm.service import Service
 from protocol.blobs.transfer import Donors, fetch_blob
-from protocol.discovery.directory import SwarmView
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId
 from protocol.run.records import SnapshotRef
@@ -50,38 +50,39 @@ class Snapshots:
     """The snapshots of the part of the model that `learner` trains.
 
     Args:
-        view: the peers that train the same part.
+        offers: those of other nodes, for the same part.
     """
 
-    def __init__(self, session: Session, *, learner: Learner, view: SwarmView) -> None:
-        self.session = session
+    def __init__(self, learner: Learner, *, offers: Offers, service: Service, announcement: Announcement) -> None:
+        self._service = service
+        self._announcement = announcement
         self.learner = learner
         self.state = learner.state
-        self.offers = Offers(session, view)
+        self.offers = offers
         self.held: list[SnapshotRef] = []
         """Snapshots that this peer stores and lists in its record, newest last."""
         self.refused: set[str] = set()
         """Roots of snapshots that were invalid or too bad."""
         self.last_loss: float | None = None
         """Held-out loss of the last snapshot that was checked, whether it passed or not."""
-        self._store = SnapshotStore(session.service.store, session.folder)
+        self._store = SnapshotStore(self._service.store, service.resources.folder)
 
     @property
     def has_diverged(self) -> bool:
         """Whether this peer is so far from its partners that it needs other weights. A trusted peer asks only trusted ones."""
-        return self.state.replica.has_diverged(believes_public=not self.session.member.is_trusted)
+        return self.state.replica.has_diverged(believes_public=not self.offers.run.member.is_trusted)
 
     async def publish(self, round: int) -> None:
         """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning."""
         try:
-            data = await self.session.compute.run(self.state.snapshot)
+            data = await self.learner.compute.run(self.state.snapshot)
             root = await asyncio.to_thread(self._store.blobs.put, data)
         except UserError as error:
-            self.session.events.emit(SnapshotFailed(round=round, reason=str(error)))
+            self._service.events.emit(SnapshotFailed(round=round, reason=str(error)))
             return
         self._store.add(root)
         self.hold(SnapshotRef(round=round, root=root))
-        self.session.events.emit(SnapshotPublished(round=round, root=root[:12]))
+        self._service.events.emit(SnapshotPublished(round=round, root=root[:12]))
 
     async def download(
         self, ref: SnapshotRef, donors: Donors, *, max_loss: Callable[[], float], on_failure: OnFailure | None = None
@@ -95,12 +96,12 @@ class Snapshots:
         if weights is None:
             return None
         limit = max_loss()
-        loss = self.last_loss = await self.session.compute.run(self.learner.evaluate, weights)
+        loss = self.last_loss = await self.learner.compute.run(self.learner.evaluate, weights)
         if loss is not None:
             problem = "" if loss < limit else f"their held-out loss of {loss:.2f} is too high"
         else:
-            distance = await self.session.compute.run(self.state.distance, weights)
-            is_final = self.session.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
+            distance = await self.learner.compute.run(self.state.distance, weights)
+            is_final = self.offers.run.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
             can_compare = self.state.is_shared and not self.has_diverged and not is_final
             is_near = distance <= MAX_DISTANCE or not can_compare
             problem = "" if is_near else "they are too far from the weights of this peer"
@@ -143,11 +144,11 @@ class Snapshots:
 
     async def adopt(self, found: Downloaded, *, round: int) -> None:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
-        await self.session.compute.run(self.state.adopt, found.weights, round)
+        await self.learner.compute.run(self.state.adopt, found.weights, round)
         self.state.is_shared = True
         self.state.replica.fall_behind(round - found.ref.round)
         num_donors = len(self.offers.holders(found.ref))
-        self.session.events.emit(SnapshotAdopted(round=found.ref.round, loss=found.loss, donors=num_donors))
+        self._service.events.emit(SnapshotAdopted(round=found.ref.round, loss=found.loss, donors=num_donors))
         self.withdraw(lambda held: held.round == found.ref.round)
         self.hold(found.ref)
 
@@ -156,7 +157,7 @@ class Snapshots:
         held = sorted([*(each for each in self.held if each.root != ref.root), ref], key=lambda each: each.round)
         kept = held[-NUM_KEPT:]
         approved = self.offers.approved
-        if approved is not None and approved in held[:-NUM_KEPT] and not self.session.member.is_trusted:
+        if approved is not None and approved in held[:-NUM_KEPT] and not self.offers.run.member.is_trusted:
             kept[0] = approved  # no peer may adopt our own snapshots, so this one is worth more
         for old in set(held) - set(kept):
             self._store.remove(old.root)
@@ -181,24 +182,24 @@ class Snapshots:
 
     def _offer(self, refs: list[SnapshotRef]) -> None:
         self.held = refs
-        self.session.announcement.snapshots = tuple(refs)
+        self._announcement.snapshots = tuple(refs)
 
     async def _fetch(self, ref: SnapshotRef, donors: Donors, on_failure: OnFailure | None) -> dict[str, Tensor] | None:
         """Download and decode a snapshot; None if it is not available now or not valid."""
-        service, blob = self.session.service, BlobId(ref.root)
+        service, blob = self._service, BlobId(ref.root)
         if not service.store.has(blob):
             self._store.add(blob)
         try:
-            limit = self.session.manifest.max_snapshot_bytes
+            limit = self.offers.run.manifest.max_snapshot_bytes
             await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=limit)
             data = await asyncio.to_thread(service.store.read, blob)
         except LlmNodeError as error:
             if on_failure is not None:
                 on_failure(error)
-            self.session.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
+            self._service.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
             return None
         try:
-            return await self.session.compute.run(self.state.read_snapshot, data)
+            return await self.learner.compute.run(self.state.read_snapshot, data)
         except CheckpointError as error:
             self.refuse(ref, str(error))
             return None
@@ -207,4 +208,4 @@ class Snapshots:
         """Delete a downloaded snapshot, and never try it again."""
         self.refused.add(ref.root)
         self._store.remove(ref.root)
-        self.session.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=reason))
+        self._service.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=reason))

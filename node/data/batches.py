@@ -24,7 +24,9 @@ from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import Lot, LotChoice
 from node.events.data import LocalDataRead
-from node.swarm.session import Session
+from node.swarm.progress import Progress
+from node.swarm.run_state import RunState
+from node.swarm.service import Service
 from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import fetch_blob
 from protocol.errors import UserError
@@ -41,12 +43,13 @@ class BatchSource(ABC):
     num_local_sequences = 0
     """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, choice: LotChoice, progress: Progress) -> None:
         self.windows: Windows | None = None
         """The text from which the last sequences came."""
-        self._session = session
-        self._sequence_tokens = session.manifest.inner.sequence_tokens
-        self._choice = LotChoice(session)
+        self._run = choice.run
+        self._progress = progress
+        self._sequence_tokens = self._run.manifest.inner.sequence_tokens
+        self._choice = choice
         self._lot: Lot | None = None
         self._num_read = 0
         """Sequences of the current lot that have been used."""
@@ -64,11 +67,7 @@ class BatchSource(ABC):
         while num_missing:
             if self._lot is None and (stored := await self._instead_of_next_lot()) is not None:
                 self.windows = stored
-                parts.append(
-                    stored.sample(
-                        num_missing, seed=_seed(f"{self._session.identity.peer_id}/{self._session.progress.tokens}")
-                    )
-                )
+                parts.append(stored.sample(num_missing, seed=_seed(f"{self._run.peer}/{self._progress.tokens}")))
                 num_missing = 0
                 break
             if (lot := self._current_lot()) is None:
@@ -130,9 +129,9 @@ class BatchSource(ABC):
 class LocalSource(BatchSource):
     """Sequences from the volunteer's local data, in one epoch after the other."""
 
-    def __init__(self, session: Session, tokens: Tokens) -> None:
-        super().__init__(session)
-        seed = _seed(f"{self._choice.seed}/{session.identity.peer_id}")
+    def __init__(self, tokens: Tokens, *, choice: LotChoice, progress: Progress) -> None:
+        super().__init__(choice, progress)
+        seed = _seed(f"{self._choice.seed}/{self._run.peer}")
         self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
         self.num_local_sequences = self._local.num_separate
 
@@ -159,8 +158,8 @@ class ShardSource(BatchSource):
     skip data while the organiser's node, which has all shards, is offline.
     """
 
-    def __init__(self, session: Session, supply: ShardSupply) -> None:
-        super().__init__(session)
+    def __init__(self, supply: ShardSupply, *, choice: LotChoice, progress: Progress) -> None:
+        super().__init__(choice, progress)
         self._supply = supply
         self._opened: dict[tuple[BlobId, int], Windows] = {}
         """By shard and epoch; the one that was used last is at the end."""
@@ -189,7 +188,7 @@ class ShardSource(BatchSource):
     async def _load(self, blob: BlobId, epoch: int) -> Windows | None:
         if (data := await self._supply.read(blob)) is None:
             return None
-        tokens = decode_tokens(data, self._session.manifest.model.vocab_size)
+        tokens = decode_tokens(data, self._run.manifest.model.vocab_size)
         seed = _seed(f"{self._choice.seed}/{epoch}/{blob}")
         return await asyncio.to_thread(Windows, tokens, seed=seed, sequence_tokens=self._sequence_tokens)
 
@@ -200,7 +199,7 @@ class ShardSource(BatchSource):
     def _prefetch(self, num_sequences: int) -> None:
         # Only lots that are needed soon. Faster peers would take the others meanwhile.
         lot_tokens = self._choice.lots.lot_tokens
-        needed_tokens = num_sequences * self._sequence_tokens + PREFETCH_S * self._session.progress.tokens_per_s
+        needed_tokens = num_sequences * self._sequence_tokens + PREFETCH_S * self._run.tokens_per_s
         if self._lot is not None:
             needed_tokens -= (
                 lot_tokens - (self._num_read + 2) * self._sequence_tokens
@@ -209,7 +208,9 @@ class ShardSource(BatchSource):
             self._supply.prefetch(lot.shard for lot in self._choice.upcoming(math.ceil(needed_tokens / lot_tokens)))
 
 
-async def open_source(session: Session, *, local_data: Path | None, text_field: str = "") -> tuple[BatchSource, Tokens]:
+async def open_source(
+    service: Service, *, run: RunState, progress: Progress, local_data: Path | None, text_field: str = ""
+) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
     Args:
@@ -224,11 +225,10 @@ async def open_source(session: Session, *, local_data: Path | None, text_field: 
             manifest.
         TransportError: no peer can provide the data at the moment.
     """
-    manifest = session.manifest
-    service = session.service
-    events = session.events
+    manifest = run.manifest
+    events = service.events
     store = service.store
-    peer = session.identity.peer_id
+    choice = LotChoice(run, heartbeat_s=service.heartbeat_s)
 
     async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
         await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)
@@ -254,11 +254,11 @@ async def open_source(session: Session, *, local_data: Path | None, text_field: 
             read_local_data, local_data, manifest, tokenizer_json, text_field=text_field
         )
         events.emit(LocalDataRead(summary=summary))
-        source: BatchSource = await asyncio.to_thread(LocalSource, session, tokens)
+        source: BatchSource = await asyncio.to_thread(LocalSource, tokens, choice=choice, progress=progress)
     else:
         index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
-        supply = ShardSupply(index, manifest=manifest, peer=peer, store=store, fetch=fetch, events=events)
-        source = ShardSource(session, supply)
+        supply = ShardSupply(index, manifest=manifest, peer=run.peer, store=store, fetch=fetch, events=events)
+        source = ShardSource(supply, choice=choice, progress=progress)
     return source, heldout
 
 

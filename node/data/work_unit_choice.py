@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from node.swarm.session import Session
+from node.swarm.run_state import RunState
 from protocol.run.ledger import Ledger
 from protocol.run.records import MAX_ROUND, LedgerState, reads_data
 
@@ -36,23 +36,24 @@ class Lot(NamedTuple):
 class LotChoice:
     """One peer's choice of lots."""
 
-    def __init__(self, session: Session) -> None:
-        self.lots = session.ledger.lots
-        self._session = session
-        self._peer = session.identity.peer_id
-        self._is_trusted = session.member.is_trusted
-        run = session.service.membership.run
-        self.seed = run if self._is_trusted else f"{run}/{self._peer}"
+    def __init__(self, run: RunState, *, heartbeat_s: float) -> None:
+        self.run = run
+        self._heartbeat_s = heartbeat_s
+        self.lots = self.run.ledger.lots
+        self._peer = self.run.peer
+        self._is_trusted = self.run.member.is_trusted
+        run_id = run.manifest.run_id
+        self.seed = run_id if self._is_trusted else f"{run_id}/{self._peer}"
         """Determines the order of the data. It is the same on all trusted peers."""
         self._private = Ledger(dataclasses.replace(self.lots, total=0))
 
     @property
     def _ledger(self) -> Ledger:
-        return self._session.ledger if self._is_trusted else self._private
+        return self.run.ledger if self._is_trusted else self._private
 
     def take(self) -> Lot | None:
         """Mark the next free lot and return it; None if all lots of the run are marked."""
-        if self._session.ledger.is_used_up:
+        if self.run.ledger.is_used_up:
             return None
         ledger = self._ledger
         place = next(self._free_places())
@@ -73,30 +74,29 @@ class LotChoice:
 
     def propose_end(self) -> None:
         """Call this when there is nothing left to train on. The run then ends with this round, or with one of the next."""
-        session = self._session
-        if not self._is_trusted or session.ledger.last_round:
+        if not self._is_trusted or self.run.ledger.last_round:
             return
-        notice = END_NOTICE_HEARTBEATS * session.service.heartbeat_s / session.manifest.sync.round_s
-        notice += session.service.directory.level  # in a large swarm, records reach other buckets once per round
-        session.ledger.end_after(min(int(session.clock.position + notice) + 1, MAX_ROUND))
+        notice = END_NOTICE_HEARTBEATS * self._heartbeat_s / self.run.manifest.sync.round_s
+        notice += self.run.directory.level  # in a large swarm, records reach other buckets once per round
+        self.run.ledger.end_after(min(int(self.run.clock.position + notice) + 1, MAX_ROUND))
 
     def state_dict(self) -> dict[str, Any]:
         """The ledgers, in types that JSON can represent."""
         return {
-            "ledger": self._session.ledger.state.model_dump_json(),
+            "ledger": self.run.ledger.state.model_dump_json(),
             "private": self._private.state.model_dump_json(),
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Merge the ledgers of a checkpoint into the current ones."""
-        self._session.ledger.merge(LedgerState.model_validate_json(saved["ledger"]))
+        self.run.ledger.merge(LedgerState.model_validate_json(saved["ledger"]))
         self._private.merge(LedgerState.model_validate_json(saved["private"]))
 
     def _free_places(self) -> Iterator[int]:
         return itertools.filterfalse(self._ledger.is_marked, self._preferred(self._ledger.block))
 
     def _preferred(self, block: int) -> list[int]:
-        trainers = self._session.service.directory.trusted_trainers if self._is_trusted else {}
+        trainers = self.run.directory.trusted_trainers if self._is_trusted else {}
         readers = sorted([self._peer, *(peer for peer, record in trainers.items() if reads_data(record.stage))])
         size = len(self._ledger.lots.block(block))
         number = readers.index(self._peer)

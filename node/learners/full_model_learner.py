@@ -16,7 +16,7 @@ from node.events.rounds import TrainingStarted
 from node.learners.training_started import training_started
 from node.rounds.learner import HeldoutLoss, Learner
 from node.runtime.compute import Compute
-from node.swarm.progress import Progress
+from node.swarm.run_state import RunState
 from protocol.errors import UserError, is_out_of_memory
 
 MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
@@ -26,28 +26,14 @@ about a tenth of a round."""
 
 
 class FullModelLearner(Learner):
-    """Lets `trainer` take its steps on the batches of `source`.
+    """Lets `trainer` take its steps on the batches of `source`."""
 
-    Args:
-        progress: has this peer's measured speed.
-        run_tokens: estimates the tokens that this peer trains in the whole run.
-    """
-
-    def __init__(
-        self,
-        trainer: FullModelTrainer,
-        *,
-        source: BatchSource,
-        compute: Compute,
-        progress: Progress,
-        run_tokens: Callable[[], float],
-    ) -> None:
+    def __init__(self, trainer: FullModelTrainer, *, source: BatchSource, compute: Compute, run: RunState) -> None:
         self.trainer = trainer
         self.recipe = trainer.backend.recipe
         super().__init__(trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema)
         self._source = source
-        self._progress = progress
-        self._run_tokens = run_tokens
+        self._run = run
         self.text: Windows | None = None
         """The text that this peer is reading. The loss check takes its sample from it."""
         self._sample_tokens = MIN_SAMPLE_TOKENS
@@ -68,10 +54,10 @@ class FullModelLearner(Learner):
         return training_started(self.manifest.inner, recipe=self.recipe, devices=devices, round=self.state.round)
 
     async def step(self, lr_share: float) -> tuple[StepStats, float]:
-        tokens_per_s = self._progress.tokens_per_s
+        tokens_per_s = self._run.tokens_per_s
         affordable = int(SAMPLE_SHARE * tokens_per_s * self.manifest.sync.round_s)
         self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
-        self.trainer.fit_batch_size(tokens_per_s=tokens_per_s, run_tokens=self._run_tokens())
+        self.trainer.fit_batch_size(tokens_per_s=tokens_per_s, run_tokens=self._run.expected_tokens)
         sequences = await self._next_sequences(self.trainer.batch_size.sequences)
         return await self.compute.timed_in_parts(functools.partial(self.train, sequences, lr_share=lr_share))
 

@@ -66,7 +66,11 @@ class DecoderWorkload(Workload):
         while True:
             try:
                 self._data = await open_source(
-                    self._session, local_data=options.local_data, text_field=options.text_field
+                    self._session.service,
+                    run=self._session.run,
+                    progress=self._session.progress,
+                    local_data=options.local_data,
+                    text_field=options.text_field,
                 )
                 return
             except TransportError as error:
@@ -108,8 +112,7 @@ class DecoderWorkload(Workload):
             FullModelTrainer(manifest, backend, heldout=heldout),
             source=source,
             compute=session.compute,
-            progress=session.progress,
-            run_tokens=lambda: session.expected_tokens,
+            run=session.run,
         )
 
     def watchers(self) -> list[Watcher]:

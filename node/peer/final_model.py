@@ -26,6 +26,7 @@ from node.checkpoints.snapshots import Snapshots
 from node.events.rounds import ExchangeEnded, FinalAveragingStarted, HandingOver
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.partners import Partners
+from node.swarm.session import Session
 from protocol.identity import PeerId
 from protocol.run.invitations import member_of
 from protocol.run.records import PeerRecord, SnapshotRef
@@ -60,24 +61,24 @@ class FinalModel:
         partners: those of the rounds, with their `averager` still running.
     """
 
-    def __init__(self, snapshots: Snapshots, partners: Partners) -> None:
+    def __init__(self, session: Session, *, snapshots: Snapshots, partners: Partners) -> None:
         self.loss: float | None = None
         """The held-out loss of this peer's final model; None for a pipeline stage."""
         self._partners = partners
         self._snapshots = snapshots
-        self._session = snapshots.session
+        self._session = session
         self._state = snapshots.state
         self._offers = snapshots.offers
         self._view = snapshots.offers.view
         self._peer = self._session.identity.peer_id
-        self._round = self._session.total_rounds
+        self._round = self._session.run.total_rounds
         manifest = self._session.manifest
         self._sending_s = 4 * manifest.num_trained_per_peer / (HANDOVER_UPLINK_SHARE * manifest.sync.uplink_bytes_per_s)
 
     async def agree(self) -> None:
         """Steps 1 to 3."""
         session, partners = self._session, self._session.manifest.sync.partners
-        last_round_ends_s = asyncio.get_running_loop().time() + session.clock.left_s(self._round - 1)
+        last_round_ends_s = asyncio.get_running_loop().time() + session.run.clock.left_s(self._round - 1)
         patience_s = final_patience_s(session.manifest)
         await session.compute.run(self._state.end_training)
         if partners and (trainers := self._of_own_kind()):
@@ -96,19 +97,24 @@ class FinalModel:
         measure the model's loss.
         """
         session, stage = self._session, self._session.announcement.stage
-        if stage is None and not (session.manifest.sync.partners and session.leader_record):
+        if stage is None and not (session.manifest.sync.partners and session.run.leader_record):
             return False  # there is no common model, or no node that wants it
         if stage is None and session.progress.has_diverged and self._offers.approved is None:
             return False  # that node will refuse these weights, and has no earlier ones
-        limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.leader_record else 0.0)
+        limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.run.leader_record else 0.0)
         session.events.emit(HandingOver(seconds=round(limit_s, 1)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
-                while not session.has_ended and (stage is not None or session.leader_record):
+                while not session.run.has_ended and (stage is not None or session.run.leader_record):
                     await session.service.beat()
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
         approved = self._offers.approved
-        if approved is None or not session.has_ended or approved == self._own() or not session.manifest.sync.partners:
+        if (
+            approved is None
+            or not session.run.has_ended
+            or approved == self._own()
+            or not session.manifest.sync.partners
+        ):
             return False
         for _ in range(NUM_DOWNLOADS):
             if approved.root not in self._snapshots.refused and await self._adopt(approved):
@@ -123,7 +129,7 @@ class FinalModel:
         num_holders = 1 + sum(own in record.snapshots for record in others.values())
         is_alone = not self._state.is_shared and not others
         is_approved = own is not None and own == self._offers.approved
-        is_common = is_approved or (not self._session.has_ended and (num_holders > 1 or is_alone))
+        is_common = is_approved or (not self._session.run.has_ended and (num_holders > 1 or is_alone))
         return Agreement(is_common=is_common, num_holders=num_holders, num_peers=1 + len(others))
 
     def _count_loss(self, loss: float | None) -> None:
@@ -132,11 +138,11 @@ class FinalModel:
             session, losses = self._session, self._state.losses
             session.progress.count_validation(loss, self._round)
             losses.count_final_loss(loss, train_loss=session.progress.train_loss, manifest=session.manifest)
-            report_divergence(session, losses)
+            report_divergence(losses, manifest=session.manifest, progress=session.progress, events=session.events)
 
     def _of_own_kind(self) -> dict[PeerId, PeerRecord]:
         """The trainers for step 1. Without training, nothing shows whether the update of a public peer is useful."""
-        is_trusted = self._session.member.is_trusted
+        is_trusted = self._session.run.member.is_trusted
         return {peer: record for peer, record in self._view.trainers.items() if record.is_trusted == is_trusted}
 
     async def _average_without_training(self, *, until_s: float) -> None:
@@ -176,7 +182,7 @@ class FinalModel:
             own, best = self._own(), self._best()
             is_late = loop.time() >= deadline_s
             # Once the organiser's node has the model, public peers can get it there, and cannot hold up this peer.
-            awaited = self._view.trusted_trainers if self._session.has_ended else self._view.trainers
+            awaited = self._view.trusted_trainers if self._session.run.has_ended else self._view.trainers
             have_all = all(own in record.snapshots for record in awaited.values())
             if best is not None and best == own and (have_all or loop.time() >= deadline_s + self._sending_s):
                 return
@@ -216,10 +222,10 @@ class FinalModel:
         if approved is not None and approved.round == self._round and approved.root not in self._snapshots.refused:
             return approved
         lists = [(member_of(peer, r.certificate), r.snapshots) for peer, r in self._finishers().items()]
-        lists.append((self._session.member, self._snapshots.held))
+        lists.append((self._session.run.member, self._snapshots.held))
         if any(member.is_trusted for member, _ in lists):
             lists = [(member, refs) for member, refs in lists if member.is_trusted]
-        elif self._session.leader_record:
+        elif self._session.run.leader_record:
             return None  # wait for its approval
         refused = self._snapshots.refused
         listed = [
@@ -232,7 +238,7 @@ class FinalModel:
     def _publishers(self) -> list[PeerId]:
         """All live trainers: trusted ones first, and among those the one with the lowest held-out loss."""
         reported = {peer: (record.is_trusted, record.val_loss) for peer, record in self._view.trainers.items()}
-        reported[self._peer] = self._session.member.is_trusted, self._session.progress.val_loss
+        reported[self._peer] = self._session.run.member.is_trusted, self._session.progress.val_loss
         ranks = {
             peer: (not is_trusted, math.inf if loss is None else loss) for peer, (is_trusted, loss) in reported.items()
         }

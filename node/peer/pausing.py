@@ -83,7 +83,7 @@ class Pausing:
         ):
             lifecycle.advance(Trigger.LIMIT_REACHED)
             self._session.announcement.pause_reason = pause.reason
-            if self._session.has_ended:
+            if self._session.run.has_ended:
                 self.has_missed_end = lifecycle.advance(Trigger.END_MISSED)
                 break
             if pause.reason == "quota":

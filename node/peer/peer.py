@@ -81,7 +81,7 @@ class Peer:
         service_type = functools.partial(StatusService, http=options.http, node=view)
         self.session = Session.create(signed, resources, compute=compute, name=options.name, service_type=service_type)
         self.service, self.progress = self.session.service, self.session.progress
-        self._assignment = Assignment(self.session)
+        self._assignment = Assignment(self.manifest, service=self.service, announcement=self.session.announcement)
         self.lifecycle = Lifecycle(self.session.announcement)
         self._workload: Workload
         if options.script is None:
@@ -199,13 +199,13 @@ class Peer:
 
     def summary(self) -> Summary:
         """What this peer has contributed so far."""
-        progress, total = self.progress, self.session.total_rounds
+        progress, total = self.progress, self.session.run.total_rounds
         is_finished = bool(total and progress.round >= total)
         little_change = little_change_warning(
             self.manifest,
             before=progress.initial_loss,
             after=progress.val_loss,
-            num_steps=self.session.ledger.num_steps,
+            num_steps=self.session.run.ledger.num_steps,
         )
         return Summary(
             rounds=progress.rounds_done,
@@ -251,7 +251,7 @@ class Peer:
 
     async def _obey_control(self) -> None:
         """Act on the organiser's changes to the control record."""
-        control, events = self.session.control, self.session.events
+        control, events = self.session.run.control, self.session.events
         if self._membership_problem() or not control.is_understood:
             self._is_excluded |= self.lifecycle.advance(Trigger.EXCLUDED)
         elif control.num_rollbacks != self.session.announcement.num_rollbacks:
@@ -261,16 +261,16 @@ class Peer:
             self._last_round = control.last_round
             if control.last_round:
                 events.emit(EndAnnounced(total_rounds=control.last_round))
-        elif self.session.ledger.last_round != self._data_end_round:
-            self._data_end_round = self.session.ledger.last_round
+        elif self.session.run.ledger.last_round != self._data_end_round:
+            self._data_end_round = self.session.run.ledger.last_round
             if self._data_end_round:
-                events.emit(LengthReached(total_rounds=self.session.total_rounds))
+                events.emit(LengthReached(total_rounds=self.session.run.total_rounds))
 
     def _membership_problem(self) -> str:
         return self.service.membership.problem(self.session.identity.peer_id, self.service.resources.certificate)
 
     def _check_membership(self) -> None:
-        self.session.control.check_understood()
+        self.session.run.control.check_understood()
         if problem := self._membership_problem():
             raise not_invited(problem)
 

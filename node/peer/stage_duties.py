@@ -15,14 +15,16 @@ def stage_watchers(learner: StageLearner, assignment: Assignment, lifecycle: Lif
     manifest, service = session.manifest, session.service
     balance = Balance(manifest, peer=session.identity.peer_id, stage=stage, fitting=assignment.fitting)
     next_stage = (stage + 1) % manifest.pipeline.stages
-    archive = Archive(manifest, service.resources, service.directory, stage=next_stage, control=lambda: session.control)
+    archive = Archive(
+        manifest, service.resources, service.directory, stage=next_stage, control=lambda: session.run.control
+    )
 
     async def keep_copy() -> None:
         """In case the next stage loses all its peers."""
         await archive.poll(in_use=[ref.root for ref in session.announcement.snapshots])
 
     async def move_if_needed() -> None:
-        target = balance.poll(service.directory.neighbourhood, total_rounds=session.total_rounds)
+        target = balance.poll(service.directory.neighbourhood, total_rounds=session.run.total_rounds)
         if learner.steps.is_left_behind:
             target = stage  # join the same stage again
         if target is None or not lifecycle.allows(Trigger.OTHER_STAGE_CHOSEN):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from node.checkpoints.catching_up import CatchUp
 from node.checkpoints.joining import Joining, Start
+from node.checkpoints.offers import Offers
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
@@ -68,17 +69,21 @@ class Stint:
             TransportError: no other peer provides the weights that are needed to start.
         """
         session = self._session
-        num_rollbacks = session.control.num_rollbacks
+        num_rollbacks = session.run.control.num_rollbacks
         if num_rollbacks != session.announcement.num_rollbacks:
             session.announcement.num_rollbacks = num_rollbacks
             session.announcement.run_started_at_s = None
             session.progress.forget_losses()
-            report_divergence(session, LossHistory())
+            report_divergence(
+                LossHistory(), manifest=session.manifest, progress=session.progress, events=session.events
+            )
         learner = await workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
         learner.state.tokens = session.progress.tokens  # counted over all stints
-        snapshots = Snapshots(session, learner=learner, view=self._assignment.view)
-        start = await Joining(snapshots, self._checkpoints).start(rebuilder=await learner.prepare())
+        offers = Offers(session.run, self._assignment.view)
+        snapshots = Snapshots(learner, offers=offers, service=session.service, announcement=session.announcement)
+        joining = Joining(snapshots, self._checkpoints, announcement=session.announcement, events=session.events)
+        start = await joining.start(rebuilder=await learner.prepare())
         self.learner = learner
         try:
             async with learner.running(start.data):
@@ -89,8 +94,12 @@ class Stint:
 
     async def _run_rounds(self, snapshots: Snapshots, start: Start, workload: Workload) -> None:
         session, learner = self._session, snapshots.learner
-        sharing = Sharing(snapshots)
-        catch_up = CatchUp(snapshots, resumed_round=start.resumed_round)
+        sharing = Sharing(
+            snapshots, progress=session.progress, announcement=session.announcement, events=session.events
+        )
+        catch_up = CatchUp(
+            snapshots, progress=session.progress, events=session.events, resumed_round=start.resumed_round
+        )
 
         async def after_round(round: int) -> None:
             await catch_up.after_round(round)
@@ -125,11 +134,11 @@ class Stint:
         state = snapshots.state
         async with rounds.partners.averager:
             await rounds.run(max_rounds=self._max_rounds)
-            if not 0 < self._session.total_rounds <= state.round:
+            if not 0 < self._session.run.total_rounds <= state.round:
                 return
             self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
             self.agreed = False  # in case the owner stops this peer now
-            final = FinalModel(snapshots, rounds.partners)
+            final = FinalModel(self._session, snapshots=snapshots, partners=rounds.partners)
             await final.agree()
         self.agreed = final.agreement().is_common
         await self._save_final_model(state)

@@ -15,8 +15,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
+from node.events.log import EventLog
 from node.events.rounds import RunDiverged, RunRecovered
-from node.swarm.session import Session
+from node.swarm.progress import Progress
 from protocol.run.manifest import Manifest
 
 MAX_RISE_NATS = 1.0
@@ -111,13 +112,13 @@ class LossHistory:
         return train_loss is None or self.lowest_train is None or train_loss > self.lowest_train + MAX_TRAIN_RISE_NATS
 
 
-def report_divergence(session: Session, losses: LossHistory) -> None:
+def report_divergence(losses: LossHistory, *, manifest: Manifest, progress: Progress, events: EventLog) -> None:
     """Tell the owner and the swarm if training has diverged or recovered since the last call."""
-    if losses.has_diverged == session.progress.has_diverged:
+    if losses.has_diverged == progress.has_diverged:
         return
-    session.progress.has_diverged = losses.has_diverged
+    progress.has_diverged = losses.has_diverged
     if losses.has_diverged:
-        is_custom = session.manifest.custom is not None
-        session.events.emit(RunDiverged(loss=losses.too_high, is_custom=is_custom))
+        is_custom = manifest.custom is not None
+        events.emit(RunDiverged(loss=losses.too_high, is_custom=is_custom))
     else:
-        session.events.emit(RunRecovered())
+        events.emit(RunRecovered())

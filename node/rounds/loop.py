@@ -32,7 +32,7 @@ EVALUATION_SHARE = 0.02
 """Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
 or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
 END_POLL_S = 0.25
-"""How often a peer checks `Session.is_end_agreed` once the data is used up."""
+"""How often a peer checks `RunState.is_end_agreed` once the data is used up."""
 
 
 class RoundLoop:
@@ -53,12 +53,19 @@ class RoundLoop:
         after_round: Callable[[int], Awaitable[None]],
     ) -> None:
         self._session = session
+        self._run = session.run
         self._learner = learner
         self._state = learner.state
-        self._schedule = Schedule(session)
+        self._schedule = Schedule(session.run)
         self._view = view
         self._after_round = after_round
-        self.partners = Partners(session, learner.state)
+        self.partners = Partners(
+            learner.state,
+            run=session.run,
+            transport=session.service.transport,
+            identity=session.identity,
+            compute=session.compute,
+        )
         self._step: asyncio.Task[tuple[StepStats, float]] | None = None
         """The step in progress."""
         self._evaluation_s = 0.0
@@ -82,9 +89,9 @@ class RoundLoop:
         """
         session = self._session
         state = self._state
-        clock = self._session.clock
+        clock = self._run.clock
         self._start_clock(state.round)
-        present = min(int(clock.position), session.total_rounds or sys.maxsize)
+        present = min(int(clock.position), self._run.total_rounds or sys.maxsize)
         if state.round < present:  # the others have gone on since this peer's checkpoint
             state.round = present
         self._update_progress()
@@ -125,26 +132,26 @@ class RoundLoop:
         """Take over the time of the other trainers. If they have all left, go on after the newest approved checkpoint. So a
         peer that was away at the end of a run does not train the rest alone."""
         session = self._session
-        round = max(round, 0 if session.control.approved is None else session.control.approved.round)
+        round = max(round, 0 if self._run.control.approved is None else self._run.control.approved.round)
         is_online = bool(session.service.directory.peers)
-        session.clock.start(round, self._view.trainers | session.leader_record, is_online=is_online)
+        self._run.clock.start(round, self._view.trainers | self._run.leader_record, is_online=is_online)
 
     def _is_over(self, max_rounds: int) -> bool:
-        total = self._session.total_rounds
+        total = self._run.total_rounds
         has_done_enough = bool(max_rounds) and self._session.progress.rounds_done >= max_rounds
         return has_done_enough or (bool(total) and self._state.round >= total)
 
     async def _train_until_round_ends(self, tasks: asyncio.TaskGroup) -> None:
         """Take steps until the round ends. A step that is not finished by then continues in the next round."""
         state = self._state
-        clock = self._session.clock
+        clock = self._run.clock
         progress = self._session.progress
         while True:
             # If the swarm is rounds behind, because other peers have started the run again, go back to their round.
-            clock.follow(self._view.trainers | self._session.leader_record)
+            clock.follow(self._view.trainers | self._run.leader_record)
             self._session.announcement.run_started_at_s = clock.started_at_s
             state.round = min(state.round, int(clock.position) + 1)
-            if (left_s := clock.left_s(state.round)) <= 0.0 or self._session.is_end_agreed:
+            if (left_s := clock.left_s(state.round)) <= 0.0 or self._run.is_end_agreed:
                 return
             if not self._takes_steps:
                 await asyncio.sleep(left_s)
@@ -167,22 +174,21 @@ class RoundLoop:
 
     def _end_poll_s(self) -> float:
         """How long to wait for a step before checking whether the run has ended early."""
-        if self._session.ledger.is_used_up:
+        if self._run.ledger.is_used_up:
             return END_POLL_S
         return self._session.service.heartbeat_s if self._session.manifest.sync.total_tokens else math.inf
 
     def _next_round(self) -> int:
         """The round that begins now. A slow peer skips rounds that the others have finished meanwhile."""
-        session = self._session
-        if session.is_end_agreed:
-            return session.total_rounds
-        return min(max(int(session.clock.position), self._state.round + 1), session.total_rounds or sys.maxsize)
+        if self._run.is_end_agreed:
+            return self._run.total_rounds
+        return min(max(int(self._run.clock.position), self._state.round + 1), self._run.total_rounds or sys.maxsize)
 
     async def _close_round(self) -> Update:
         """Pack a slice and begin the next round."""
         session = self._session
         state = self._state
-        if session.clock.left_s(state.round) < -SUSPENDED_S:
+        if self._run.clock.left_s(state.round) < -SUSPENDED_S:
             # Other peers may have been suspended too. Wait until all records from before have expired, so that no peer
             # takes over an old start time.
             session.announcement.run_started_at_s = None
@@ -247,7 +253,7 @@ class RoundLoop:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
         after the last round, and if training may have diverged."""
         manifest = self._session.manifest
-        is_last = 0 < self._session.total_rounds <= round
+        is_last = 0 < self._run.total_rounds <= round
         num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
         is_affordable = self._evaluation_s <= EVALUATION_SHARE * num_rounds * manifest.sync.round_s
         if is_last or is_affordable or self._state.losses.is_suspect(self._session.progress.train_loss, manifest):
@@ -255,7 +261,7 @@ class RoundLoop:
 
     async def _measure_first_loss(self) -> None:
         """Measure the loss before this peer's first step. All later ones are compared with it."""
-        is_untrained = not (self._state.round or self._state.tokens or self._session.control.approved)
+        is_untrained = not (self._state.round or self._state.tokens or self._run.control.approved)
         await self._measure_loss(self._state.round)
         if is_untrained:
             self._session.progress.initial_loss = self._session.progress.first_val_loss
@@ -271,15 +277,25 @@ class RoundLoop:
             progress.count_validation(loss.mean, round)
             self._session.events.emit(LossMeasured(round=round, loss=round_to(loss.mean), sources=loss.sources))
             self._state.losses.count_loss(loss.mean, train_loss=progress.train_loss, manifest=manifest)
-            report_divergence(self._session, self._state.losses)
+            report_divergence(
+                self._state.losses,
+                manifest=self._session.manifest,
+                progress=self._session.progress,
+                events=self._session.events,
+            )
 
     def _update_progress(self) -> None:
         progress = self._session.progress
-        clock = self._session.clock
+        clock = self._run.clock
         progress.round = self._state.round
         progress.step = self._state.steps_in_round
         progress.tokens = self._state.tokens
-        report_divergence(self._session, self._state.losses)
+        report_divergence(
+            self._state.losses,
+            manifest=self._session.manifest,
+            progress=self._session.progress,
+            events=self._session.events,
+        )
         self._session.announcement.run_started_at_s = clock.started_at_s
 
 

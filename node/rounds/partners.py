@@ -10,11 +10,13 @@ from averaging.partner_pool import ExchangeLimits
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
 from node.rounds.training_state import TrainingState
-from node.swarm.session import Session
-from protocol.identity import PeerId
+from node.runtime.compute import Compute
+from node.swarm.run_state import RunState
+from protocol.identity import Identity, PeerId
 from protocol.run.invitations import member_of
 from protocol.run.manifest import MIN_AUTO_PARTNERS
 from protocol.run.records import ExchangeNote, PeerRecord
+from protocol.wire.transport import Transport
 
 MIN_EXCHANGE_SHARE = 0.5
 """An exchange always gets at least this share of a round, even if a long step has delayed its start."""
@@ -25,31 +27,36 @@ GATHER_SHARE = 0.01
 class Partners:
     """The exchanges of one learner. Enter `averager` as a context manager before the first one."""
 
-    def __init__(self, session: Session, state: TrainingState) -> None:
-        self._session = session
+    def __init__(
+        self, state: TrainingState, *, run: RunState, transport: Transport, identity: Identity, compute: Compute
+    ) -> None:
+        self._run = run
+        self._transport = transport
+        self._identity = identity
+        self._compute = compute
         self._state = state
         self.public_candidates = PublicCandidates()
         self._invitations: dict[int, dict[PeerId, str]] = {}
         """By round, the invitations of the public candidates, between `exchange` and `average`."""
-        num_partners = max(session.manifest.num_partners, 1)
+        num_partners = max(self._run.manifest.num_partners, 1)
         self.averager = Averager(
-            transport=session.service.transport,
-            identity=session.identity,
-            run=session.manifest.run_id,
+            transport=self._transport,
+            identity=self._identity,
+            run=self._run.manifest.run_id,
             partners=num_partners,
-            num_optional=num_partners - MIN_AUTO_PARTNERS if session.manifest.sync.partners == "auto" else 0,
+            num_optional=num_partners - MIN_AUTO_PARTNERS if self._run.manifest.sync.partners == "auto" else 0,
             num_slices=len(state.replica.slices),
         )
 
     def limits(self, round: int) -> ExchangeLimits:
         """The limits of the exchanges after `round`. They begin now, and may not outlast the round after the run's end."""
-        session, round_s = self._session, self._session.manifest.sync.round_s
-        search_s = max(session.clock.left_s(round + 1), MIN_EXCHANGE_SHARE * round_s)
-        num_rounds = min(session.manifest.exchange_rounds, max((session.total_rounds or math.inf) - round, 1))
+        round_s = self._run.manifest.sync.round_s
+        search_s = max(self._run.clock.left_s(round + 1), MIN_EXCHANGE_SHARE * round_s)
+        num_rounds = min(self._run.manifest.exchange_rounds, max((self._run.total_rounds or math.inf) - round, 1))
         search_deadline_s = asyncio.get_running_loop().time() + search_s
-        traffic = session.service.transport.traffic
+        traffic = self._transport.traffic
         # A quota must last until the run or the month ends. It counts both directions.
-        run_left_s = max(session.expected_rounds - round, 1) * round_s
+        run_left_s = max(self._run.expected_rounds - round, 1) * round_s
         quota_bytes_per_s = traffic.quota_left_bytes / 2 / min(traffic.quota_renewal_s, run_left_s)
         return ExchangeLimits(
             search_deadline_s=search_deadline_s,
@@ -67,7 +74,7 @@ class Partners:
         Args:
             is_final: whether training has ended. Then speeds do not matter, and all updates are averaged together.
         """
-        own = self._session.identity.peer_id
+        own = self._run.peer
         candidates = self._candidates(trainers, round=update.round)
         members = {peer: member_of(peer, record.certificate) for peer, record in candidates.items()}
         speeds = {peer: record.tokens_per_s for peer, record in candidates.items()}
@@ -77,8 +84,8 @@ class Partners:
                 self.averager.exchange(
                     update,
                     candidates=candidates,
-                    speeds=None if is_final else speeds | {own: self._session.progress.tokens_per_s},
-                    members=members | {own: self._session.member},
+                    speeds=None if is_final else speeds | {own: self._run.tokens_per_s},
+                    members=members | {own: self._run.member},
                     limits=limits,
                     on_update=arrived.put_nowait,
                 )
@@ -89,14 +96,14 @@ class Partners:
                 if exchanging.done():
                     break
                 further = [arrived.get_nowait() for _ in range(arrived.qsize())]
-                await self._session.compute.run(self._state.add, update, [first, *filter(None, further)])
+                await self._compute.run(self._state.add, update, [first, *filter(None, further)])
         self._invitations[update.round] = {p: each.invitation for p, each in members.items() if not each.is_trusted}
         return exchanging.result()
 
     async def average(self, update: Update, results: list[ExchangeResult], *, round: int) -> list[ExchangeNote]:
         """Finish the average; returns a note about each exchange, and about each candidate that timed out."""
         remotes = [each.remote for each in results if each.remote is not None]
-        outcome = await self._session.compute.run(self._state.apply, update, remotes)
+        outcome = await self._compute.run(self._state.apply, update, remotes)
         notes = [_note(each, outcome, round) for each in results]
         invitations = self._invitations.pop(update.round, {})
         for result, note in zip(results, notes, strict=True):
@@ -107,7 +114,7 @@ class Partners:
     def _candidates(self, trainers: Mapping[PeerId, PeerRecord], *, round: int) -> dict[PeerId, PeerRecord]:
         """All trusted trainers, and a secret random choice of the public ones."""
         public = {peer: record.invitation for peer, record in trainers.items() if not record.is_trusted}
-        secret = self._session.identity.sign("public-candidates", b"%d" % round) if public else b""
+        secret = self._identity.sign("public-candidates", b"%d" % round) if public else b""
         drawn = set(self.public_candidates.draw(public, secret=secret))
         return {peer: record for peer, record in trainers.items() if record.is_trusted or peer in drawn}
 

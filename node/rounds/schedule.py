@@ -6,33 +6,26 @@ taken one after another. So a slow or new peer does not warm up alone.
 """
 
 from model.training.lr_schedule import falling_share, lr_share
-from node.swarm.session import Session
-
-
-def planned_share_done(session: Session) -> float:
-    """The share of the run's planned length that is done; 0 if it has none."""
-    total_rounds = session.manifest.sync.total_rounds or session.ledger.last_round
-    return max(session.ledger.used_share, session.clock.position / total_rounds if total_rounds else 0.0)
+from node.swarm.run_state import RunState
 
 
 class Schedule:
     """The learning rate of one peer's steps."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._warmup_steps = 0 if session.manifest.custom else session.manifest.inner.warmup_steps
-        self._ledger = session.ledger
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._warmup_steps = 0 if self._run.manifest.custom else self._run.manifest.inner.warmup_steps
+        self._ledger = self._run.ledger
         self._num_steps = 0
         """The ledger and its count when the step in progress began. A rollback replaces the ledger."""
 
     def begin_step(self) -> float:
         """The learning rate of the next step, as a share of the peak."""
-        session = self._session
-        control = session.control
-        position = session.clock.position
-        ledger = self._ledger = session.ledger
+        control = self._run.control
+        position = self._run.clock.position
+        ledger = self._ledger = self._run.ledger
         self._num_steps = ledger.num_steps
-        share = lr_share(planned_share_done(session), num_steps=self._num_steps, warmup_steps=self._warmup_steps)
+        share = lr_share(self._run.planned_share_done, num_steps=self._num_steps, warmup_steps=self._warmup_steps)
         if not control.last_round:
             return share
         fall_rounds = max(control.last_round - control.fall_from_round, 1)

@@ -288,7 +288,7 @@ async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run
         shutil.copy(swarm.folder("a") / "control.bin", controls.folder)  # as if it had joined once
         controls.take_over()
         serving = tasks.create_task(serve_as_successor(swarm, controls, home))
-        await until(lambda: (approved := swarm.peers["a"].session.control.approved) and approved.round >= 5)
+        await until(lambda: (approved := swarm.peers["a"].session.run.control.approved) and approved.round >= 5)
         assert swarm.peers["a"].service.membership.leader == heir.peer_id
         error = tasks.create_task(error_of(swarm, "guest", invited=controls.invite(kind="trusted")))
         await until(lambda: key_of("guest").peer_id in seen_by(swarm, "a"))

@@ -17,17 +17,22 @@ from pathlib import Path
 
 from model.training.memory_estimate import MemoryEstimate
 from node.learners.pipeline.stage_records import Records, StageView, speeds
-from node.swarm.session import Session
+from node.swarm.announcement import Announcement
+from node.swarm.service import Service
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
+from protocol.run.manifest import Manifest
 
 
 class Assignment:
     """The part of the model that this peer trains."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._checkpoints = None if session.folder is None else session.folder / "checkpoints"
+    def __init__(self, manifest: Manifest, *, service: Service, announcement: Announcement) -> None:
+        self._manifest = manifest
+        self._service = service
+        self._announcement = announcement
+        folder = service.resources.folder
+        self._checkpoints = None if folder is None else folder / "checkpoints"
         self.stage: int | None = None
         """The peer's stage; None if it trains the whole model."""
         self.fitting: list[int] = []
@@ -35,7 +40,7 @@ class Assignment:
 
     def fit(self, estimate: MemoryEstimate) -> None:
         """Update `fitting` with a new measurement of the free memory."""
-        num_stages = self._session.manifest.pipeline.stages
+        num_stages = self._manifest.pipeline.stages
         self.fitting = [stage for stage in range(num_stages) if num_stages > 1 and estimate.shortage(stage) is None]
 
     async def choose(self) -> None:
@@ -46,31 +51,31 @@ class Assignment:
             if saved_at_s:
                 await self.take(max(saved_at_s, key=saved_at_s.__getitem__))
             else:
-                peer = self._session.identity.peer_id
-                directory = self._session.service.directory
+                peer = self._announcement.peer
+                directory = self._service.directory
                 self.stage = await choose_stage(directory, stages=self.fitting, peer=peer, announce=self.take)
 
     async def take(self, stage: int | None) -> None:
         """Switch to this stage, or to the whole model if it is None, and announce it."""
         self.stage = stage
         self.next_stage = None
-        self._session.announcement.stage = stage
-        self._session.announcement.snapshots = ()  # they are of the previous stage
-        await self._session.service.beat()
+        self._announcement.stage = stage
+        self._announcement.snapshots = ()  # they are of the previous stage
+        await self._service.beat()
 
     @property
     def next_stage(self) -> int | None:
         """The stage to which this peer has decided to move. Setting it announces the move."""
-        return self._session.announcement.next_stage
+        return self._announcement.next_stage
 
     @next_stage.setter
     def next_stage(self, stage: int | None) -> None:
-        self._session.announcement.next_stage = stage
+        self._announcement.next_stage = stage
 
     @property
     def view(self) -> StageView:
         """The peers that train the same part."""
-        return StageView(self._session.service.directory, self.stage)
+        return StageView(self._service.directory, self.stage)
 
     @property
     def checkpoints(self) -> Path | None:

@@ -21,7 +21,9 @@ from node.events.pipeline import RebuiltFrom, StageLost, StageRebuilt
 from node.events.weights import SnapshotRefused
 from node.learners.pipeline.stage_records import stage_peers
 from node.rounds.training_state import TrainingState
-from node.swarm.session import Session
+from node.runtime.compute import Compute
+from node.swarm.run_state import RunState
+from node.swarm.service import Resources
 from protocol.blobs.transfer import fetch_blob
 from protocol.errors import CheckpointError, LlmNodeError
 from protocol.identity import BlobId, PeerId
@@ -36,11 +38,16 @@ MAX_ASKED = 32
 class StageRebuilder:
     """Finds a state for the learner's stage when no live peer holds this stage."""
 
-    def __init__(self, session: Session, state: TrainingState, *, stage: int) -> None:
-        self._session, self._state, self._manifest = session, state, session.manifest
-        self._directory, self._resources = session.service.directory, session.service.resources
+    def __init__(
+        self, state: TrainingState, *, run: RunState, resources: Resources, compute: Compute, stage: int
+    ) -> None:
+        self._state = state
+        self._resources = resources
+        self._compute = compute
+        self._manifest = run.manifest
+        self._directory = run.directory
         self._stage = stage
-        self._own = read_copy(session.folder, stage, session.control)
+        self._own = read_copy(resources.folder, stage, run.control)
 
     def swarm_round(self) -> int:
         """The median round of all stages' peers; 0 if there are none."""
@@ -79,15 +86,15 @@ class StageRebuilder:
         around = [each for each in (stage - 1, stage + 1) if 0 <= each < self._manifest.pipeline.stages]
         found = [weights for each in around if (weights := await self._fetch_newest(each)) is not None]
         if not found:
-            self._session.events.emit(StageLost(stage=stage, round=round))
+            self._resources.events.emit(StageLost(stage=stage, round=round))
             return False
         layers = stage_layers(self._manifest.model.num_layers, self._manifest.pipeline.stages)[stage]
         await self._adopt(mean_of_neighbours(own, found, layers), round, source="neighbours", of_round=round)
         return True
 
     async def _adopt(self, weights: dict[str, Tensor], round: int, *, source: RebuiltFrom, of_round: int) -> None:
-        await self._session.compute.run(self._state.adopt, weights, round)
-        self._session.events.emit(StageRebuilt(stage=self._stage, round=of_round, source=source))
+        await self._compute.run(self._state.adopt, weights, round)
+        self._resources.events.emit(StageRebuilt(stage=self._stage, round=of_round, source=source))
 
     async def _find_copies(self, *, newest: int, newer_than: int | None) -> list[tuple[SnapshotRef, list[PeerId]]]:
         """Copies of this stage up to round `newest`, and the peers that have them; the newest copy first."""

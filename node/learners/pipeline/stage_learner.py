@@ -43,7 +43,13 @@ class StageLearner(Learner):
     async def prepare(self) -> Rebuilder | None:
         # Now, because other new peers choose their stage by the speeds in the records.
         self.session.progress.forward_s = await self.compute.run(self.trainer.measure_forward)
-        return StageRebuilder(self.session, self.state, stage=self.stage)
+        return StageRebuilder(
+            self.state,
+            run=self.session.run,
+            resources=self.session.service.resources,
+            compute=self.compute,
+            stage=self.stage,
+        )
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:

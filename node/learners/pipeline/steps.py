@@ -100,7 +100,13 @@ class PipelineSteps:
             self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._choose_paths
         )
         self._reads_data = worker.stage.number == 0
-        self._plans = LivePlanner(session, payload_bytes=self._codec.mean_bytes, judges=self._reads_data)
+        self._plans = LivePlanner(
+            manifest,
+            resources=service.resources,
+            compute=session.compute,
+            payload_bytes=self._codec.mean_bytes,
+            judges=self._reads_data,
+        )
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
         self._iterating = asyncio.Lock()
         self._is_measured = True
@@ -184,8 +190,8 @@ class PipelineSteps:
     async def _iterate(self) -> tuple[StepStats, float]:
         await self._wait_for_path()
         own = await self._own_microbatches()
-        total = self._session.total_rounds
-        left_s = self._session.clock.left_s(total - 1) if total else math.inf
+        total = self._session.run.total_rounds
+        left_s = self._session.run.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
             return StepStats(loss=math.nan, tokens=0), 0.0
         plan = self._plans.number

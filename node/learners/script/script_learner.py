@@ -19,9 +19,8 @@ from model.training.trainer import StepStats
 from node.data.work_unit_choice import LotChoice
 from node.learners.script.channel import ScriptChannel
 from node.rounds.learner import Learner
-from node.rounds.schedule import planned_share_done
 from node.rounds.training_state import ALL_WEIGHTS
-from node.swarm.session import Session
+from node.runtime.compute import Compute
 
 logger = logging.getLogger(__name__)
 
@@ -36,16 +35,17 @@ class ScriptLearner(Learner):
 
     Args:
         flat: the run's initial weights.
+        lots: counts the script's samples in the ledger.
 
     Raises:
         UserError: the script has ended, or its model does not match. All methods may raise the first.
     """
 
-    def __init__(self, session: Session, flat: FlatWeights, channel: ScriptChannel) -> None:
-        manifest = session.manifest
+    def __init__(self, flat: FlatWeights, *, channel: ScriptChannel, lots: LotChoice, compute: Compute) -> None:
+        manifest = lots.run.manifest
         assert manifest.custom is not None
-        super().__init__(manifest, flat, compute=session.compute)
-        self.session = session
+        super().__init__(manifest, flat, compute=compute)
+        self._run = lots.run
         self._channel = channel
         self._counters = channel.counters
         self._counting = threading.Lock()
@@ -57,18 +57,17 @@ class ScriptLearner(Learner):
         self._has_warned = False
         self._num_unmarked = 0.0
         """Samples for which no lot is marked in the ledger yet."""
-        self._lots: LotChoice | None = None
+        self._lots = lots
         channel.wait()
         channel.open_window(len(flat.theta))
         channel.call("layout", tensors=[*flat.shapes.items()], needs_loss=manifest.custom.has_loss)
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
-        self._lots = LotChoice(self.session)
         if data is not None:
             self._lots.load_state_dict(data)
         try:
-            await self.session.compute.run(self._begin)
+            await self.compute.run(self._begin)
             yield
         finally:
             self._counters.may_train = False
@@ -89,7 +88,7 @@ class ScriptLearner(Learner):
 
     @property
     def _is_over(self) -> bool:
-        return 0 < self.session.total_rounds <= self.state.round
+        return 0 < self._run.total_rounds <= self.state.round
 
     async def step(self, lr_share: float) -> tuple[StepStats, float]:
         loop, counters = asyncio.get_running_loop(), self._counters
@@ -117,23 +116,22 @@ class ScriptLearner(Learner):
             return self._num_counted
 
     def _tell_script(self) -> None:
-        session, counters = self.session, self._counters
-        directory = session.service.directory
-        counters.duty = session.compute.duty
+        counters = self._counters
+        directory = self._run.directory
+        counters.duty = self.compute.duty
         counters.round = self.state.round
         counters.num_peers = (1 + len(directory.trainers.keys() & directory.neighbours)) << directory.level
-        ended_share = session.clock.position / session.total_rounds if session.total_rounds else 0.0
-        counters.progress = min(max(planned_share_done(session), ended_share), 1.0)
+        ended_share = self._run.clock.position / self._run.total_rounds if self._run.total_rounds else 0.0
+        counters.progress = min(max(self._run.planned_share_done, ended_share), 1.0)
         counters.lr_factor = self.state.replica.swarm_size.gains.learning_rate
         counters.may_train = True
 
     def _mark_lots(self, num_samples: int) -> None:
         """In a run with a length in samples, the ledger counts them (protocol/run/ledger.py)."""
-        assert self._lots is not None
         self._num_unmarked += num_samples if self._lots.lots.total else 0
         while self._num_unmarked >= self._lots.lots.lot_tokens and self._lots.take() is not None:
             self._num_unmarked -= self._lots.lots.lot_tokens
-        if self._lots.lots.total and self.session.ledger.is_used_up:
+        if self._lots.lots.total and self._run.ledger.is_used_up:
             self._lots.propose_end()
 
     def read_weights(self, span: slice) -> None:
@@ -196,4 +194,4 @@ class ScriptLearner(Learner):
         return {"begin": begin, "end": end}
 
     def saved_values(self) -> dict[str, Any]:
-        return {"data": None if self._lots is None else self._lots.state_dict()}
+        return {"data": self._lots.state_dict()}

@@ -125,7 +125,7 @@ class RowSwarm:
                 period = point * self._row.periods // CURVE_POINTS
                 await self._sleep_until(period + 0.5)
                 curve.append((period, self._setup.loss(self.weights())))
-        clock = self._peers[0].session.clock
+        clock = self._peers[0].session.run.clock
         paused_s = asyncio.get_running_loop().time() - clock.position * self._setup.manifest.sync.round_s
         assert paused_s < self._period_s, "the run has paused, so it has had more time than the other rows"
         loss = self._setup.loss(self.weights())

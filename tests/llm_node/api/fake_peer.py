@@ -10,9 +10,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing import Pipe
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 from unittest import mock
+from unittest.mock import Mock
 
 from torch import nn
 
@@ -87,8 +86,8 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
         flat = initial_weights(manifest, store)
 
     def main(channel: ScriptChannel) -> None:
-        session = cast(Any, SimpleNamespace(manifest=manifest, compute=None, total_rounds=0))
-        learner = ScriptLearner(session, flat, channel)
+        lots = Mock(run=Mock(manifest=manifest, total_rounds=0))
+        learner = ScriptLearner(flat, channel=channel, lots=lots, compute=Mock())
         learner._begin()
         if lets_train:
             channel.counters.may_train = True

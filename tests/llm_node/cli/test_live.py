@@ -98,7 +98,7 @@ def test_the_panel_shows_the_progress_of_the_peer_and_its_exchanges(peer: Peer) 
 
 def test_after_the_last_round_the_panel_announces_no_further_time(peer: Peer) -> None:
     train(peer)
-    peer.progress.round = peer.session.total_rounds
+    peer.progress.round = peer.session.run.total_rounds
     drawn = "\n".join(text(LiveView(terminal()), peer, 80))
     assert "training is done" in drawn
     assert "exchange in" not in drawn

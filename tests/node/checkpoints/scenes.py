@@ -8,6 +8,7 @@ from typing import Any
 from model.formats.weights import encode_weights
 from node.checkpoints.catching_up import CatchUp
 from node.checkpoints.joining import Joining
+from node.checkpoints.offers import Offers
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
@@ -27,11 +28,15 @@ class SyncScene:
         self.learner, self.nodes, self.folder = learner, nodes, folder
         self.events, self.recorded = recording()
         self.manifest = run[0].manifest
-        self.session = session_of(run[0], nodes[0], self.events, folder=folder)
+        session = self.session = session_of(run[0], nodes[0], self.events, folder=folder)
         self.progress = self.session.progress
-        self.snapshots = Snapshots(self.session, learner=learner, view=self.session.service.directory)
-        self.sharing = Sharing(self.snapshots)
-        self.catch_up = CatchUp(self.snapshots)
+        learner.compute = session.compute
+        offers = Offers(session.run, session.service.directory)
+        self.snapshots = Snapshots(learner, offers=offers, service=session.service, announcement=session.announcement)
+        self.sharing = Sharing(
+            self.snapshots, progress=session.progress, announcement=session.announcement, events=session.events
+        )
+        self.catch_up = CatchUp(self.snapshots, progress=session.progress, events=session.events)
         self._sequence = 0
 
     async def publish(
@@ -64,14 +69,15 @@ class SyncScene:
 
     def approve(self, ref: SnapshotRef) -> None:
         """Give the tested peer a control record that approves this snapshot."""
-        old = self.session.control
+        old = self.session.run.control
         new = old.model_copy(update={"number": old.number + 1, "approved": Approved(parts=[ref], loss=None)})
         assert self.session.service.membership.update(pack_control(new, ORGANISER))
 
     async def start(self) -> int | None:
         """Start the tested peer."""
         checkpoints = Checkpoints(self.folder / "checkpoints", compute=self.session.compute, events=self.events)
-        return (await Joining(self.snapshots, checkpoints).start()).resumed_round
+        joining = Joining(self.snapshots, checkpoints, announcement=self.session.announcement, events=self.events)
+        return (await joining.start()).resumed_round
 
     def weights(self, factor: float) -> bytes:
         """A snapshot of the tested peer's weights times `factor`. With a large factor, the loss is bad."""

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from node.data.batches import LocalSource, ShardSource, open_source
+from node.data.work_unit_choice import LotChoice
 from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, TransportError, UserError
@@ -27,6 +28,10 @@ from tests.protocol.samples import virtual
 EPOCH = NUM_SHARDS * SHARD_SEQUENCES
 
 
+def choice_of(session: Session) -> LotChoice:
+    return LotChoice(session.run, heartbeat_s=session.service.heartbeat_s)
+
+
 @contextlib.asynccontextmanager
 async def sessions_of(shelf: Shelf, folder: Path, *, num: int = 1, **sync: Any) -> AsyncIterator[list[Session]]:
     """Sessions whose clocks run. They do not read each other's records."""
@@ -36,7 +41,7 @@ async def sessions_of(shelf: Shelf, folder: Path, *, num: int = 1, **sync: Any) 
     async with neighbourhood(folder, num) as nodes:
         sessions = [session_of(signed, node, shelf.events, folder=None) for node in nodes]
         for session in sessions:
-            session.clock.start(0, {}, is_online=True)
+            session.run.clock.start(0, {}, is_online=True)
         yield sessions
 
 
@@ -49,12 +54,12 @@ def names(sequences: torch.Tensor) -> list[tuple[int, ...]]:
 async def test_each_epoch_uses_each_sequence_once_with_steps_of_any_size(tmp_path: Path, step_sequences: int) -> None:
     shelf = Shelf(tmp_path)
     async with sessions_of(shelf, tmp_path, total_tokens=2 * shelf.manifest.data.train_tokens) as (session,):
-        source = ShardSource(session, shelf.supply)
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
         used: list[tuple[int, ...]] = []
         while len(sequences := await source.next(step_sequences)):
-            assert not session.total_rounds
+            assert not session.run.total_rounds
             used += names(sequences)
-        assert session.total_rounds == 1
+        assert session.run.total_rounds == 1
     assert len(used) == 2 * EPOCH
     assert len(set(used[:EPOCH])) == len(set(used[EPOCH:])) == EPOCH
     assert used[:EPOCH] != used[EPOCH:]
@@ -65,11 +70,13 @@ async def test_each_epoch_uses_each_sequence_once_with_steps_of_any_size(tmp_pat
 async def test_peers_that_merge_their_ledgers_share_an_epoch(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     async with sessions_of(shelf, tmp_path, num=2) as sessions:
-        sources = [ShardSource(session, shelf.supply) for session in sessions]
+        sources = [
+            ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress) for session in sessions
+        ]
         used: Counter[tuple[int, ...]] = Counter()
         for turn in range(EPOCH // 6):
             used.update(names(await sources[turn % 2].next(6)))
-            sessions[1 - turn % 2].ledger.merge(sessions[turn % 2].ledger.state)
+            sessions[1 - turn % 2].run.ledger.merge(sessions[turn % 2].run.ledger.state)
     assert len(used) == used.total() == EPOCH
 
 
@@ -83,7 +90,11 @@ async def test_a_peer_continues_exactly_from_its_checkpoint(
     saved, results = None, []
     for _ in range(2):
         async with sessions_of(shelf, tmp_path) as (session,):
-            source = LocalSource(session, np.arange(5000)) if is_local else ShardSource(session, shelf.supply)
+            source = (
+                LocalSource(np.arange(5000), choice=choice_of(session), progress=session.progress)
+                if is_local
+                else ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+            )
             source.resume(saved)
             if saved is None:
                 await source.next(23)
@@ -100,7 +111,7 @@ async def test_shards_are_downloaded_before_they_are_needed(tmp_path: Path, monk
     shelf.download_s = 1.0
     clock = asyncio.get_running_loop().time
     async with sessions_of(shelf, tmp_path) as (session,):
-        source = ShardSource(session, shelf.supply)
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
         await source.next(10)
         assert len(shelf.fetched) == 1
         for _ in range(EPOCH // 10 - 1):
@@ -118,15 +129,15 @@ async def test_while_shards_are_missing_training_goes_on_and_their_data_is_used_
     shelf.failing = TransportError("no peer has the shard")
     async with sessions_of(shelf, tmp_path, total_tokens=shelf.manifest.data.train_tokens) as (session,):
         began_s = asyncio.get_running_loop().time()
-        source = ShardSource(session, shelf.supply)
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
         used = names(await source.next(1000))
         assert (len(used), asyncio.get_running_loop().time()) == (1000, began_s)
-        assert session.ledger.used_share <= 1 / NUM_SHARDS
+        assert session.run.ledger.used_share <= 1 / NUM_SHARDS
         shelf.failing = None
         await asyncio.sleep(60.0)
         shelf.have(*range(NUM_SHARDS))
         assert len(await source.next(1000)) >= EPOCH - SHARD_SEQUENCES
-        assert session.ledger.is_used_up
+        assert session.run.ledger.is_used_up
 
 
 @virtual
@@ -135,7 +146,10 @@ async def test_with_local_data_the_ledger_counts_tokens(tmp_path: Path) -> None:
     shelf.manifest = local((SignedManifest(shelf.manifest, b""), shelf.store))[0].manifest
     total_tokens = 3000 * shelf.manifest.inner.sequence_tokens
     async with sessions_of(shelf, tmp_path, total_tokens=total_tokens) as (session,):
-        assert len(await LocalSource(session, np.arange(5000)).next(10_000)) == 3000
+        assert (
+            len(await LocalSource(np.arange(5000), choice=choice_of(session), progress=session.progress).next(10_000))
+            == 3000
+        )
 
 
 def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_blobs: bool = True) -> torch.Tensor:
@@ -154,7 +168,9 @@ def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_
                     nodes[1].store.put(store.read(blob))
             session = session_of(signed, nodes[0], recording()[0], folder=None)
             session.service.donors = lambda: [nodes[1].peer]  # type: ignore[method-assign]
-            source, heldout = await open_source(session, local_data=local_data)
+            source, heldout = await open_source(
+                session.service, run=session.run, progress=session.progress, local_data=local_data
+            )
             assert len(heldout) == signed.manifest.data.heldout_tokens
             return await source.next(2)
 

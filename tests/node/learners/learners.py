@@ -29,11 +29,7 @@ def _no_source() -> Any:
 
 def learner_with(trainer: FullModelTrainer) -> FullModelLearner:
     return FullModelLearner(
-        trainer,
-        source=_no_source(),
-        compute=Mock(spec=[]),
-        progress=Mock(tokens_per_s=0.0),
-        run_tokens=lambda: math.inf,
+        trainer, source=_no_source(), compute=Mock(spec=[]), run=Mock(tokens_per_s=0.0, expected_tokens=math.inf)
     )
 
 

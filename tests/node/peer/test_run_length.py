@@ -28,7 +28,7 @@ def swarm_for(run: Run, folder: Path, *, num_steps: int, **settings: Any) -> Vir
 
 
 def ledger_of(swarm: VirtualSwarm, name: str) -> Ledger:
-    return swarm.peers[name].session.ledger
+    return swarm.peers[name].session.run.ledger
 
 
 async def until_used(swarm: VirtualSwarm, name: str, share: float) -> None:
@@ -54,7 +54,7 @@ async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_rou
         for name, step_s in (("a", 1.0), ("b", 2.0), ("c", 5.0)):
             swarm.start(tasks, name, step_s=step_s)
         await until_used(swarm, "a", 0.3)
-        expected_rounds = swarm.peers["c"].session.expected_rounds
+        expected_rounds = swarm.peers["c"].session.run.expected_rounds
     last_round = common_end(swarm, "a", "b", "c")
     assert 150 <= steps_of(swarm, "a", "b", "c") <= 165
     assert expected_rounds == pytest.approx(last_round, abs=3)
@@ -65,7 +65,7 @@ async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_rou
     assert learner.manifest.inner.optimizer == "adamw"  # so the swarm does not raise the rate
     assert learner.trainer.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * learner.manifest.inner.lr)
     for name in "abc":
-        assert Schedule(swarm.peers[name].session).begin_step() == pytest.approx(0.1)
+        assert Schedule(swarm.peers[name].session.run).begin_step() == pytest.approx(0.1)
         assert swarm.summaries[name].agreed
 
 
@@ -114,7 +114,7 @@ async def test_a_rollback_takes_back_the_progress_and_the_end(run: Run, tmp_path
         await until(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
         for name in "ab":
             assert ledger_of(swarm, name).used_share < 0.5
-            assert not swarm.peers[name].session.total_rounds
+            assert not swarm.peers[name].session.run.total_rounds
     assert common_end(swarm, "a", "b") == approved_round(swarm)
     assert steps_of(swarm, "a", "b") - steps_before > 30
 
@@ -145,7 +145,7 @@ async def test_a_public_peer_that_claims_everything_neither_ends_the_run_nor_mov
         assert not ledger_of(swarm, "p").num_used
         swarm.start(tasks, "a", step_s=2.0)
         await swarm.until("a", "step")
-        assert Schedule(swarm.peers["a"].session).begin_step() < 0.6
+        assert Schedule(swarm.peers["a"].session.run).begin_step() < 0.6
         assert not swarm.controls().file.read().data_end_round
     assert steps_of(swarm, "a") == pytest.approx(40, abs=1), "the public peer's tokens come on top"
     common_end(swarm, "a", "p")
@@ -157,12 +157,12 @@ async def test_a_new_peer_does_not_repeat_the_warm_up(run: Run, tmp_path: Path) 
     async with story() as tasks:
         swarm.start(tasks, "a", "b", step_s=2.0)
         await until(lambda: steps_of(swarm, "a") == 8)
-        assert Schedule(swarm.peers["a"].session).begin_step() == 9 / 12, "steps of several peers do not add up"
+        assert Schedule(swarm.peers["a"].session.run).begin_step() == 9 / 12, "steps of several peers do not add up"
         await until(lambda: steps_of(swarm, "a") == 14)
         swarm.start(tasks, "c", step_s=2.0)
         await swarm.until("c", "training")
-        assert Schedule(swarm.peers["c"].session).begin_step() == 1.0
-        assert swarm.peers["c"].session.expected_rounds == math.inf
+        assert Schedule(swarm.peers["c"].session.run).begin_step() == 1.0
+        assert swarm.peers["c"].session.run.expected_rounds == math.inf
         swarm.stop()
 
 

@@ -90,7 +90,7 @@ def test_a_peer_that_seldom_measures_notices_soon_and_leaves_when_no_model_can_b
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.rounds.loop.EVALUATION_SHARE", 0.0)
-    monkeypatch.setattr(Schedule, "begin_step", lambda self: 400.0 if self._session.progress.tokens else 1.0)
+    monkeypatch.setattr(Schedule, "begin_step", lambda self: 400.0 if self._run._progress.tokens else 1.0)
     monkeypatch.setattr(Approval, "_objection", lambda *_, **__: "its loss is too high")
     swarm = trained(run, tmp_path, has_organiser=True)
     names = [name for name, _ in swarm.recorded["a"]]
@@ -133,7 +133,7 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
     def share_of_rate(self: Schedule) -> float:
         """The organiser first gets a good checkpoint, with which the run then ends."""
         begin_step(self)  # for the count of steps
-        return 400.0 if diverges and self._session.progress.round >= 2 else 1.0
+        return 400.0 if diverges and self._run._progress.round >= 2 else 1.0
 
     monkeypatch.setattr(Schedule, "begin_step", share_of_rate)
     monkeypatch.setattr("node.status.status_service.STATUS_AGE_S", -1.0)  # it is in real time

@@ -35,7 +35,7 @@ def test_a_finished_update_does_not_wait_for_a_partner_that_stalls(
     def note_time(self: Slice, turn: Any, partners: list[RemoteUpdate]) -> None:
         own: Update = turn.own
         if any(each.peer == peer_id("b") for each in partners):
-            positions.setdefault(own.round, swarm.peers["a"].session.clock.position)
+            positions.setdefault(own.round, swarm.peers["a"].session.run.clock.position)
         judge(self, turn, partners)
 
     monkeypatch.setattr(PayloadTransfer, "run", stall_or_run)

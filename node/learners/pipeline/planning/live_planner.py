@@ -17,8 +17,10 @@ from node.learners.pipeline.planning.live_search import make_plan
 from node.learners.pipeline.planning.plan_book import PLAN_ITERATIONS, PlanBook, plan_number, planners
 from node.learners.pipeline.planning.plan_document import MAX_PLAN_BYTES, PlanDocument
 from node.learners.pipeline.stage_records import Records
-from node.swarm.session import Session
+from node.runtime.compute import Compute
+from node.swarm.service import Resources
 from protocol.errors import UserError
+from protocol.run.manifest import Manifest
 
 MIN_ITERATIONS = 3
 """Measured iterations that are needed before their times influence the next plan."""
@@ -32,15 +34,17 @@ class LivePlanner(PlanBook):
         judges: whether to refuse slow plans. This is needed only at stage 0, whose peers choose the paths.
     """
 
-    def __init__(self, session: Session, *, payload_bytes: int, judges: bool) -> None:
+    def __init__(
+        self, manifest: Manifest, *, resources: Resources, compute: Compute, payload_bytes: int, judges: bool
+    ) -> None:
         super().__init__(
-            session.manifest,
+            manifest,
             payload_bytes=payload_bytes if judges else 0,
-            transport=session.service.transport,
-            events=session.events,
+            transport=resources.transport,
+            events=resources.events,
         )
-        self._identity = session.identity
-        self._compute = session.compute
+        self._identity = resources.identity
+        self._compute = compute
         self._own_payload_bytes = payload_bytes
         self._took_s: tuple[int, list[float]] = 0, []
         """Number of a plan, and the seconds that each iteration with it took."""

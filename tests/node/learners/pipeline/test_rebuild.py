@@ -3,6 +3,7 @@
 import math
 from contextlib import AsyncExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -60,17 +61,17 @@ class StageScene:
                 serve_blobs(transport, self.others)
                 transport.handle(STATE_PROTOCOL, self._serve(number))
             own = await stack.enter_async_context(MemoryTransport(network, peer_id(9)))
-            resources = Resources(identity=identity(9), transport=own, store=self.own_store, events=EventLog())
-            records = [record(n, 2 * (n > 2), run=MANIFEST.run_id, round=SWARM_ROUND) for n in range(1, 5)]
-            service: Any = type("Side", (), {"resources": resources})()
-            service.directory = view = FixedView(*records)
-            view.published = iter(self.published)
-            session: Any = type("Session", (), {"manifest": MANIFEST, "service": service, "folder": self.folder})()
-            session.compute, session.events = VirtualCompute(seconds_per_call=0.0), resources.events
-            session.control = CONTROL
-            await StageRebuilder(session, self.learner.state, stage=self.learner.stage).rebuild(
-                newer_than=newer_than, has_checkpoint=newer_than is not None
+            resources = Resources(
+                identity=identity(9), transport=own, store=self.own_store, events=EventLog(), folder=self.folder
             )
+            records = [record(n, 2 * (n > 2), run=MANIFEST.run_id, round=SWARM_ROUND) for n in range(1, 5)]
+            view = FixedView(*records)
+            view.published = iter(self.published)
+            run: Any = SimpleNamespace(manifest=MANIFEST, directory=view, control=CONTROL)
+            compute = VirtualCompute(seconds_per_call=0.0)
+            await StageRebuilder(
+                self.learner.state, run=run, resources=resources, compute=compute, stage=self.learner.stage
+            ).rebuild(newer_than=newer_than, has_checkpoint=newer_than is not None)
 
     def _serve(self, number: int) -> Any:
         async def serve(stream: Stream) -> None:

@@ -268,7 +268,7 @@ def test_a_peer_that_moves_to_another_stage_returns_if_it_gets_no_weights_there(
         return 1 - self._stage if is_first and records[self._peer].round >= 2 else None
 
     async def start_or_fail(self: Joining, *args: Any, **kwargs: Any) -> Start:
-        is_mover = self._session.identity.peer_id == swarm.peers["a"].session.announcement.peer
+        is_mover = self._run.peer == swarm.peers["a"].session.announcement.peer
         if is_mover:
             left_over.extend(each() for each in learners)
             learners.append(weakref.ref(self._state))

@@ -41,9 +41,8 @@ def test_the_length_of_iterations_counts_only_if_all_origins_follow_the_plan(
     drawn = planners(records(), run=manifest.run_id, number=2)[0]
     own = next(identity(number) for number in range(8) if peer_id(number) == drawn)
     compute, transport = WatchingCompute(), MemoryTransport(MemoryNetwork(), own.peer_id)
-    session: Any = SimpleNamespace(manifest=manifest, identity=own, compute=compute, events=EventLog())
-    session.service = SimpleNamespace(transport=transport)
-    planner = LivePlanner(session, payload_bytes=PAYLOAD, judges=False)
+    resources: Any = SimpleNamespace(identity=own, transport=transport, events=EventLog())
+    planner = LivePlanner(manifest, resources=resources, compute=compute, payload_bytes=PAYLOAD, judges=False)
     planner.keep(document(*paths, number=1), b"")
     for iteration, seconds in enumerate((4.0, 70.0, 5.0, 70.0, 60.0)):
         planner.note_iteration(1, seconds, iteration=iteration)

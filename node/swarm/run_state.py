@@ -1,0 +1,128 @@
+"""Where a run stands, as one peer sees it: its round, its progress, its end and its members."""
+
+import math
+
+from averaging.clock import RoundClock
+from node.swarm.announcement import Announcement
+from node.swarm.progress import Progress
+from protocol.discovery.directory import Directory
+from protocol.identity import PeerId
+from protocol.run.control import Control
+from protocol.run.ledger import Ledger
+from protocol.run.membership import Membership
+from protocol.run.records import PeerRecord, reads_data
+from protocol.wire.slots import Member
+
+
+class RunState:
+    """Answers questions about the run from the newest records. It sends nothing, and writes no files.
+
+    Args:
+        member: this peer's own invitation and trust.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        *,
+        directory: Directory,
+        clock: RoundClock,
+        member: Member,
+        announcement: Announcement,
+        progress: Progress,
+    ) -> None:
+        self.manifest = membership.manifest
+        self.directory = directory
+        self.clock = clock
+        self.member = member
+        self.peer = announcement.peer
+        self._membership = membership
+        self._announcement = announcement
+        self._progress = progress
+
+    @property
+    def stage(self) -> int | None:
+        """This peer's stage; None if it trains the full model."""
+        return self._announcement.stage
+
+    @property
+    def tokens_per_s(self) -> float:
+        """This peer's speed; 0 until it is measured."""
+        return self._progress.tokens_per_s
+
+    @property
+    def control(self) -> Control:
+        """The newest control record."""
+        return self._membership.control
+
+    @property
+    def ledger(self) -> Ledger:
+        """The data that the trusted peers have used. A rollback replaces this object."""
+        return self._membership.ledger
+
+    @property
+    def total_rounds(self) -> int:
+        """The number of rounds after which the run ends; 0 if it has no end, or that is not known yet. It can change."""
+        return self._membership.total_rounds
+
+    @property
+    def expected_rounds(self) -> float:
+        """An estimate of the number of rounds of the whole run; infinite if it has no end, or no speed is known."""
+        known = self.total_rounds or math.inf
+        if not self.manifest.sync.total_tokens or self.ledger.last_round:
+            return known
+        round_tokens = self._trusted_tokens_per_s() * self.manifest.sync.round_s
+        if not round_tokens:
+            return known
+        position = self._progress.round if self.clock.started_at_s is None else self.clock.position
+        return min(known, position + self.ledger.tokens_left / round_tokens)
+
+    @property
+    def expected_tokens(self) -> float:
+        """The tokens that this peer would train in the whole run; infinite if that has no end, or no speed is known."""
+        sync = self.manifest.sync
+        if not (tokens_per_s := self.tokens_per_s):
+            return math.inf
+        share = tokens_per_s / (self._trusted_tokens_per_s() or tokens_per_s)
+        run_s = (self.total_rounds or math.inf) * sync.round_s
+        return min(share * (sync.total_tokens or math.inf), tokens_per_s * run_s)
+
+    @property
+    def is_end_agreed(self) -> bool:
+        """Whether the data is used up, and all trusted trainers list the same last round, so that it cannot change any more.
+
+        The remaining rounds then end at once. A peer of a large swarm sees only some trainers, so it follows the clock.
+        """
+        directory = self.directory
+        if not self.ledger.last_round or directory.level:
+            return False
+        ledgers = [record.ledger for record in directory.trusted_trainers.values()]
+        return all(each is not None and each.last_round == self.ledger.last_round for each in ledgers)
+
+    def _trusted_tokens_per_s(self) -> float:
+        directory = self.directory
+        trainers = directory.trusted_trainers
+        speeds = [
+            r.tokens_per_s for peer, r in directory.neighbours.items() if peer in trainers and reads_data(r.stage)
+        ]
+        if self.member.is_trusted and reads_data(self.stage):
+            speeds.append(self.tokens_per_s)
+        return sum(speeds) * (1 << directory.level)  # the neighbours are one bucket of the directory
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the organiser's node has approved the weights of the last round."""
+        return self._membership.has_ended
+
+    @property
+    def leader_record(self) -> dict[PeerId, PeerRecord]:
+        """The record of the leader's bootstrap node by its peer id; empty if that node is offline."""
+        leader = self._membership.leader
+        record = self.directory.peers.get(leader)
+        return {leader: record} if record is not None and record.role == "bootstrap" else {}
+
+    @property
+    def planned_share_done(self) -> float:
+        """The share of the run's planned length that is done; 0 if it has none."""
+        total_rounds = self.manifest.sync.total_rounds or self.ledger.last_round
+        return max(self.ledger.used_share, self.clock.position / total_rounds if total_rounds else 0.0)
