@@ -78,7 +78,7 @@ def _make_empty(folder: Path) -> None:
 
 
 def _start_peer(home: Path, link: str) -> ChildNode:
-    options = "--device=cpu", "--threads=1", "--no-compile", f"--listen={LISTEN}"
+    options = "--device=cpu", "--threads=1", f"--listen={LISTEN}"
     arguments = ["join", f"--peer={link}", f"--name={home.name}", f"--home={home}", *options]
     return ChildNode(arguments, kinds=(Connecting, Summary))
 

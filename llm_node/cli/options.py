@@ -180,7 +180,7 @@ CompileOption = Annotated[
     bool,
     typer.Option(
         "--compile/--no-compile",
-        help="Compile the layers for a GPU. A CPU compiles small parts in the background, with g++.",
+        help="Compile the layers for a GPU. It has no effect on a CPU.",
     ),
 ]
 RunOption = Annotated[

@@ -12,7 +12,7 @@ from bootstrap.creation.new_run import planned_run
 from llm_node.doctor.connection import Applicant, check_connection
 from llm_node.doctor.finding import Finding
 from llm_node.doctor.hardware import USUAL_PRESET, check_devices, check_disk, check_memory
-from llm_node.doctor.installation import check_compiler, check_extras, check_kernels
+from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.own_files import check_home, check_limits
 from llm_node.doctor.run_access import RunNode, check_clock, check_invitation, check_run
 from llm_node.doctor.supervisor import CheckRequest
@@ -39,7 +39,7 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
         # First, because p2pd needs some seconds to let the router open its port.
         finding, transport = await _start_node(stack, visitor, request)
         yield finding
-        for check in (check_kernels, check_compiler, check_extras):
+        for check in (check_kernels, check_extras):
             yield check()
         devices: list[str] = []
         for finding in check_devices(devices):

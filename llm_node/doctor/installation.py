@@ -1,9 +1,7 @@
 """Checks of the installation. This module can be imported even if torch is broken."""
 
 import importlib
-import os
 import platform
-import shutil
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -60,15 +58,6 @@ def check_kernels() -> Finding:
         text = f"not compiled: {', '.join(missing)}; slower code is used instead"
         return Finding("kernels", "warning", text, f"install a C compiler, then {repair_remedy()}")
     return Finding("kernels", "ok", "the native kernels load")
-
-
-def check_compiler() -> Finding:
-    """Look for the C++ compiler that torch uses."""
-    name = os.environ.get("CXX") or ("clang++" if sys.platform == "darwin" else "g++")
-    if shutil.which(name) is None:
-        text = f"{name} is missing, so training is a little slower"
-        return Finding("compiler", "warning", text, f"install {name}, or join with --no-compile")
-    return Finding("compiler", "ok", f"{name} is installed")
 
 
 def check_extras() -> Finding:

@@ -1,8 +1,7 @@
 """Compiles the layers and the loss of a model with `torch.compile`, for GPUs.
 
 Without it, a GPU spends about half of a step on short operations between the matrix products. All layers share one
-compiled function, so the time for compiling does not grow with their number. CPUs gain much less, and use
-kernels/compiled.py, which does not make training wait.
+compiled function, so the time for compiling does not grow with their number. CPUs gain little, so they do not compile.
 """
 
 from __future__ import annotations

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from kernels.compiled import pinned
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention import Attention, KeyValueCache
 from model.architectures.layers.attention_mask import AttentionMask, attention_mask
@@ -71,8 +70,9 @@ class DecoderLayer(nn.Module):
 
         This is compiled as a whole, so both passes use the same code even if compiling fails between them.
         """
-        compute = pinned(self.compute)
-        out: Tensor = checkpoint(compute, hidden, tables, mask, cache, use_reentrant=False, preserve_rng_state=False)
+        out: Tensor = checkpoint(
+            self.compute, hidden, tables, mask, cache, use_reentrant=False, preserve_rng_state=False
+        )
         return out
 
 

@@ -26,21 +26,12 @@ The first two are of cgroup v2, the last is of v1."""
 
 LOADED_LATER_BYTES = 205 << 20
 """Size of the program parts that torch loads only when training begins. Its optimizers load its compiler."""
-_COMPILER_BYTES = 3 << 29
-"""The processes that compile need up to 1 GiB for a short time. The rest is a margin."""
 
 
 def memory_for_training(limit_bytes: int = 0) -> int:
     """The free memory without what the program itself still needs, but at most `limit_bytes` unless that is 0."""
     free_bytes = max(0, free_memory_bytes() - LOADED_LATER_BYTES)
     return min(free_bytes, limit_bytes) if limit_bytes else free_bytes
-
-
-def has_memory_to_compile(*, limit_bytes: int = 0) -> bool:
-    """Whether the compiler fits into the free main memory. Together with this process, it must also fit into
-    `limit_bytes` unless that is 0."""
-    free = [free_memory_bytes(), limit_bytes - psutil.Process().memory_info().rss if limit_bytes else math.inf]
-    return min(free) >= _COMPILER_BYTES
 
 
 def free_on(device: torch.device | str, main_memory_bytes: int) -> int:

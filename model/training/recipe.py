@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 import torch
 
-from kernels.compiled import Compiler
 from model.architectures.layers.precision import FP32, Precision
 from model.training.savings import NO_SAVINGS, Savings
 
@@ -28,7 +27,6 @@ class Recipe:
             single sequences, so a cluster cannot add it.
         is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
         compiles_layers: whether to compile whole layers, as GPUs do (model/architectures/compiling.py).
-        compiler: compiles small functions for a CPU; None if nothing does. The caller of `DeviceLearner` runs it.
     """
 
     device: torch.device = _CPU
@@ -39,7 +37,6 @@ class Recipe:
     noise: float = 0.0
     is_sharded: bool = False
     compiles_layers: bool = False
-    compiler: Compiler | None = None
 
 
 PLAIN_RECIPE = Recipe()

@@ -30,7 +30,7 @@ _NUM_CHECKPOINTS = 2
 _MAX_SNAPSHOTS = 4
 """Two that the peer offers, one that it downloads, and one that it has replaced or keeps for another stage."""
 _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
-"""The event log and the previous one, the history of the status page, and compiled code."""
+"""The event log and the previous one, and the history of the status page."""
 
 
 def first_download_bytes(manifest: Manifest) -> float:

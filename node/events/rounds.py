@@ -57,19 +57,6 @@ class TrainingStarted(RoundsStarted):
 
 
 @dataclass(frozen=True, kw_only=True)
-class CompilingDone(NodeEvent):
-    """The background compiler has made this many functions faster."""
-
-    NAME = "compiled"
-    LEVEL = "detail"
-
-    functions: int
-
-    def sentence(self) -> str:
-        return f"Compiling is done; functions that have become faster: {self.functions}"
-
-
-@dataclass(frozen=True, kw_only=True)
 class StepDone(NodeEvent):
     """One inner step is done. `step` counts from the beginning of the round."""
 

@@ -1,40 +1,31 @@
 """Chooses how this machine trains: precision, compiling, micro-batch size, and what it gives up to save memory."""
 
-import functools
 import logging
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 
-from kernels.compiled import Compiler
 from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, select_device
-from model.hardware.memory import has_memory_to_compile
 from model.training.batch_size import largest_step_sequences
 from model.training.choose_precision import choose_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.moments import has_bitsandbytes
 from model.training.recipe import Recipe
 from model.training.savings import NO_SAVINGS, Savings
-from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.learners.cluster.memory import ClusterEstimate
 from node.peer.options import PeerOptions
 from protocol.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-SHORT_RUN_FLOPS = 5e14
-"""About an hour of a small CPU. Compiling for a CPU takes minutes and saves 6 %, so it would only delay a shorter run."""
 
-
-def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int | None, folder: Path | None) -> Recipe:
+def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int | None) -> Recipe:
     """Choose a recipe from the owner's options and the free memory, and configure torch for it.
 
     Call this on the compute thread, because some of torch's settings hold per thread.
 
     Args:
         stage: the stage to train; None for the whole model.
-        folder: the run's folder, for a CPU's compiled code; without it, a CPU compiles nothing.
 
     Raises:
         UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
@@ -56,12 +47,6 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
     savings = _choose_savings(options, estimate, stage)
     if savings.small_weights and manifest.inner.lora_rank:  # frozen weights of 4 bits
         precision = replace(precision, int8=False)
-    compiler = None
-    is_short = 0 < FLOPS_PER_WEIGHT * manifest.num_parameters * manifest.sync.total_tokens < SHORT_RUN_FLOPS
-    # The ranks of a cluster wait for each other, and only rank 0 has a folder for compiled code.
-    if options.compiles and is_cpu(device) and folder and not options.cluster and not is_short:
-        has_memory = functools.partial(has_memory_to_compile, limit_bytes=options.memory_bytes)
-        compiler = Compiler(folder / "compiled", has_memory)
     return Recipe(
         device=device,
         precision=precision,
@@ -71,7 +56,6 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
         noise=options.noise,
         is_sharded=isinstance(estimate, ClusterEstimate) and estimate.is_sharded,
         compiles_layers=compiles_layers,
-        compiler=compiler,
     )
 
 

@@ -87,9 +87,7 @@ class DecoderWorkload(Workload):
         await fetch_initial_files(session.manifest, session.service, stage)
         if not is_cpu(options.device) and not has_trained:
             session.events.emit(CheckingGpu(device=options.device))
-        recipe = await session.compute.run(
-            choose_recipe, options, self._memory.estimate, stage=stage, folder=session.folder
-        )
+        recipe = await session.compute.run(choose_recipe, options, self._memory.estimate, stage=stage)
         self._learner = await session.compute.run(self._build, recipe)
         return self._learner
 

@@ -33,7 +33,7 @@ class PeerOptions:
         precision: of the matrix products: fp32, bf16, fp16, int8, or auto for the fastest one.
         micro_batch_size: see `Recipe`; 0 to choose by free memory.
         saves_memory: need as little memory as possible (see `Savings`), even if more is free.
-        compiles: compile the layers for a GPU, or small functions for a CPU.
+        compiles: compile the layers if the device is a GPU.
         noise: strength of the noise that protects `local_data`; 0 for none.
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
         script: the connection to the user's script that trains a custom model; None if this process trains our decoder.

@@ -243,7 +243,7 @@ def fastest_variant(task: Task) -> str:
 def measure(task: Task, *, num_threads: int, variant: str | None) -> Json:
     """Train both in turns."""
     options = PeerOptions(device="cpu", threads=num_threads)
-    recipe = choose_recipe(options, options.estimate_memory(task.manifest), stage=None, folder=None)
+    recipe = choose_recipe(options, options.estimate_memory(task.manifest), stage=None)
     variant = variant or fastest_variant(task)
     trainer = rival(task, VARIANTS[variant], num_steps=task.num_steps)
     learner = device_learner(task.manifest, heldout=task.heldout, store=task.store, recipe=recipe)

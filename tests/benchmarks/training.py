@@ -25,7 +25,6 @@ import signal
 import statistics
 import subprocess
 import tempfile
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -37,7 +36,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from kernels import compiled
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.data.batches import Windows
@@ -126,12 +124,9 @@ def bare(folder: Path, precision: str) -> Callable[[float], float]:
     tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)
     batches = Windows(tokens, seed=0, sequence_tokens=manifest.inner.sequence_tokens)
     options = PeerOptions()
-    recipe = choose_recipe(options, options.estimate_memory(manifest), stage=None, folder=None)
+    recipe = choose_recipe(options, options.estimate_memory(manifest), stage=None)
     learner = device_learner(manifest, heldout=tokens, recipe=replace(recipe, precision=precision_named(precision)))
     [*learner.train(batches.next(learner.trainer.batch_size.sequences))]
-    compiled.POLL_S, done = 0.0, threading.Event()
-    with compiled.Compiler(next(folder.glob("peer/runs/*")) / "compiled", lambda: True).running(lambda _: done.set()):
-        done.wait(timeout=600.0)  # compiling may fail
     return lambda seconds: mean_s(lambda: [*learner.train(batches.next(learner.trainer.batch_size.sequences))], seconds)
 
 
@@ -215,7 +210,6 @@ class Join:
         _wait_for(self._peer, "listening")
         self.first_bytes = _memory(self._peer, "VmRSS")
         self.precision = _wait_for(self._peer, "training")["precision"]
-        _wait_for(self._peer, "compiled", "log")  # without a compiler, it logs a warning
         self.step_s()
 
     def step_s(self) -> float:
@@ -245,13 +239,13 @@ def _start(*arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(line, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
 
 
-def _wait_for(process: subprocess.Popen[str], *names: str) -> Json:
+def _wait_for(process: subprocess.Popen[str], name: str) -> Json:
     assert process.stdout is not None
     for line in process.stdout:
         event: Json = json.loads(line)
-        if event["event"] in names:
+        if event["event"] == name:
             return event
-    raise SystemExit(f"a node ended before its event {names[0]!r}")
+    raise SystemExit(f"a node ended before its event {name!r}")
 
 
 # ----

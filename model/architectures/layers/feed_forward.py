@@ -8,14 +8,8 @@ from __future__ import annotations
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from kernels.compiled import compilable
 from model.architectures.layers.linear import Linear
 from protocol.run.manifest import ModelSpec
-
-
-@compilable
-def _gate(gate: Tensor, up: Tensor) -> Tensor:
-    return F.silu(gate) * up
 
 
 class FeedForward(nn.Module):
@@ -30,5 +24,5 @@ class FeedForward(nn.Module):
     def forward(self, hidden: Tensor) -> Tensor:
         """Transform `hidden` [B, T, W]."""
         rounded = self.gate_proj.round_input(hidden)
-        out: Tensor = self.down_proj(_gate(self.gate_proj(hidden, rounded), self.up_proj(hidden, rounded)))
+        out: Tensor = self.down_proj(F.silu(self.gate_proj(hidden, rounded)) * self.up_proj(hidden, rounded))
         return out

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from kernels.compiled import compilable
 from model.architectures.activation_memory import chunk_positions
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.precision import product_dtype
@@ -78,12 +77,10 @@ class _ChunkedLoss(torch.autograd.Function):
             for start in range(0, len(hidden), size):
                 chunk = slice(start, start + size)
                 rows = hidden[chunk].to(dtype)
-                # The last chunk may have another length each time, so compiling it for a CPU would not pay.
-                compute = _loss_and_gradient if hidden.is_cpu and len(rows) == size else _plain_loss_and_gradient
                 if cap:
                     loss, grad_logits = compiler.call(_capped, _logits(rows, pieces), targets[chunk, None], cap)
                 else:
-                    loss, grad_logits = compiler.call(compute, _logits(rows, pieces), targets[chunk, None])
+                    loss, grad_logits = compiler.call(_loss_and_gradient, _logits(rows, pieces), targets[chunk, None])
                 total += loss
                 if grad_hidden is not None:
                     grad_hidden[chunk] = _times_pieces(grad_logits, pieces)
@@ -127,12 +124,7 @@ def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
     return products[0] if len(products) == 1 else torch.cat(products, dim=1)
 
 
-@compilable
 def _loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    return _plain_loss_and_gradient(logits, targets)
-
-
-def _plain_loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """The summed loss of logits [N, V] for int64 targets [N, 1], and its gradient, which may overwrite the logits.
     Negative targets do not count."""
     is_counted = targets >= 0
@@ -147,7 +139,7 @@ def _plain_loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, T
 
 
 def _capped(logits: Tensor, targets: Tensor, cap: float) -> tuple[Tensor, Tensor]:
-    """Like `_plain_loss_and_gradient`, for the logits cap · tanh(logits / cap)."""
+    """Like `_loss_and_gradient`, for the logits cap · tanh(logits / cap)."""
     squashed = torch.tanh(logits.float() / cap)
-    loss, gradient = _plain_loss_and_gradient(cap * squashed, targets)
+    loss, gradient = _loss_and_gradient(cap * squashed, targets)
     return loss, logits.copy_(gradient.mul_(squashed.square_().neg_().add_(1.0)))

@@ -6,7 +6,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from kernels.compiled import compilable
 from model.architectures.layers.precision import product_dtype
 
 
@@ -20,11 +19,5 @@ class RMSNorm(nn.Module):
 
     def forward(self, hidden: Tensor) -> Tensor:
         """Normalise `hidden` [..., width]. The result has the dtype that the following matrix products need."""
-        return _normalise(hidden, self.weight, self._eps, product_dtype(hidden))
-
-
-@compilable
-def _normalise(hidden: Tensor, weight: Tensor, eps: float, dtype: torch.dtype) -> Tensor:
-    return F.rms_norm(hidden, weight.shape, weight.to(hidden.dtype), eps).to(
-        dtype
-    )  # the fast kernel needs equal dtypes
+        weight = self.weight.to(hidden.dtype)  # the fast kernel needs equal dtypes
+        return F.rms_norm(hidden, weight.shape, weight, self._eps).to(product_dtype(hidden))

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from kernels.compiled import compilable
 from protocol.run.manifest import ModelSpec
 
 
@@ -49,7 +48,6 @@ def stretched(inverse: Tensor, factor: float) -> Tensor:
     return (1.0 - share) * inverse / factor + share * inverse
 
 
-@compilable
 def rotate(x: Tensor, cos: Tensor, sin: Tensor, norm_weight: Tensor | None, eps: float) -> Tensor:
     """Rotate the pairs of x [B, T, heads, D] by the angles of their positions. With a weight [D], normalise x first."""
     if norm_weight is not None:

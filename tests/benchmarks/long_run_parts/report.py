@@ -21,7 +21,7 @@ GROWTH_SHARE = 0.05
 SPARE_FILES = 8
 """A node may grow by this share, and by a few connections. Its disk may also hold two more snapshots."""
 MIN_JUDGED_S = 1800.0
-"""In a shorter phase, a node is still compiling and filling its caches."""
+"""In a shorter phase, a node is still filling its caches."""
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\)|^panic: |Fatal Python error", re.MULTILINE)
 
 Line = dict[str, Any]

@@ -11,7 +11,7 @@ import torch
 from bootstrap.creation.new_run import planned_run
 from llm_node.doctor import hardware, installation
 from llm_node.doctor.hardware import check_devices, check_disk, check_memory
-from llm_node.doctor.installation import check_compiler, check_extras, check_kernels
+from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.own_files import check_home, check_limits
 from model.architectures.layers.precision import FP32
 from model.architectures.transformer import Transformer
@@ -34,10 +34,8 @@ def test_missing_and_damaged_kernels(tmp_path: Path, monkeypatch: Patch, is_dama
     assert check_kernels().level == level
 
 
-def test_a_missing_compiler_is_a_warning_and_a_missing_extra_is_named(monkeypatch: Patch) -> None:
-    monkeypatch.setenv("PATH", "")
+def test_a_missing_extra_is_named(monkeypatch: Patch) -> None:
     monkeypatch.setattr(installation, "find_spec", lambda name: name != "pyarrow")
-    assert check_compiler().level == "warning"
     assert (check_extras().level, check_extras().text) == ("ok", "optional, and not installed: data")
 
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 import torch
 
-from kernels import compiled
 from model.architectures.transformer import enable_activation_checkpointing
 from tests.model.shapes import small_model
 
@@ -27,14 +24,3 @@ def test_activation_checkpointing_gives_the_same_gradients(dtype: torch.dtype, t
         assert enable_activation_checkpointing(model) == (len(gradients) == 1)
     assert any("layers.0" in name for name in gradients[0])
     torch.testing.assert_close(gradients[1], gradients[0], rtol=0, atol=0)
-
-
-def test_a_function_that_is_compiled_between_the_two_passes_is_not_used_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compiled, "_counts", Counter())
-    monkeypatch.setattr(compiled, "_compiled", {})
-    model = small_model()
-    enable_activation_checkpointing(model)
-    loss = model.loss(torch.arange(65).view(1, 65))
-    assert compiled._counts
-    compiled._compiled.update(dict.fromkeys(compiled._counts, lambda *_: pytest.fail("a new version was used")))
-    loss.backward()  # type: ignore[no-untyped-call]
