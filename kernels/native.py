@@ -1,7 +1,7 @@
 """Loads the C libraries.
 
-Each C library is a faster version of Python code. The libraries are compiled when the package is installed (see
-pyproject.toml). Without a C compiler they are missing, and their callers use the Python code.
+The libraries are compiled when the package is installed (see pyproject.toml). Without a C compiler they are missing.
+The kernels then use slower torch code, and the peer makes no pipeline plans.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from llm_node.estimate.peer_kinds import PEER_KINDS
 from llm_node.estimate.scaling import suitable_tokens
 from llm_node.estimate.stage_time import StageTime
 from model.training.batch_size import AMPLE_STEPS
+from node.learners.pipeline.planning.simulate import why_no_simulator
 from node.peer.verdict import FEW_STEPS
 from node.units import count, duration, gibibytes, length_text, rate, size
 from protocol.run.manifest import Manifest
@@ -75,13 +76,15 @@ def _two_digits(number: float) -> str:
 
 def _stage_lines(manifest: Manifest, budget: Budget) -> list[str]:
     """How much of the time the slowest and the fastest kind of peer would compute; empty if the model is not split."""
+    if manifest.pipeline.stages == 1:
+        return []
     budget = replace(budget, uplink_bytes_per_s=manifest.sync.uplink_bytes_per_s)
     lines = [
         f"At {rate(budget.uplink_bytes_per_s)}, {name} {_stage_text(time)}"
         for name, kind in (("a small CPU", "cpu"), ("an RTX 4090", "rtx4090"))
         if (time := outlook(manifest, replace(budget, kind=PEER_KINDS[kind])).stage_time)
     ]
-    return [*lines, "On home connections, use --stages only if the model fits in no other way"] if lines else []
+    return [*lines, "On home connections, use --stages only if the model fits in no other way"]
 
 
 def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
@@ -113,6 +116,8 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     if budget.uplink_bytes_per_s * manifest.sync.round_s < manifest.num_partners * manifest.payload_bytes:
         remedy = f"use --set sync.uplink_mbit={8e-6 * budget.uplink_bytes_per_s:g}"
         warnings.append(f"the uplink is too slow to serve all partners in every round; {remedy}")
+    if manifest.pipeline.stages > 1 and result.stage_time is None:
+        warnings.append(f"the times of the stages are left out, because {why_no_simulator()}")
     if result.is_uplink_bound:
         remedy = "use fewer stages" if manifest.pipeline.codec == "q4" else "use --set pipeline.codec=q4"
         warnings.append(f"the stages wait for the uplink; {remedy}")

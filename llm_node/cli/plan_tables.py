@@ -31,8 +31,6 @@ def render_solution(case: Case, solution: Solution) -> Group:
     )
     facts = {
         "iteration": f"{solution.iteration_s:.2f} s",
-        "bound with this partition": f"{solution.bound_s:.2f} s",
-        "gap": f"at most {100 * solution.gap:.1f} %",
         "search": f"{solution.solver_s:.1f} s, {count(solution.num_evaluations)} iterations simulated",
     }
     visits = Counter(node for path in plan.paths for node in path)

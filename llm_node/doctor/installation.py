@@ -55,7 +55,10 @@ def check_kernels() -> Finding:
     except OSError as error:
         return Finding("kernels", "failure", escaped(f"a native kernel cannot be loaded ({error})"), repair_remedy())
     if missing:
-        text = f"not compiled: {', '.join(missing)}; slower code is used instead"
+        effects = dict.fromkeys(
+            "this peer cannot plan pipelines" if name == "simulate" else "training is slower" for name in missing
+        )
+        text = f"not compiled: {', '.join(missing)}; {', and '.join(effects)}"
         return Finding("kernels", "warning", text, f"install a C compiler, then {repair_remedy()}")
     return Finding("kernels", "ok", "the native kernels load")
 

@@ -24,6 +24,7 @@ from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.learners.pipeline.codec import ActivationCodec
+from node.learners.pipeline.planning.simulate import has_simulator
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
 from protocol.errors import UserError
@@ -71,7 +72,7 @@ class Outlook:
     Attributes:
         tokens: trained by all peers together.
         is_uplink_bound: whether the stages wait for their activations.
-        stage_time: None if the model is not split.
+        stage_time: None if the model is not split, or if the pipeline planner is not compiled.
         speedup: how much sooner the swarm reaches a loss than one peer; None if that was not measured for such a run.
         speedup_basis: where that figure comes from, or what was not measured.
         suitable_tokens, best_num_parameters, best_preset: for training from scratch (llm_node/estimate/scaling.py). Without a
@@ -132,7 +133,7 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,
         is_uplink_bound=not math.isclose(num_busy, num_stages),
-        stage_time=_stage_time(manifest, budget) if num_stages > 1 else None,
+        stage_time=_stage_time(manifest, budget) if num_stages > 1 and has_simulator() else None,
         speedup=speedup.factor,
         speedup_basis=speedup.basis,
         suitable_tokens=suitable_tokens(manifest.model.num_parameters),

@@ -38,6 +38,7 @@ from llm_node.simulation.toy import (
 from model.architectures.presets import PRESETS
 from node.events.log import EventLog
 from node.learners.pipeline.assignment import choose_stage
+from node.learners.pipeline.planning.simulate import has_simulator, why_no_simulator
 from node.learners.pipeline.stage_records import StageView
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
@@ -46,6 +47,7 @@ from node.swarm.service import Resources
 from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
 from protocol.discovery import directory
+from protocol.errors import UserError
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
 from protocol.run.manifest import DataSpec, InitialStateSpec, InnerSpec, Manifest, TokenizerSpec
@@ -69,8 +71,10 @@ def simulate(scenario: Scenario, folder: Path = Path()) -> dict[str, Any]:
         The result as a JSON-compatible dict; llm_node/simulation/tally.py explains its fields.
 
     Raises:
-        UserError: the link matrix is missing or invalid.
+        UserError: the link matrix is missing or invalid, or the scenario needs the pipeline planner, which is missing.
     """
+    if scenario.is_staged and not has_simulator():  # without plans, the simulated swarm would be slower than a real one
+        raise UserError(why_no_simulator())
     torch.set_num_threads(1)  # the vectors are too small for several threads
     thresholds = gc.get_threshold()
     gc.set_threshold(100_000, 50, 100)  # collecting garbage takes long with the objects of thousands of peers

@@ -51,7 +51,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from node.learners.pipeline.planning.bounds import lower_bound
 from node.learners.pipeline.planning.live_problem import SPREAD, closing_s, live_case
 from node.learners.pipeline.planning.live_search import make_plan, transfer_factor, with_slower_links
 from node.learners.pipeline.planning.planner import search, solve
@@ -63,6 +62,7 @@ from protocol.run.records import PeerRecord
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.sync_peers.driver import Json, PeerProcesses, running
 from tests.net.namespaces import Namespaces, obstacle
+from tests.node.learners.pipeline.planning.bounds import lower_bound
 from tests.node.runs import tiny_run
 
 T = TypeVar("T")

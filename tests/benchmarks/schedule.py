@@ -28,6 +28,7 @@ from node.learners.pipeline.planning.planner import Solution, solve
 from node.learners.pipeline.planning.problem import Case
 from tests.benchmarks.harness import arguments_for, finish
 from tests.node.learners.pipeline.planning import referee
+from tests.node.learners.pipeline.planning.bounds import lower_bound
 
 PUBLISHED = ("small", "v1_default", "head_linkfix")
 
@@ -78,13 +79,16 @@ def measure(problem: Json, *, seconds: float, seeds: int) -> Json:
     free = [solve(case, seconds=seconds, seed=1000 * seed) for seed in range(seeds)]
     full = solve(case.full_pipeline(), seconds=seconds)
     times = [solution.iteration_s for solution in free]
+    bounds = [lower_bound(case, solution.plan) for solution in free]
     result = {
         "iteration_s": _median(times),
         "iteration_range_s": [round(min(times), 2), round(max(times), 2)],
-        "bound_s": _median([solution.bound_s for solution in free]),
-        "gap": round(statistics.median(solution.gap for solution in free), 3),
+        "bound_s": _median(bounds),
+        "gap": round(
+            statistics.median(time_s / bound_s - 1.0 for time_s, bound_s in zip(times, bounds, strict=True)), 3
+        ),
         "full_pipeline_s": round(full.iteration_s, 2),
-        "full_pipeline_bound_s": round(full.bound_s, 2),
+        "full_pipeline_bound_s": round(lower_bound(case.full_pipeline(), full.plan), 2),
         "less_than_full": round(1.0 - statistics.median(times) / full.iteration_s, 3),
         "solver_s": _median([solution.solver_s for solution in free]),
     }
@@ -96,7 +100,7 @@ def measure(problem: Json, *, seconds: float, seeds: int) -> Json:
             "reference_s": problem["reference_iteration_s"]["skippipe"],
             "prototype_s": problem["prototype_iteration_s"],
             "fixed_iteration_s": _median([solution.iteration_s for solution in fixed]),
-            "fixed_bound_s": _median([solution.bound_s for solution in fixed]),
+            "fixed_bound_s": _median([lower_bound(given, solution.plan) for solution in fixed]),
         }
     return result | {"violations": [each for solution in free + fixed for each in _violations(problem, solution)]}
 

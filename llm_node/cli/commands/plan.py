@@ -48,7 +48,10 @@ def plan(
         return
     from node.learners.pipeline.planning.planner import solve  # scipy takes a moment to load
     from node.learners.pipeline.planning.problem import load_case
+    from node.learners.pipeline.planning.simulate import has_simulator, why_no_simulator
 
+    if not has_simulator():
+        raise UserError(why_no_simulator())
     if picture is not None:
         if picture.suffix not in (".svg", ".png"):
             raise UserError(f"--gantt {picture} must end with .svg or .png; choose another name")
@@ -66,7 +69,7 @@ def plan(
     except OSError as error:
         raise UserError(f"cannot write {error.filename or 'the plan'}: {error.strerror}; choose another file") from None
     if as_json:
-        facts = {"iteration_s": solution.iteration_s, "bound_s": solution.bound_s, "solver_s": solution.solver_s}
+        facts = {"iteration_s": solution.iteration_s, "solver_s": solution.solver_s}
         sys.stdout.write(json.dumps({"case": problem.name, **facts, "plan": solution.plan.to_json()}) + "\n")
     else:
         Console().print(render_solution(problem, solution))

@@ -34,6 +34,12 @@ def test_missing_and_damaged_kernels(tmp_path: Path, monkeypatch: Patch, is_dama
     assert check_kernels().level == level
 
 
+def test_a_missing_planner_is_a_warning(tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(installation, "_KERNELS", {"simulate": tmp_path})
+    finding = check_kernels()
+    assert (finding.level, finding.text) == ("warning", "not compiled: simulate; this peer cannot plan pipelines")
+
+
 def test_a_missing_extra_is_named(monkeypatch: Patch) -> None:
     monkeypatch.setattr(installation, "find_spec", lambda name: name != "pyarrow")
     assert (check_extras().level, check_extras().text) == ("ok", "optional, and not installed: data")

@@ -3,7 +3,7 @@
 A hash draws three planners for each plan (plan_book.py). The first makes the plan; if it does not,
 the second and the third try later. The planner builds the problem from the peers' signed records
 (live_problem.py), searches in a separate process (live_search.py), and signs the result
-(plan_document.py).
+(plan_document.py). A peer that was installed without a C compiler makes no plans.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from node.learners.pipeline.planning.live_problem import live_case
 from node.learners.pipeline.planning.live_search import make_plan
 from node.learners.pipeline.planning.plan_book import PLAN_ITERATIONS, PlanBook, plan_number, planners
 from node.learners.pipeline.planning.plan_document import MAX_PLAN_BYTES, PlanDocument
+from node.learners.pipeline.planning.simulate import has_simulator
 from node.learners.pipeline.stage_records import Records
 from node.runtime.compute import Compute
 from node.swarm.service import Resources
@@ -62,7 +63,7 @@ class LivePlanner(PlanBook):
         number = plan_number(iteration)
         await self.fetch(records, at_most=number)
         drawn = planners(records, run=self._run, number=number)
-        if self.number < number and self._identity.peer_id in drawn:
+        if self.number < number and self._identity.peer_id in drawn and has_simulator():
             # Wait before planning: the iterations with the last plan show how long transfers take.
             turn = drawn.index(self._identity.peer_id) + 1
             if iteration % PLAN_ITERATIONS >= turn * PLAN_ITERATIONS // (len(drawn) + 1):

@@ -56,7 +56,7 @@ def is_slow(document: PlanDocument, case: Case, members: Sequence[PeerId]) -> bo
     """Whether the plan takes more than TOLERANCE times as long in this case as a plan from `construct`."""
     try:
         return expected_s(case, document.in_case(case, members)) > TOLERANCE * expected_s(case, construct(case))
-    except UserError:
+    except UserError:  # no plan is possible, or this peer has no simulator
         return False
 
 

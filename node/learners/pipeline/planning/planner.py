@@ -1,8 +1,7 @@
 """Searches for a good plan.
 
 `search` improves several initial plans (initial_plan.py) by simulated annealing (annealing.py).
-`solve` runs it on all cores, and adds a lower bound (bounds.py). Its worker processes import this
-module, so it must not import torch.
+`solve` runs it on all cores. Its worker processes import this module, so it must not import torch.
 """
 
 import math
@@ -14,7 +13,6 @@ from dataclasses import dataclass
 from multiprocessing import get_context
 
 from node.learners.pipeline.planning.annealing import UNLIMITED, improve
-from node.learners.pipeline.planning.bounds import lower_bound
 from node.learners.pipeline.planning.initial_plan import construct
 from node.learners.pipeline.planning.problem import Case, Plan
 from node.learners.pipeline.planning.simulate import Done, simulate
@@ -32,22 +30,15 @@ class Solution:
     """The result of a search.
 
     Args:
-        bound_s: a lower bound on `iteration_s` for all plans with the same partition.
-        solver_s: wall time of the search, without the computation of the bound.
+        solver_s: wall time of the search.
         num_evaluations: number of simulated iterations.
     """
 
     plan: Plan
     iteration_s: float
-    bound_s: float
     solver_s: float
     num_evaluations: int
     timeline: list[Done]
-
-    @property
-    def gap(self) -> float:
-        """How much longer than the shortest possible iteration this one is at most, as a share of the bound."""
-        return self.iteration_s / self.bound_s - 1.0
 
 
 def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
@@ -79,7 +70,6 @@ def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
     return Solution(
         plan=plan,
         iteration_s=iteration_s,
-        bound_s=lower_bound(case, plan),
         solver_s=solver_s,
         num_evaluations=sum(count for _, count in found),
         timeline=simulate(case, plan)[1],

@@ -1,5 +1,5 @@
-/* The event simulation of node/learners/pipeline/planning/simulate.py, where the model is described. The operations and their order
-   are the same, so that both versions agree to the last digit. This one is about twenty times as fast. */
+/* The event simulation that simulate.py describes. The tests have the same operations in Python
+   (reference_simulation.py), and both versions must agree to the last digit. */
 
 #include <math.h>
 #include <stdint.h>
@@ -34,9 +34,11 @@ typedef struct {
     int32_t task, next; /* the waiting task, and the next microbatch in the same list */
 } Microbatch;
 
+/* (time, microbatch, task): the task arrives at its node. (time, microbatch, ~task): the payload for that task is ready.
+   (time, -1 - node, 0): the node is free. (time, -1 - node, -1): a turn on its uplink ends. */
 typedef struct {
     double time;
-    int32_t microbatch, task; /* see `Event` in simulate.py */
+    int32_t microbatch, task;
 } Event;
 
 typedef struct {
@@ -49,7 +51,7 @@ typedef struct {
     const int32_t *paths; /* [microbatches, path_length] */
     Node *nodes;
     Microbatch *microbatches;
-    double *left; /* [microbatches, tasks]: see `left_s` in simulate.py */
+    double *left; /* [microbatches, tasks]: time from a task's arrival to the end of its microbatch, if nothing waits */
     Event *events;
     Transfer *transfers;
     int32_t *touched;
@@ -232,7 +234,7 @@ static int32_t *first_of(State *s, int32_t *list) {
     return best;
 }
 
-static double run(State *s, int32_t num_microbatches, double cutoff_s, double *ends) {
+static double run(State *s, int32_t num_microbatches, double cutoff_s, double *ends, double *starts) {
     const Case *c = s->c;
     int32_t tasks = 2 * c->path_length + 1, num_left = num_microbatches;
     double latest = 0.0;
@@ -272,6 +274,7 @@ static double run(State *s, int32_t num_microbatches, double cutoff_s, double *e
                 chosen = *place, task = s->microbatches[chosen].task, *place = s->microbatches[chosen].next;
                 if (now + s->left[(int64_t)chosen * tasks + task] > cutoff_s) return INFINITY;
                 node->slots += task < c->path_length ? -1 : task > c->path_length;
+                if (starts) starts[(int64_t)chosen * tasks + task] = now;
                 end = now + duration_of(s, chosen, task);
                 node->free_at = end + (task ? c->gap_s : c->gap_first_s);
                 if (task + 1 == tasks) {
@@ -289,8 +292,9 @@ static double run(State *s, int32_t num_microbatches, double cutoff_s, double *e
 }
 
 /* Returns the seconds that the iteration takes; infinity if it never ends, or would end after cutoff_s; NaN if there is
-   not enough memory. ends [microbatches] receives the time at which each microbatch ended. */
-double llm_node_simulate(const Case *c, int32_t num_microbatches, const int32_t *paths, double cutoff_s, double *ends) {
+   not enough memory. ends [microbatches] receives the time at which each microbatch ended. Unless it is NULL,
+   starts [microbatches, tasks] receives the time at which each task started. */
+double llm_node_simulate(const Case *c, int32_t num_microbatches, const int32_t *paths, double cutoff_s, double *ends, double *starts) {
     size_t n = c->num_nodes, m = num_microbatches, tasks = 2 * (size_t)c->path_length + 1;
     char *memory = calloc(1, n * (sizeof(Node) + 2 * sizeof(Event) + sizeof(int32_t)) +
                                  m * (sizeof(Microbatch) + tasks * sizeof(double) + sizeof(Event) + sizeof(Transfer)));
@@ -313,7 +317,7 @@ double llm_node_simulate(const Case *c, int32_t num_microbatches, const int32_t 
         }
         push(&s, 0.0, i, 0);
     }
-    result = run(&s, num_microbatches, cutoff_s, ends);
+    result = run(&s, num_microbatches, cutoff_s, ends, starts);
     free(memory);
     return result;
 }

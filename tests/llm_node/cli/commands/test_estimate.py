@@ -19,6 +19,7 @@ from model.training.layer_trial import ComputeMode, LayerTrial
 from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.units import gibibytes, size
 from tests.llm_node.cli.runner import done, refused
+from tests.node.learners.pipeline.planning.cases import without_simulator
 from tests.node.runs import write_corpus
 
 
@@ -111,6 +112,15 @@ def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
     assert words in done("estimate", *options)
     assert f"an RTX 4090 {words}" in " ".join(short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4})))
     assert "of the time" not in " ".join(short_estimate_lines(planned_run("1b")))
+
+
+def test_without_a_c_compiler_only_the_times_of_stages_are_missing() -> None:
+    with without_simulator():
+        assert "install a C compiler" in " ".join(done("estimate", "--model=1b", "--stages=4").split())
+        assert "compiler" not in done("estimate", "--model=1b")
+        assert "use --stages only" in " ".join(
+            short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4}))
+        )
 
 
 def test_init_computes_the_share_with_the_uplink_of_the_run() -> None:

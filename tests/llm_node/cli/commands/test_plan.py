@@ -11,7 +11,7 @@ from typer.testing import CliRunner, Result
 from llm_node.cli.app import app
 from node.learners.pipeline.planning.problem import Plan
 from protocol.errors import UserError
-from tests.node.learners.pipeline.planning.cases import case_fields, drawn_case, violations
+from tests.node.learners.pipeline.planning.cases import case_fields, drawn_case, violations, without_simulator
 
 
 def run_plan(folder: Path, fields: Any, *options: str) -> Result:
@@ -21,18 +21,27 @@ def run_plan(folder: Path, fields: Any, *options: str) -> Result:
         return CliRunner().invoke(app, ["plan", str(folder / "case.json"), "--seconds", "0.3", *options])
 
 
+def test_without_a_c_compiler_planning_and_simulating_stages_end_with_one_line(tmp_path: Path) -> None:
+    scenario = Path(__file__).parents[4] / "docs" / "scenarios" / "pipeline.toml"
+    with without_simulator():
+        for result in (run_plan(tmp_path, case_fields(1)), CliRunner().invoke(app, ["simulate", str(scenario)])):
+            assert isinstance(result.exception, UserError)
+            (line,) = str(result.exception).splitlines()
+            assert "install a C compiler" in line
+
+
 @pytest.mark.slow
 def test_the_command_prints_a_table_and_writes_the_plan_and_a_chart(tmp_path: Path) -> None:
     out, picture = tmp_path / "plan.json", tmp_path / "plan.svg"
     result = run_plan(tmp_path, case_fields(1), "--out", str(out), "--gantt", str(picture))
     assert result.exit_code == 0, result.output
-    assert "bound with this partition" in result.output
+    assert "iterations simulated" in result.output
     written = json.loads(out.read_text())
     paths = tuple(tuple(each["path"]) for each in written["microbatches"])
     assert violations(drawn_case(1), Plan(tuple(map(tuple, written["partition"])), paths)) == []
     assert picture.read_text().startswith("<?xml")
     answer = json.loads(run_plan(tmp_path, case_fields(1), "--json", "--full").output)
-    assert answer["iteration_s"] >= answer["bound_s"] > 0
+    assert answer["iteration_s"] > 0
     assert all(len(each["path"]) == len(answer["plan"]["partition"]) for each in answer["plan"]["microbatches"])
 
 

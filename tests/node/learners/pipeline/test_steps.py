@@ -26,6 +26,7 @@ from protocol.identity import BlobId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.learners.learners import stage_learner
+from tests.node.learners.pipeline.planning.cases import without_simulator
 from tests.node.runs import Run, changed, tiny_run, write_conversations
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import set_link, virtual
@@ -87,6 +88,15 @@ def test_peers_train_in_stages_follow_plans_and_end_with_the_same_model(staged: 
         assert all(0.009 < note.latency_s < 0.02 for note in swarm.peers[name].progress.links), "it is 0.01 s"
     planners = {(plan["number"], plan["planner"]) for name in NAMES for plan in swarm.events(name, "plan")}
     assert len(planners) == len({number for number, _ in planners}), "all peers must follow the same plan"
+
+
+@pytest.mark.slow
+def test_peers_without_a_c_compiler_train_without_plans(staged: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(staged, tmp_path)
+    with without_simulator():
+        swarm.train(*NAMES, step_s=PASS_S)
+    assert all(swarm.summaries[name].finished and not swarm.events(name, "plan") for name in NAMES)
+    assert sum(losses(swarm)[-4:]) < sum(losses(swarm)[:4]) - 4 * 0.3
 
 
 @pytest.mark.slow

@@ -1,7 +1,9 @@
 """Small planning problems."""
 
 import random
+from contextlib import AbstractContextManager
 from typing import Any
+from unittest import mock
 
 from node.learners.pipeline.planning.problem import Case, Plan
 from tests.node.learners.pipeline.planning import referee
@@ -39,3 +41,8 @@ def violations(case: Case, plan: Plan) -> list[str]:
 
 
 SEEDS = range(8)
+
+
+def without_simulator() -> AbstractContextManager[object]:
+    """Inside the block, the planner behaves as if it was installed without a C compiler."""
+    return mock.patch("node.learners.pipeline.planning.simulate._compiled", return_value=None)

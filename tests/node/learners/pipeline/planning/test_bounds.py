@@ -6,10 +6,10 @@ import random
 import pytest
 
 from node.learners.pipeline.planning.annealing import improve
-from node.learners.pipeline.planning.bounds import lower_bound
 from node.learners.pipeline.planning.initial_plan import construct
 from node.learners.pipeline.planning.problem import Case, Plan, orders
 from node.learners.pipeline.planning.simulate import simulate
+from tests.node.learners.pipeline.planning.bounds import lower_bound
 from tests.node.learners.pipeline.planning.cases import SEEDS, drawn_case, violations
 
 
@@ -49,7 +49,7 @@ def test_no_plan_is_faster_than_the_bound(monkeypatch: pytest.MonkeyPatch, seed:
     assert 0.5 * best_s < bound_s <= best_s + 1e-9
     assert 0.0 < lower_bound(case, plan, seconds=0.0) <= bound_s + 1e-9, "without time, the bound may only be lower"
     monkeypatch.setattr(
-        "node.learners.pipeline.planning.bounds.MAX_PATHS", 0
+        "tests.node.learners.pipeline.planning.bounds.MAX_PATHS", 0
     )  # selects the rougher method for large cases
     assert 0.0 < lower_bound(case, plan) <= bound_s + 1e-9
 

@@ -10,6 +10,7 @@ from node.learners.pipeline.planning.live_problem import live_case
 from node.learners.pipeline.planning.plan_book import PlanBook, is_slow, planners
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
+from tests.node.learners.pipeline.planning.cases import without_simulator
 from tests.node.learners.pipeline.planning.live_swarm import BAD, GOOD, PAYLOAD, SPEC, document, link, problem, records
 from tests.node.learners.pipeline.records import RUN, identity, peer_id
 from tests.node.learners.pipeline.stages import staged_manifest
@@ -61,3 +62,5 @@ def test_peers_follow_good_plans_and_refuse_slow_ones_and_those_of_a_wrong_plann
     assert run_virtual(fetched(BAD, good, 0, 3)) == ["plan"]
     assert run_virtual(fetched(GOOD, other, PAYLOAD, 3)) == ["its planner was not drawn"]
     assert run_virtual(fetched(GOOD, good, PAYLOAD, 2)) == []
+    with without_simulator():
+        assert run_virtual(fetched(GOOD, good, PAYLOAD, 3)) == ["plan"]

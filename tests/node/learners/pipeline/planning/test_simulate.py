@@ -12,6 +12,7 @@ from node.learners.pipeline.planning.problem import Case, Plan
 from node.learners.pipeline.planning.simulate import Simulator, simulate
 from tests.node.learners.pipeline.planning import referee
 from tests.node.learners.pipeline.planning.cases import SEEDS, case_fields, drawn_case
+from tests.node.learners.pipeline.planning.reference_simulation import reference_iteration
 
 LINE: dict[str, Any] = {
     "num_nodes": 2,
@@ -101,11 +102,12 @@ def test_the_simulations_in_c_and_python_give_the_same_times_as_the_second_imple
         uplink_s = tuple(0.3 + 0.01 * node for node in range(case.num_nodes))
         case = case.model_copy(update={"uplink_s": uplink_s, "downlink_s": (0.2,) * case.num_nodes})
     plan = construct(case, seed=seed)
-    paths, seconds = np.array(plan.paths, dtype=np.int32), simulate(case, plan)[0]
+    paths = np.array(plan.paths, dtype=np.int32)
     ends = np.zeros((2, len(paths)))
-    for simulator, mine in zip((Simulator(case), Simulator(case, is_native=False)), ends, strict=True):
-        assert simulator.run(paths, ends=mine) == seconds
-        assert simulator.run(paths, cutoff_s=0.99 * seconds, ends=np.zeros(len(paths))) == math.inf
+    seconds, tasks = reference_iteration(case, plan, ends=ends[0])
+    assert Simulator(case).run(paths, ends=ends[1]) == seconds
+    assert Simulator(case).run(paths, cutoff_s=0.99 * seconds, ends=np.zeros(len(paths))) == math.inf
+    assert sorted(simulate(case, plan)[1]) == sorted(tasks)
     assert seconds == math.inf or ends[0].tolist() == ends[1].tolist()
     if not shares_lines:
         expected = referee.replay(case_fields(seed), plan.to_json())

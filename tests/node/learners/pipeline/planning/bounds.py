@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
-import scipy  # scipy.optimize is loaded at its first use, because most peers need no plan
+import scipy.optimize
 from numpy.typing import NDArray
 
 from node.learners.pipeline.planning.problem import Case, Plan, orders
