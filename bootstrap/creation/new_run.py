@@ -29,6 +29,7 @@ from model.architectures.presets import PRESETS
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import for_frozen_head, with_end_of_turn
+from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.hub_download import download, plain_name
 from model.formats.huggingface import (
@@ -69,7 +70,7 @@ class RunRequest:
         from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
         heldout: the source of the held-out set, or the name of a split of `data`.
-        text_field: the column with the text; empty if it should be found.
+        reading: the text column and the filter for `data` and `heldout`.
         train_on: see `DataSpec`.
         heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
@@ -85,7 +86,7 @@ class RunRequest:
     from_scratch: bool = False
     data: list[str]
     heldout: str | None = None
-    text_field: str = ""
+    reading: ReadOptions = DEFAULT_READING
     train_on: Literal["answers", "all"] = "answers"
     heldout_tokens: int = 0
     seed: int = 0
@@ -350,7 +351,7 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
     """
     return RunData(
         run_sources(request.data, request.heldout),
-        text_field=request.text_field,
+        reading=request.reading,
         max_chars=request.max_chars,
         heldout_tokens=request.heldout_tokens,
         run_tokens=request.length.tokens,

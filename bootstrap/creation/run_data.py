@@ -13,6 +13,7 @@ from model.data.dataset import add_training_pieces, make_shards, training_docume
 from model.data.encoding import Encoder
 from model.data.mixing import MAX_EPOCHS, training_sizes
 from model.data.overlap import PASSAGE_TOKENS, find_overlap
+from model.data.reading.options import ReadOptions
 from model.data.shards import ShardIndex, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
 from protocol.blobs.store import BlobStore
@@ -36,7 +37,6 @@ class RunData:
     """The sources of a new run.
 
     Args:
-        text_field: see `read_source`.
         max_chars: each source is read only up to this many characters; 0 for no limit.
         heldout_tokens: 0 if the size follows the data.
         run_tokens: the length of the run, if it is given in tokens.
@@ -46,7 +46,7 @@ class RunData:
         self,
         sources: Sequence[RunSource],
         *,
-        text_field: str,
+        reading: ReadOptions,
         max_chars: int,
         heldout_tokens: int,
         run_tokens: int | None,
@@ -61,8 +61,7 @@ class RunData:
             is_taken = any(result.name == name for result in self.results)
             self.results.append(SourceResult(name=f"{name[:120]} ({number})" if is_taken else name, use=use))
         self._readers = [
-            SourceReader(result, text_field=text_field, max_chars=max_chars, progress=progress)
-            for result in self.results
+            SourceReader(result, reading=reading, max_chars=max_chars, progress=progress) for result in self.results
         ]
         self._trained = [reader for reader in self._readers if reader.result.use.is_trained]
         """Trained sources come first, so an index in this list is also the source's number in the `TokenFile`."""

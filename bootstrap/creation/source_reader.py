@@ -8,6 +8,7 @@ from functools import partial
 from bootstrap.creation.run_sources import RunSource
 from model.data.documents import Document, plain_text
 from model.data.encoding import Encoded, Encoder
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import read_source
 from model.data.reading.text import sample_texts
@@ -53,10 +54,10 @@ class SourceResult:
 class SourceReader:
     """Reads the source of `result`, and fills in that result. `RunData` explains the other arguments."""
 
-    def __init__(self, result: SourceResult, *, text_field: str, max_chars: int, progress: Progress) -> None:
+    def __init__(self, result: SourceResult, *, reading: ReadOptions, max_chars: int, progress: Progress) -> None:
         self.result = result
         self.source = result.use.source
-        self._text_field = text_field
+        self._reading = reading
         self._max_chars = max_chars or math.inf
         self._progress = progress
         self._survey: Survey | None = None
@@ -135,7 +136,7 @@ class SourceReader:
     def _read(self, report: ReadReport, doing: str, max_chars: float = math.inf) -> Iterator[Document]:
         left = min(self._max_chars, max_chars)
         label = f"{doing} {self.source.name}"
-        for document in read_source(self.source, report, text_field=self._text_field):
+        for document in read_source(self.source, report, reading=self._reading):
             self._progress(label, report)
             yield document[: int(left)] if isinstance(document, str) and len(document) > left else document
             if left < math.inf and (left := left - len(plain_text(document))) <= 0:

@@ -104,6 +104,15 @@ TextFieldOption = Annotated[
         "--text-field", metavar="NAME", show_default=False, help="Column of --data with the text [default: detected]"
     ),
 ]
+WhereOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--where",
+        metavar="CONDITION",
+        help='Use only the records of the given data that pass a condition, such as "rating>=4" or "lang=en"; may be '
+        'repeated. "rating?>=4" also keeps records without a rating.',
+    ),
+]
 ModelOption = Annotated[
     str,
     typer.Option(

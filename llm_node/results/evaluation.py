@@ -10,6 +10,7 @@ from torch import Tensor
 from llm_node.results.trained_model import TrainedModel
 from model.data.batches import heldout_batches, heldout_by_source
 from model.data.local_data import run_encoder
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.shards import Tokens, decode_tokens
@@ -46,7 +47,7 @@ def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]
 
 
 def source_tokens(
-    trained: TrainedModel, source: Source, report: ReadReport, *, text_field: str, max_tokens: int
+    trained: TrainedModel, source: Source, report: ReadReport, *, reading: ReadOptions, max_tokens: int
 ) -> Tokens:
     """The first tokens of a source, made in the same way as those of the run.
 
@@ -56,7 +57,7 @@ def source_tokens(
     encoder = run_encoder(trained.manifest, trained.tokenizer)
     parts = []
     num_tokens = 0
-    for document in encoder.encode(read_source(source, report, text_field=text_field), report, name=source.name):
+    for document in encoder.encode(read_source(source, report, reading=reading), report, name=source.name):
         parts.append(document.tokens)
         if (num_tokens := num_tokens + len(document.tokens)) >= max_tokens:
             break

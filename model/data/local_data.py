@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from model.data.encoding import Encoder
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.shards import Tokens
@@ -30,7 +31,9 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
     )
 
 
-def read_local_data(path: Path, manifest: Manifest, tokenizer_json: bytes, *, text_field: str) -> tuple[Tokens, str]:
+def read_local_data(
+    path: Path, manifest: Manifest, tokenizer_json: bytes, *, reading: ReadOptions
+) -> tuple[Tokens, str]:
     """The tokens of a file or folder without duplicates, and what was read, repaired and skipped, in one line.
 
     Raises:
@@ -41,7 +44,7 @@ def read_local_data(path: Path, manifest: Manifest, tokenizer_json: bytes, *, te
     report = ReadReport()
     counts = TokenCounts()
     documents: dict[bytes, Tokens] = {}
-    for document in encoder.encode(read_source(source, report, text_field=text_field), report, name=source.name):
+    for document in encoder.encode(read_source(source, report, reading=reading), report, name=source.name):
         if len(document.tokens) > MAX_TOKENS_PER_BYTE * document.num_bytes + _MAX_ADDED_TOKENS:
             raise DataError(
                 f"the run's tokenizer makes {len(document.tokens):,} tokens from {document.num_bytes:,} bytes of your "

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from model.data.batches import Windows
 from model.data.local_data import read_local_data
+from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
@@ -209,13 +210,13 @@ class ShardSource(BatchSource):
 
 
 async def open_source(
-    service: Service, *, run: RunState, progress: Progress, local_data: Path | None, text_field: str = ""
+    service: Service, *, run: RunState, progress: Progress, local_data: Path | None, reading: ReadOptions = DEFAULT_READING
 ) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
     Args:
         local_data: file or folder with the volunteer's text, for a run of kind `local`.
-        text_field: its column with the text; empty if it should be found.
+        reading: its text column and filter.
 
     Returns:
         The batch source and the held-out tokens [T].
@@ -251,7 +252,7 @@ async def open_source(
         if local_data is None:
             raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
         tokens, summary = await asyncio.to_thread(
-            read_local_data, local_data, manifest, tokenizer_json, text_field=text_field
+            read_local_data, local_data, manifest, tokenizer_json, reading=reading
         )
         events.emit(LocalDataRead(summary=summary))
         source: BatchSource = await asyncio.to_thread(LocalSource, tokens, choice=choice, progress=progress)

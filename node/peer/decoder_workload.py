@@ -70,7 +70,7 @@ class DecoderWorkload(Workload):
                     run=self._session.run,
                     progress=self._session.progress,
                     local_data=options.local_data,
-                    text_field=options.text_field,
+                    reading=options.reading,
                 )
                 return
             except TransportError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.hardware.devices import all_devices, has_fused_attention, num_cores
 from model.hardware.memory import memory_for_training
 from model.training.choose_precision import likely_precision
@@ -24,7 +25,7 @@ class PeerOptions:
         name: shown on the status page.
         http: host and port at which this peer serves the status page; None for no page.
         local_data: file or folder with the volunteer's local data, for runs whose data is of kind `local`.
-        text_field: the column of `local_data` with the text; empty if it should be found.
+        reading: the text column and the filter for `local_data`.
         threads: number of threads for training; 0 for one per CPU core.
         max_rounds: leave after this many rounds; 0 stays until the run ends.
         device: torch device.
@@ -44,7 +45,7 @@ class PeerOptions:
     name: str = ""
     http: tuple[str, int] | None = None
     local_data: Path | None = None
-    text_field: str = ""
+    reading: ReadOptions = DEFAULT_READING
     threads: int = 0
     max_rounds: int = 0
     device: str = "cpu"

@@ -9,12 +9,13 @@ from bootstrap.creation.new_run import planned_run
 from bootstrap.creation.run_length import RunLength
 from bootstrap.saved_run import SavedRun, peer_home
 from llm_node.results.export_folder import write_folder
+from model.data.reading.options import ReadOptions
 from node.runtime.home import Home
 from protocol.errors import UserError
 from tests.bootstrap.creation.requests import request
 
 
-@pytest.mark.parametrize("change", ["file", "option"])
+@pytest.mark.parametrize("change", ["file", "filter", "option"])
 def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_path: Path, change: str) -> None:
     home = Home.at(tmp_path / "home")
     (data := tmp_path / "books").mkdir()
@@ -26,6 +27,8 @@ def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_p
     assert SavedRun(home, replace(asked, data=[f"{data}/.:0.5"])).find("new") == manifest
     if change == "file":
         (data / "a.txt").write_text("second")
+    elif change == "filter":
+        asked = replace(asked, reading=ReadOptions.parse("", where=["rating>=4"]))
     else:
         asked = replace(asked, length=RunLength(epochs=9))
     changed = SavedRun(home, asked)

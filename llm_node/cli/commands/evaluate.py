@@ -8,8 +8,10 @@ from typing import Annotated
 import typer
 
 from llm_node.cli.commands.trained_model import DeviceOption
-from llm_node.cli.options import HomeOption, RunOption, TextFieldOption
+from llm_node.cli.options import HomeOption, RunOption, TextFieldOption, WhereOption
 from llm_node.cli.output import say_json
+from model.data.reading.options import ReadOptions
+from protocol.errors import UserError
 
 
 def evaluate(
@@ -23,6 +25,7 @@ def evaluate(
         ),
     ] = None,
     text_field: TextFieldOption = "",
+    where: WhereOption = None,
     max_tokens: Annotated[
         int, typer.Option("--max-tokens", min=16, help="Use only this many tokens from the beginning of each --data.")
     ] = 1 << 15,
@@ -55,6 +58,9 @@ def evaluate(
     from model.data.reading.sources import parse_sources
     from node.runtime.home import Home, blobs_of
 
+    if where and not data:
+        raise UserError("--where filters only the records of --data; add --data, or leave it out")
+    reading = ReadOptions.parse(text_field, where=where)
     sources = [source.preferring("test", "validation") for source in parse_sources(data or [])]
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None
@@ -64,7 +70,7 @@ def evaluate(
     others = []
     for source in sources:
         report = ReadReport()
-        tokens = source_tokens(trained, source, report, text_field=text_field, max_tokens=max_tokens)
+        tokens = source_tokens(trained, source, report, reading=reading, max_tokens=max_tokens)
         sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
         others += compare(start, trained, {source.name: tokens})
     heldout = compare(start, trained, heldout_tokens(trained, store))

@@ -22,11 +22,13 @@ from llm_node.cli.options import (
     TextFieldOption,
     ThreadsOption,
     TrainingDeviceOption,
+    WhereOption,
     folder_option,
     host_port,
     link_and_addresses,
     network_options,
 )
+from model.data.reading.options import ReadOptions
 from node.learners.cluster.torchrun import torchrun_place
 from protocol.errors import UserError
 
@@ -74,6 +76,7 @@ def join(
         ),
     ] = None,
     text_field: TextFieldOption = "",
+    where: WhereOption = None,
     noise: Annotated[
         float,
         typer.Option(
@@ -146,6 +149,8 @@ def join(
         raise UserError(
             "--follow cannot be used with --data, because only you decide which run sees your files; leave it out"
         )
+    if where and not data:
+        raise UserError("--where filters only the records of --data; add --data, or leave it out")
     link, given = link_and_addresses(peer)
     addresses = network_options(given, listen, announce, port=0)
     page = host_port(http)
@@ -162,7 +167,7 @@ def join(
         name=name,
         http=page,
         local_data=data,
-        text_field=text_field,
+        reading=ReadOptions.parse(text_field, where=where),
         threads=threads,
         max_rounds=rounds,
         device=device,

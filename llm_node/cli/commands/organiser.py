@@ -28,11 +28,13 @@ from llm_node.cli.options import (
     TextFieldOption,
     TokensOption,
     TrainOnOption,
+    WhereOption,
     host_port,
     network_options,
     setting,
 )
 from llm_node.cli.output import say
+from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.helpers.install_hints import require_package
@@ -44,6 +46,7 @@ _LANGUAGE_OPTIONS = (
     "lora",
     "data",
     "text_field",
+    "where",
     "train_on",
     "heldout",
     "seed",
@@ -94,6 +97,7 @@ def init(
     tokens: TokensOption = None,
     days: DaysOption = None,
     text_field: TextFieldOption = "",
+    where: WhereOption = None,
     train_on: TrainOnOption = "answers",
     heldout: HeldoutOption = "",
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
@@ -143,7 +147,7 @@ def init(
         from_scratch=from_scratch,
         data=data or ["stdlib"],
         heldout=heldout or None,
-        text_field=text_field,
+        reading=ReadOptions.parse(text_field, where=where),
         train_on=train_on,
         heldout_tokens=heldout_tokens,
         seed=seed,

@@ -29,11 +29,13 @@ from llm_node.cli.options import (
     TokensOption,
     TrainingDeviceOption,
     TrainOnOption,
+    WhereOption,
     folder_option,
     host_port,
     network_options,
     setting,
 )
+from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
 
@@ -68,6 +70,7 @@ def train(
     days: DaysOption = None,
     from_scratch: FromScratchOption = False,
     text_field: TextFieldOption = "",
+    where: WhereOption = None,
     train_on: TrainOnOption = "answers",
     heldout: HeldoutOption = "",
     heldout_tokens: HeldoutTokensOption = 0,
@@ -132,7 +135,7 @@ def train(
         data=data,
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,
-        text_field=text_field,
+        reading=ReadOptions.parse(text_field, where=where),
         train_on=train_on,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
         must_end=True,

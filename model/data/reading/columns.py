@@ -4,7 +4,8 @@ from collections import Counter
 from typing import Any
 
 from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns
-from model.data.reading.messages import is_message_list
+from model.data.reading.messages import as_message_list, is_message_list
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import UnusableFileError, quoted
 
 Row = tuple[int, Any]
@@ -50,6 +51,18 @@ def find_text_column(sample: list[Any], *, text_field: str, is_named: bool) -> s
     if _is_clear(longest, sizes, records) and (is_named or _holds_sentences(longest, records)):
         return longest
     raise UnusableFileError(f"the text column is not clear (columns: {_listed(columns)}); name it with --text-field")
+
+
+def check_filtered_columns(reading: ReadOptions, *, records: list[dict[str, Any]]) -> None:
+    """Raises UnusableFileError if `--where` needs a column that neither the records nor their messages have."""
+    for condition in (each for each in reading.where if not each.is_optional):
+        turns = [turn for record in records for value in record.values() for turn in as_message_list(value) or ()]
+        columns = list(dict.fromkeys(key for part in records + turns if isinstance(part, dict) for key in part))
+        if condition.column not in map(str.lower, columns):
+            raise UnusableFileError(
+                f"no column {quoted(condition.column)} for --where (columns: {_listed(columns) or 'none'}); correct the "
+                "name, or put ? after it to keep data without that column"
+            )
 
 
 def _is_clear(longest: str, sizes: Counter[str], records: list[dict[str, Any]]) -> bool:

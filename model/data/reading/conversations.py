@@ -4,11 +4,10 @@ A record that cannot be converted completely is skipped. With a turn left out, t
 question that it has not seen.
 """
 
-from collections.abc import Iterator
 from typing import Any
 
 from model.data.documents import REASONING_KEYS, Conversation, SourcePlace
-from model.data.reading.labels import LABEL_KEYS, Labels, has_partial_weight, is_label
+from model.data.reading.labels import LABEL_KEYS, Labels, has_partial_weight
 from model.data.reading.messages import (
     as_message_list,
     from_json,
@@ -66,13 +65,6 @@ def unread_columns(record: dict[str, Any]) -> set[str]:
     return {column for column in record.keys() - read if may_be_text(record[column])}
 
 
-def labelled_parts(record: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """A record and its messages, which may each have a label."""
-    yield record
-    for column in conversation_columns(record):
-        yield from (turn for turn in as_message_list(record[column]) or () if isinstance(turn, dict))
-
-
 def last_answer(record: dict[str, Any]) -> Any:
     """The content of the answer's column, or of the last message. None if the record is no conversation."""
     if not (columns := conversation_columns(record)):
@@ -91,10 +83,8 @@ def to_conversation(
         report: is told about answers that are not trained as they are given, and about fields that are not read.
 
     Raises:
-        UnusableRecordError: the record is marked as bad, or a part of it cannot be converted.
+        UnusableRecordError: the record is filtered out or marked as bad, or a part of it cannot be converted.
     """
-    if reason := labels.why_bad(record):
-        raise UnusableRecordError(reason)
     if media := sorted(column for column in MEDIA_COLUMNS.intersection(record) if record[column]):
         raise UnusableRecordError(
             f"only text can be trained on; remove {quoted(media[0])} if the answer does not need it"
@@ -103,6 +93,8 @@ def to_conversation(
     if not isinstance(turns, list) or not turns:
         raise UnusableRecordError("the conversation has no messages")
     messages = [to_message(turn) for turn in context + turns]
+    new_messages = zip(turns, messages[len(context) :], strict=True)
+    labels.check(record, answers=[turn for turn, message in new_messages if message["role"] == "assistant"])
     tools = to_tools(record.get("tools") or record.get("functions"))
     if system := record.get("system") or record.get("system_prompt"):
         first = to_message({"role": "system", "content": system})
@@ -113,12 +105,13 @@ def to_conversation(
     answers = tuple(
         number
         for number, turn in enumerate(turns, len(messages) - len(turns))
-        if messages[number]["role"] == "assistant" and _is_trained(turn, messages[number], place, labels, report)
+        if messages[number]["role"] == "assistant"
+        and _is_trained(turn, messages[number], place, labels.why_bad(turn, record=record), report)
     )
     if has_partial_weight(record):
         report.repair(_PARTIAL_WEIGHT, place)
     for turn in context + turns:
-        _report_unread_fields(turn, place, report)
+        _report_unread_fields(turn, place, labels, report)
     if columns == preference_columns(record):
         report.omit_answer("rejected in favour of another; only chosen answers are trained", place)
     return Conversation(messages, tools, answers, place)
@@ -143,11 +136,11 @@ def _answer(record: dict[str, Any], content: Any) -> dict[str, Any]:
 
 
 def _is_trained(
-    turn: dict[str, Any], message: dict[str, Any], place: SourcePlace, labels: Labels, report: ReadReport
+    turn: dict[str, Any], message: dict[str, Any], place: SourcePlace, why_bad: str, report: ReadReport
 ) -> bool:
     """Whether the answer that was made from `turn` is trained. Reports what is lost of it."""
     is_empty = not (message["content"].strip() or "tool_calls" in message)
-    if reason := labels.why_bad(turn) or ("it has no text; fill it in or remove it" if is_empty else ""):
+    if reason := why_bad or ("it has no text; fill it in or remove it" if is_empty else ""):
         report.omit_answer(reason, place)
         return False
     if has_partial_weight(turn):
@@ -155,9 +148,9 @@ def _is_trained(
     return True
 
 
-def _report_unread_fields(turn: dict[str, Any], place: SourcePlace, report: ReadReport) -> None:
+def _report_unread_fields(turn: dict[str, Any], place: SourcePlace, labels: Labels, report: ReadReport) -> None:
     for key, value in unread_fields(turn).items():
-        if not is_label(key, value):
+        if not labels.reads(key, value):
             remedy = (
                 "move it to content or reasoning_content"
                 if may_be_text(value)

@@ -11,6 +11,7 @@ from typing import Any
 
 from model.data.documents import Document
 from model.data.reading.columns import Row
+from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import require_extra, without_absent_fields
 from model.data.reading.records import read_records
 from model.data.reading.report import ReadReport, UnusableFileError
@@ -21,7 +22,7 @@ _NUM_NAMES_SHOWN = 12
 _ARROW_STOP_S = 0.3
 
 
-def read_hub(name: str, report: ReadReport, *, text_field: str) -> Iterator[Document]:
+def read_hub(name: str, report: ReadReport, *, reading: ReadOptions) -> Iterator[Document]:
     """The documents of a dataset. Its stored size is not known, so `report.total_bytes` is not set.
 
     Raises:
@@ -31,7 +32,7 @@ def read_hub(name: str, report: ReadReport, *, text_field: str) -> Iterator[Docu
     start_bytes = report.done_bytes - report.num_bytes
     rows = _rows(name)
     try:
-        for document in read_records(rows, name, report, text_field=text_field, is_named=True):
+        for document in read_records(rows, name, report, reading=reading, is_named=True):
             report.done_bytes = start_bytes + report.num_bytes
             yield document
     except BaseException:

@@ -1,135 +1,90 @@
-"""Recognises answers that the data marks as bad, by a label, a rating or a rank of a record or a message.
+"""Leaves out the answers that fail a condition of `--where`, or that the data clearly marks as bad.
 
-Files do not state the scale of their ratings. It is taken to end at 1, 5, 10 or 100, whichever is the first to cover all
-ratings so far. Its upper half is good. If there are negative or larger numbers, such as rewards or votes, all above 0 are good.
-
-In data for classification, `label` names the right class, and class 0 is as good as any other. So a label is ignored if it
-numbers more than two classes, or if it always equals the answer.
+Files do not state the scale of a rating, and a `label` of 0 may name a class. So such fields exclude
+nothing by themselves. Instead, the report shows how to filter by them.
 """
 
-import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from model.data.reading.options import Condition, comparable
 from model.data.reading.preferences import preference_columns
-from model.data.reading.report import UnusableFileError, quoted
+from model.data.reading.report import ReadReport, UnusableRecordError, quoted
 
 _WEIGHTS = frozenset({"weight", "loss_weight", "loss_scale", "sample_weight", "train_weight"})
-_FLAGS = _WEIGHTS | frozenset({
-    "label", "kto_tag", "desirable", "chosen", "is_chosen", "accepted", "is_accepted", "correct", "is_correct", "good",
-    "is_good", "liked", "thumbs_up", "feedback", "train", "training", "trainable", "loss", "loss_mask",
-    "step_loss_mask", "compute_loss",
-})  # fmt: skip
+_FLAGS = _WEIGHTS | {
+    "kto_tag", "desirable", "is_chosen", "is_accepted", "is_correct", "is_good", "train", "training", "trainable", "loss",
+    "loss_mask", "step_loss_mask", "compute_loss",
+}  # fmt: skip
+_BOOLEAN_FLAGS = frozenset({"label", "correct", "chosen", "accepted", "good", "liked", "thumbs_up", "feedback"})
+"""Only true and false are clear. A number may be a class, an index or a count."""
 _INVERSE_FLAGS = frozenset({"rejected", "is_rejected", "bad", "is_bad", "thumbs_down", "masked"})
 _RATINGS = frozenset({"rating", "score", "overall_score", "reward", "stars", "quality", "helpfulness", "correctness"})
-LABEL_KEYS = _FLAGS | _INVERSE_FLAGS | _RATINGS | {"rank"}
-_MAY_BE_CLASSES = "label", "correct"
-_BAD_WORDS = frozenset({
-    "false", "no", "bad", "poor", "very poor", "wrong", "incorrect", "rejected", "undesirable", "dislike", "down",
-    "thumbs_down",
-})  # fmt: skip
-_SCALES = 1, 5, 10, 100
+LABEL_KEYS = _FLAGS | _BOOLEAN_FLAGS | _INVERSE_FLAGS | _RATINGS | {"rank"}
 
 
 class Labels:
-    """Judges the records and messages of one file.
+    """Judges the records and messages of the file `name`. The flags in `classes` exclude nothing."""
 
-    Args:
-        sample: the first of them, from which the scales are guessed.
-        classes: fields that are ignored; see `class_columns`.
-    """
+    def __init__(self, name: str, *, where: Sequence[Condition], classes: Sequence[str], report: ReadReport) -> None:
+        self._name = name
+        self._where = where
+        self._report = report
+        filtered = {condition.column for condition in where}
+        self._ignored = filtered.union(classes)
+        self._needs_hint = LABEL_KEYS.isdisjoint(filtered)
 
-    def __init__(self, sample: Iterable[Mapping[str, Any]], *, classes: Iterable[str] = ()) -> None:
-        self._keys = LABEL_KEYS.difference(classes)
-        self._lowest: dict[str, float] = {}
-        self._highest: dict[str, float] = {}
-        self._worst_accepted: dict[str, float] = {}
-        for fields in sample:
-            for key in LABEL_KEYS.intersection(fields):
-                if (number := _number(fields[key])) is not None:
-                    self._note(key, number)
+    def check(self, record: dict[str, Any], *, answers: Sequence[dict[str, Any]] | None) -> None:
+        """Raises UnusableRecordError if the whole record is left out. `answers` is None for a plain text."""
+        if all(reasons := [self._why_filtered(record, answer) for answer in answers or [{}]]):
+            raise UnusableRecordError(reasons[0])
+        if reason := self._why_marked(record, is_answer=answers is not None):
+            raise UnusableRecordError(reason)
 
-    def why_bad(self, fields: dict[str, Any]) -> str:
-        """The reason for the report if a record or message is marked as bad; otherwise empty.
+    def why_bad(self, answer: dict[str, Any], *, record: dict[str, Any]) -> str:
+        """The reason for the report if a message of the record is not trained; otherwise empty."""
+        return self._why_filtered(record, answer) or self._why_marked(answer, is_answer=True)
 
-        Raises:
-            UnusableFileError: a rating shows that the scale was guessed wrongly, so that bad answers have been accepted.
-        """
-        keys = self._keys.intersection(fields).difference(preference_columns(fields))
-        for key in sorted(keys):
-            if problem := self._problem(key, fields[key]):
-                return f"{problem}; remove that field to train on all answers"
+    def reads(self, key: str, value: Any) -> bool:
+        """Whether a field is read. Lists, such as a weight for each token, are not."""
+        return (key in LABEL_KEYS or key.lower() in self._ignored) and not isinstance(value, list | dict)
+
+    def _why_filtered(self, *parts: dict[str, Any]) -> str:
+        failed = next((condition for condition in self._where if not condition.holds(*parts)), None)
+        return f"its {quoted(failed.column)} does not pass --where; to keep it, change that option" if failed else ""
+
+    def _why_marked(self, fields: dict[str, Any], *, is_answer: bool) -> str:
+        for key in sorted(key for key in fields if key.lower() in LABEL_KEYS and key not in preference_columns(fields)):
+            name = key.lower()
+            is_bad = _is_bad(name, fields[key]) if is_answer and name not in self._ignored else None
+            if is_bad:
+                return f"marked as bad by {quoted(key)}; remove that field to train on all answers"
+            if is_bad is None and self._needs_hint and comparable(fields[key]) != "":
+                self._needs_hint = False
+                option = f'--where "{key}{">=NUMBER" if name in _RATINGS else "=VALUE"}"'
+                hint = f"records are used whatever their {quoted(key)} is; to keep only good ones, add {option}"
+                self._report.note(hint, self._name)
         return ""
 
-    def _problem(self, key: str, value: Any) -> str:
-        word = _word(value)
-        number = _number(value)
-        if key in _INVERSE_FLAGS:
-            is_bad = word in ("true", "yes") or number == 1
-        elif number is None:
-            is_bad = word in _BAD_WORDS
-        elif key in _FLAGS:
-            is_bad = number <= 0
-        else:
-            return self._rating_problem(key, number)
-        return f"marked as bad by {quoted(key)}" if is_bad else ""
 
-    def _rating_problem(self, key: str, number: float) -> str:
-        self._note(key, number)
-        if key == "rank":
-            number = -number
-            limit = -self._lowest[key] - 1
-            problem = f"its 'rank' is not {self._lowest[key]:g}"
-        else:
-            top = next((top for top in _SCALES if top >= self._highest[key]), 0)
-            limit = top / 2 if self._lowest[key] >= 0 else 0
-            problem = f"its {quoted(key)} is not above {limit:g}"
-        if self._worst_accepted.get(key, math.inf) <= limit:
-            raise UnusableFileError(
-                f"the first records do not show the scale of {quoted(key)}; replace it by a `label` that is true or false"
-            )
-        if number <= limit:
-            return problem
-        self._worst_accepted[key] = min(number, self._worst_accepted.get(key, number))
-        return ""
-
-    def _note(self, key: str, number: float) -> None:
-        self._lowest[key] = min(number, self._lowest.get(key, number))
-        self._highest[key] = max(number, self._highest.get(key, number))
+def _is_bad(key: str, value: Any) -> bool | None:
+    """None if the field has no clear meaning."""
+    if isinstance(number := comparable(value), str):
+        return None
+    if key in _INVERSE_FLAGS and number in (0, 1):
+        return number == 1
+    is_boolean = str(value).strip().lower() in ("true", "false")
+    return number <= 0 if key in _FLAGS or (key in _BOOLEAN_FLAGS and is_boolean) else None
 
 
 def class_columns(answered: Sequence[tuple[Mapping[str, Any], Any]]) -> list[str]:
-    """The columns that look like labels, but name a class. `answered` has the first records, each with its answer."""
-    classes = []
-    for key in _MAY_BE_CLASSES:
-        pairs = [(record[key], answer) for record, answer in answered if record.get(key) is not None]
-        numbers = {number for label, _ in pairs if (number := _number(label)) is not None}
-        has_class_numbers = all(map(float.is_integer, numbers)) and min(numbers, default=-1) >= 0 and max(numbers) > 1
-        if has_class_numbers or (
-            pairs and all(_word(label) == _word(answer).rstrip(".") != "" for label, answer in pairs)
-        ):
-            classes.append(key)
-    return classes
-
-
-def _word(value: Any) -> str:
-    return str(value).strip().lower() if isinstance(value, str | int | float) else ""
+    """The flags that only repeat the answer, as in true-or-false questions. `answered` has records with their answers."""
+    pairs = [(record, comparable(text.rstrip(".") if isinstance(text, str) else text)) for record, text in answered]
+    return [
+        key for key in _BOOLEAN_FLAGS if pairs and all(comparable(row.get(key)) == text != "" for row, text in pairs)
+    ]
 
 
 def has_partial_weight(fields: Mapping[str, Any]) -> bool:
     """Whether a record or message has a weight that the loss mask cannot express."""
-    return any(_number(fields[key]) not in (None, 0, 1) for key in _WEIGHTS.intersection(fields))
-
-
-def is_label(key: str, value: Any) -> bool:
-    """Whether `Labels` reads a field. It does not read lists, such as a weight for each token."""
-    return key in LABEL_KEYS and not isinstance(value, list | dict)
-
-
-def _number(value: Any) -> float | None:
-    """CSV files have numbers as strings."""
-    try:
-        number = float(str(value)) if isinstance(value, str | int | float) else math.nan
-    except ValueError:
-        return None
-    return number if math.isfinite(number) else None
+    return any(comparable(fields[key]) not in ("", 0, 1) for key in _WEIGHTS.intersection(fields))

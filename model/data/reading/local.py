@@ -12,6 +12,7 @@ from pathlib import Path
 
 from model.data.documents import Document, SourcePlace
 from model.data.reading.folders import iter_paths
+from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.splits import find_splits, split_of
@@ -26,7 +27,7 @@ _DESCRIPTION = re.compile(
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 
 
-def read_local(path: Path, report: ReadReport, *, text_field: str, split: str = "") -> Iterator[Document]:
+def read_local(path: Path, report: ReadReport, *, reading: ReadOptions, split: str = "") -> Iterator[Document]:
     """The documents of a file, or of all files in a folder and its subfolders.
 
     Args:
@@ -37,7 +38,7 @@ def read_local(path: Path, report: ReadReport, *, text_field: str, split: str = 
     """
     if not path.is_dir():
         report.total_bytes = report.done_bytes + _size_bytes(path)
-        yield from _read(path, path.name, report, text_field=text_field, is_named=True)
+        yield from _read(path, path.name, report, reading=reading, is_named=True)
         return
     split = split or ("train" if folder_splits(path) else "")
     total_bytes, is_data_set, num_files = _survey(path, split)
@@ -48,7 +49,7 @@ def read_local(path: Path, report: ReadReport, *, text_field: str, split: str = 
         try:
             if is_data_set and _DESCRIPTION.fullmatch(file.name):
                 raise UnusableFileError("describes the dataset")
-            yield from _read(file, name, report, text_field=text_field, is_named=num_files == 1)
+            yield from _read(file, name, report, reading=reading, is_named=num_files == 1)
         except UnusableFileError as error:
             report.skip(str(error), SourcePlace(name))
         report.done_bytes = end_bytes
@@ -77,11 +78,11 @@ def _paths(folder: Path, report: ReadReport, split: str) -> Iterator[Path]:
             report.skip("not in the train split; to train on it, name it with --data", SourcePlace(str(name)))
 
 
-def _read(path: Path, name: str, report: ReadReport, *, text_field: str, is_named: bool) -> Iterator[Document]:
+def _read(path: Path, name: str, report: ReadReport, *, reading: ReadOptions, is_named: bool) -> Iterator[Document]:
     try:
         with path.open("rb") as stored:
             chunks = iter(partial(stored.read, CHUNK_BYTES), b"")
-            yield from read_file(InputFile(name, chunks, is_named, path), report, text_field=text_field)
+            yield from read_file(InputFile(name, chunks, is_named, path), report, reading=reading)
     except OSError as error:
         raise UnusableFileError(str(error.strerror or error)) from None
 

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from model.data.documents import Document
-from model.data.reading.columns import RECORD_COLUMNS, Row
+from model.data.reading.columns import RECORD_COLUMNS, Row, check_filtered_columns
 from model.data.reading.csv_rows import csv_rows
 from model.data.reading.json_rows import has_one_record_per_line, json_rows, jsonl_rows
+from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
 from model.data.reading.report import ReadReport, UnusableFileError
@@ -47,20 +48,20 @@ def format_suffix(name: str) -> str:
     return PurePosixPath(path.stem).suffix if path.suffix in COMPRESSED_SUFFIXES else path.suffix
 
 
-def read_file(file: InputFile, report: ReadReport, *, text_field: str) -> Iterator[Document]:
+def read_file(file: InputFile, report: ReadReport, *, reading: ReadOptions) -> Iterator[Document]:
     """The documents of a file in any format.
 
     Raises:
         UnusableFileError: the file, or the rest of it, cannot be read.
     """
-    documents = _documents(file, report, text_field)
+    documents = _documents(file, report, reading)
     if (first := next(documents, None)) is not None:
         report.num_files += 1
         yield first
         yield from documents
 
 
-def _documents(file: InputFile, report: ReadReport, text_field: str) -> Iterator[Document]:
+def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
     start_bytes = report.done_bytes
     head_bytes, chunks = look_ahead(decompressed(_counted(file.chunks, report)), _HEAD_BYTES)
     head = head_bytes.decode(encoding_of(head_bytes), "replace").lstrip("\ufeff")
@@ -72,9 +73,10 @@ def _documents(file: InputFile, report: ReadReport, text_field: str) -> Iterator
     elif suffix in RECORD_SUFFIXES:
         rows = _text_rows(file.name, chunks, report, suffix=suffix, head=head)
     else:
+        check_filtered_columns(reading, records=[])
         yield from read_text(decode(as_file(chunks)), file.name, report)
         return
-    yield from read_records(rows, file.name, report, text_field=text_field, is_named=file.is_named)
+    yield from read_records(rows, file.name, report, reading=reading, is_named=file.is_named)
 
 
 def _counted(chunks: Iterator[bytes], report: ReadReport) -> Iterator[bytes]:

@@ -7,17 +7,17 @@ from itertools import chain
 from typing import Any
 
 from model.data.documents import Conversation, Document, SourcePlace
-from model.data.reading.columns import Row, find_text_column
+from model.data.reading.columns import Row, check_filtered_columns, find_text_column
 from model.data.reading.conversations import (
     CONVERSATION_COLUMNS,
     conversation_columns,
-    labelled_parts,
     last_answer,
     to_conversation,
     unread_columns,
 )
 from model.data.reading.labels import LABEL_KEYS, Labels, class_columns
 from model.data.reading.messages import as_message_list
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport, UnusableRecordError, quoted
 from model.data.reading.text import REPLACED, clean, cut
 
@@ -26,13 +26,14 @@ _MAX_SAMPLE_CHARS = 4 * 1024 * 1024
 
 
 def read_records(
-    rows: Iterator[Row], name: str, report: ReadReport, *, text_field: str, is_named: bool
+    rows: Iterator[Row], name: str, report: ReadReport, *, reading: ReadOptions, is_named: bool
 ) -> Iterator[Document]:
     """The documents in the rows. A conversation wins over a text beside it, unless `text_field` names the text.
 
     Raises:
-        UnusableFileError: see `find_text_column`, which also explains the arguments.
+        UnusableFileError: see `find_text_column`, which also explains the arguments, and `check_filtered_columns`.
     """
+    text_field = reading.text_field
     sample = _sample(rows)
     if not text_field and _has_capitalised_columns(sample):
         sample = list(map(_in_lower_case, sample))
@@ -42,7 +43,9 @@ def read_records(
         report.note(f"the text is the column {quoted(column)}; --text-field chooses another", name)
     records = [record for _, record in sample if isinstance(record, dict)]
     _note_ignored_columns(records, name, report, is_chosen=bool(text_field))
-    labels = _labels(records, name, report)
+    check_filtered_columns(reading, records=records)
+    classes = class_columns([(record, last_answer(record)) for record in records if conversation_columns(record)])
+    labels = Labels(name, where=reading.where, classes=classes, report=report)
     for line, record in chain(sample, rows):
         place = SourcePlace(name, line)
         try:
@@ -57,23 +60,11 @@ def read_records(
             yield from documents
 
 
-def _labels(records: list[dict[str, Any]], name: str, report: ReadReport) -> Labels:
-    classes = class_columns([(record, last_answer(record)) for record in records if conversation_columns(record)])
-    for column in classes:
-        report.note(f"{quoted(column)} seems to name a class, so it excludes no answer; remove bad ones first", name)
-    return Labels((part for record in records for part in labelled_parts(record)), classes=classes)
-
-
 def _note_ignored_columns(records: list[dict[str, Any]], name: str, report: ReadReport, *, is_chosen: bool) -> None:
     with suppress(RecursionError):  # such a record is reported when it is read
         if not is_chosen and (unread := sorted(set().union(*map(unread_columns, records)))):
             names = ", ".join(map(quoted, unread[:5]))
             report.note(f"these columns are not read: {names}; move what the model needs into the conversation", name)
-    texts = [
-        each for each in records if not conversation_columns(each) and not any(map(as_message_list, each.values()))
-    ]
-    if labels := sorted({column for record in texts for column in LABEL_KEYS.intersection(record)}):
-        report.note(f"all texts are trained, whatever their {quoted(labels[0])} is; remove unwanted ones first", name)
 
 
 def _sample(rows: Iterator[Row]) -> list[Row]:
@@ -116,6 +107,7 @@ def _document(
         raise UnusableRecordError(f"neither a conversation nor a text in the column {quoted(column)}")
     if not value or value.isspace():
         raise UnusableRecordError("the text is empty")
+    labels.check(record, answers=None)
     return value
 
 

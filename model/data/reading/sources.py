@@ -13,8 +13,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from model.data.documents import Document
+from model.data.reading.columns import check_filtered_columns
 from model.data.reading.hub import HUB_NAME, read_hub
 from model.data.reading.local import folder_splits, read_local
+from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, format_suffix
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.splits import SPLIT_NAMES
@@ -161,12 +163,13 @@ def _looks_like_path(name: str) -> bool:
     return has_suffix or os.path.lexists(name.partition("/")[0])
 
 
-def read_source(source: Source, report: ReadReport | None = None, *, text_field: str = "") -> Iterator[Document]:
+def read_source(
+    source: Source, report: ReadReport | None = None, *, reading: ReadOptions = DEFAULT_READING
+) -> Iterator[Document]:
     """The documents of a source, always in the same order. Memory use does not grow with its size.
 
     Args:
         report: is filled in while the documents are read.
-        text_field: the column with the text or the messages. By default, it is found from the first records of each file.
 
     Yields:
         Conversations, and texts of at most `DOCUMENT_CHARS` characters and one more line.
@@ -177,7 +180,7 @@ def read_source(source: Source, report: ReadReport | None = None, *, text_field:
     report = report or ReadReport()
     is_empty = True
     try:
-        for document in _documents(source, report, text_field):
+        for document in _documents(source, report, reading):
             is_empty = False
             yield document
     except UnusableFileError as error:
@@ -190,12 +193,13 @@ def read_source(source: Source, report: ReadReport | None = None, *, text_field:
         raise DataError(f"{source.name} has no usable record: {remedy}")
 
 
-def _documents(source: Source, report: ReadReport, text_field: str) -> Iterator[Document]:
+def _documents(source: Source, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
     location = source.location
     if location == _STDLIB:
+        check_filtered_columns(reading, records=[])
         return iter_stdlib(report)
     if _ADDRESS.match(location):
-        return read_address(location, report, text_field=text_field)
+        return read_address(location, report, reading=reading)
     if location.startswith(_HUB_PREFIX):
-        return read_hub(location.removeprefix(_HUB_PREFIX), report, text_field=text_field)
-    return read_local(Path(location), report, text_field=text_field, split=source.split)
+        return read_hub(location.removeprefix(_HUB_PREFIX), report, reading=reading)
+    return read_local(Path(location), report, reading=reading, split=source.split)

@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from model.data.documents import Document
+from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import CHUNK_BYTES, decompressed
@@ -37,7 +38,7 @@ def file_name(address: str) -> str:
     return unquote(parts.path.rstrip("/").rpartition("/")[2].partition(";")[0]) or parts.hostname or ""
 
 
-def read_address(address: str, report: ReadReport, *, text_field: str) -> Iterator[Document]:
+def read_address(address: str, report: ReadReport, *, reading: ReadOptions) -> Iterator[Document]:
     """The documents of the file at an address.
 
     Raises:
@@ -52,7 +53,7 @@ def read_address(address: str, report: ReadReport, *, text_field: str) -> Iterat
             chunks = decompressed(chunks)
         elif response.length is not None:
             report.total_bytes = report.done_bytes + response.length
-        yield from read_file(InputFile(name, chunks, is_named=True), report, text_field=text_field)
+        yield from read_file(InputFile(name, chunks, is_named=True), report, reading=reading)
 
 
 def _open(address: str) -> HTTPResponse:

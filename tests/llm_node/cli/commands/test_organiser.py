@@ -178,6 +178,7 @@ def test_init_says_how_much_text_is_missing_and_its_remedy_works(tmp_path: Path)
     [
         (["--data=questions.jsonl"], "no token of questions.jsonl would be trained"),
         (["--data=corpus", "--data=corpus"], "also in an earlier --data"),
+        (["--data=one.jsonl", "--where=rating>=4"], "no column 'rating'"),
         (["--data=corpus", "--data=local"], "cannot be mixed"),
         (["--data=corpus:1", "--data=stdlib"], "has no weight"),
         (["--data=hello.txt:0.99", "--data=corpus:0.01"], "only 0 tokens of corpus would be trained"),

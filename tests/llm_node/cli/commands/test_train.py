@@ -15,6 +15,7 @@ from tests.llm_node.cli.runner import done, refused
 @pytest.mark.parametrize(
     ("option", "remedy"),
     [
+        ("--where=rating", "in quotes"),
         ("--data=local", "llm-node init"),
         ("--set=pipeline.stages=2", "llm-node init"),
         ("--http=8080", "HOST:PORT"),

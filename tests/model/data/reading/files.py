@@ -1,18 +1,21 @@
 """Helpers for the tests of reading."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from model.data.documents import Conversation
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import parse_sources, read_source
 
 
-def read(location: Path | str, text_field: str = "") -> tuple[list[Any], str]:
+def read(location: Path | str, text_field: str = "", *, where: Sequence[str] = ()) -> tuple[list[Any], str]:
     """All documents, and the report for the user."""
     report = ReadReport()
-    documents = list(read_source(parse_sources([str(location)])[0], report, text_field=text_field))
+    reading = ReadOptions.parse(text_field, where=where)
+    documents = list(read_source(parse_sources([str(location)])[0], report, reading=reading))
     assert report.total_bytes in (None, report.done_bytes)
     return documents, "\n".join(report.lines())
 

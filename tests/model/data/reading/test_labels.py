@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from protocol.errors import DataError
+from protocol.errors import DataError, UserError
 from tests.model.data.reading.files import jsonl, read, turns, written
 
 USER = {"role": "user", "content": "Hi"}
@@ -15,40 +15,78 @@ SHORT = ["user: Hi", "*assistant: Hello"]
 
 
 @pytest.mark.parametrize(
-    ("key", "good", "bad"),
+    ("key", "good", "bad", "where"),
     [
-        ("label", True, False),
-        ("label", 1, -1),
-        ("label", "good", "bad"),
-        ("kto_tag", True, False),
-        ("is_correct", 1, 0),
-        ("chosen", True, False),
-        ("chosen", 1, 0),
-        ("rejected", 0, 1),
-        ("rejected", False, True),
-        ("rating", 4, 2),
-        ("score", 0.9, 0.2),
-        ("score", 9, 4),
-        ("reward", 0.3, -2),
-        ("rank", 0, 1),
-        ("rank", 1, 2),
+        ("label", True, False, ""),
+        ("kto_tag", True, False, ""),
+        ("weight", 1, 0, ""),
+        ("is_correct", 1, 0, ""),
+        ("chosen", True, False, ""),
+        ("rejected", 0, 1, ""),
+        ("rejected", False, True, ""),
+        ("label", 1, 0, "label=1"),
+        ("label", "good", "bad", "Label == 'Good'"),
+        ("label", "good", "bad", "label!=bad"),
+        ("label", False, True, "label=false"),
+        ("rating", 4, 3, "rating>=4"),
+        ("rating", 10, "", "rating>=4"),
+        ("score", 0.9, "n/a", "score>0.5"),
+        ("reward", 0.3, -2, "reward > -2"),
+        ("rank", 0, 1, "rank<1"),
+        ("errors", 1, 2, "errors<=1"),
     ],
 )
-def test_bad_records_and_messages_are_counted_and_not_trained(tmp_path: Path, key: str, good: Any, bad: Any) -> None:
+def test_bad_records_and_messages_are_counted_and_not_trained(
+    tmp_path: Path, key: str, good: Any, bad: Any, where: str
+) -> None:
     records = [{"prompt": "Hi", "completion": "Go away", key: bad}, {"prompt": "Hi", "completion": "Hello", key: good}]
     written(tmp_path / "a.jsonl", jsonl(*records))
     written(tmp_path / "b.csv", f"prompt,completion,{key.title()}\nHi,Go away,{bad}\nHi,Hello,{good}\n")
     written(tmp_path / "c.jsonl", jsonl({"messages": [USER, BAD | {key: bad}, USER, GOOD | {key: good}]}))
-    conversations, report = read(tmp_path)
+    conversations, report = read(tmp_path, where=[where] if where else [])
     assert list(map(turns, conversations)) == [SHORT, SHORT, ["user: Hi", "assistant: Go away", *SHORT]]
     assert "skipped 2; answers left out 1" in report
     assert f"'{key}'" in report
+    assert "whatever" not in report
+    assert "not read" not in report
 
 
-def test_ratings_that_outgrow_the_guessed_scale_end_reading(tmp_path: Path) -> None:
-    records = [{"prompt": "Hi", "completion": "Hello", "rating": rating} for rating in [1] * 100 + [5]]
-    with pytest.raises(DataError, match="scale of 'rating'; replace it"):
-        read(written(tmp_path / "a.jsonl", jsonl(*records)))
+@pytest.mark.parametrize("field", [{"rating": 1}, {"label": 0}, {"label": "bad"}, {"rank": 2}])
+@pytest.mark.parametrize("is_on_message", [False, True])
+def test_without_a_filter_one_line_shows_the_option(tmp_path: Path, field: dict[str, Any], is_on_message: bool) -> None:
+    rated = {"messages": [USER, BAD | field]} if is_on_message else {"messages": [USER, BAD]} | field
+    conversations, report = read(
+        written(tmp_path / "a.jsonl", jsonl(*[{"messages": [USER, GOOD]}] * 100, rated, rated))
+    )
+    assert len(conversations) == 102
+    _, hint = report.splitlines()
+    assert f'add --where "{min(field)}' in hint
+
+
+def test_all_conditions_must_hold_and_an_optional_one_keeps_unrated_data(tmp_path: Path) -> None:
+    written(tmp_path / "a.csv", "text,rating\nlow,1\nmiddle,3\nhigh,5\nunrated,\n")
+    written(tmp_path / "b.txt", "plain")
+    texts, report = read(tmp_path, where=["rating>1", "rating<5"])
+    assert texts == ["middle"]
+    assert "(b.txt): no column 'rating'" in report
+    assert read(tmp_path, where=["rating?>3"])[0] == ["high", "unrated", "plain"]
+
+
+@pytest.mark.parametrize(
+    ("where", "reason"),
+    [
+        ("rating", "in quotes"),
+        ("rating=>4", "not one condition"),
+        ("rating=4 or rating=5", "not one condition"),
+        ("rating>four", "needs a number"),
+        ("ratng>4", "no column 'ratng' for --where .*'rating'"),
+        ("rating>5", "no usable record.*does not pass --where"),
+    ],
+)
+def test_a_wrong_filter_is_refused_in_one_line(tmp_path: Path, where: str, reason: str) -> None:
+    path = written(tmp_path / "a.jsonl", jsonl({"messages": [USER, GOOD], "rating": 5}))
+    with pytest.raises((UserError, DataError), match=rf"\A.*{reason}.*\Z"):
+        read(path, where=[where])
 
 
 @pytest.mark.parametrize(
@@ -97,4 +135,4 @@ def test_a_label_that_names_a_class_excludes_no_answer(tmp_path: Path, key: str,
     )
     conversations, report = read(tmp_path)
     assert len(conversations) == 2 * len(labels)
-    assert f"'{key}' seems to name a class" in report
+    assert f"whatever their '{key}' is" in report
