@@ -181,7 +181,7 @@ class Admission:
         """Forget which partners were near. Call this after missed rounds, in which all of them have moved away."""
         self._meetings.clear()
 
-    def trust_ourselves(self) -> None:
+    def reset_divergence_evidence(self) -> None:
         """Forget the exchanges that suggest that our weights have diverged."""
         self._far_in_a_row.clear()
 

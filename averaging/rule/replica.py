@@ -137,10 +137,10 @@ class Replica:
         """The distance (L2 norm over all weights) up to which the update of a partner is not scaled down."""
         return math.hypot(*(max(each.admission.limit(0.0), each.public_admission.limit(0.0)) for each in self.slices))
 
-    def trust_ourselves(self) -> None:
-        """See `Admission.trust_ourselves`."""
+    def reset_divergence_evidence(self) -> None:
+        """See `Admission.reset_divergence_evidence`."""
         for each in self._admissions:
-            each.trust_ourselves()
+            each.reset_divergence_evidence()
 
     def forget_meetings(self) -> None:
         """See `Admission.forget_meetings`."""

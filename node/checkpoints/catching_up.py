@@ -59,7 +59,7 @@ class CatchUp:
         if found := await snapshots.download_best(better_than=own_loss):
             await snapshots.adopt(found, round=state.round)
         elif None not in (own_loss, snapshots.last_loss):  # their weights were measured, and are worse
-            state.replica.trust_ourselves()
+            state.replica.reset_divergence_evidence()
 
     async def _after_sleep(self, sleep: _Sleep) -> None:
         # Hostile peers can pretend that many rounds have passed. So only weights with a lower loss are adopted.
