@@ -2,4 +2,5 @@
 
 rule/ says how the weights change, matchmaking/ finds partners, and defence/ limits bad updates. Start with rule/slice.py.
 averager.py runs the exchanges of a round, and exchange.py has their messages.
+config.py has the numbers that steer learning, each with its source.
 """

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Self
 
+from averaging.config import DEFAULT_CONFIG, MatchmakingConfig
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL, Terms
 from averaging.matchmaking.pairing import speed_gap
 from averaging.matchmaking.uplink_capacity import LinkCapacity
@@ -29,11 +30,6 @@ from averaging.transfer import ExchangeResult
 from protocol.identity import Identity, PeerId, RunId
 from protocol.wire.slots import Member
 from protocol.wire.transport import Transport
-
-CANDIDATES_PER_PUBLIC_INVITATION = 4
-HEAD_START_SHARE = 0.6
-"""A trusted peer's mixed lane waits for its main lane for at most this share of the time to the deadline. On the uplink
-that the run expects, the main lane needs at most half of a round."""
 
 
 class Averager:
@@ -57,10 +53,12 @@ class Averager:
         partners: int = 1,
         num_optional: int = 0,
         num_slices: int = 1,
+        config: MatchmakingConfig = DEFAULT_CONFIG.matchmaking,
     ) -> None:
         assert transport.peer_id == identity.peer_id
         self.transport = transport
         self.identity = identity
+        self._config = config
         # There are more turns than partners, because some turns find none. Odd turns prefer partners of similar speed.
         # With an odd number of turns, a round's first turn is odd in every other round.
         self._main, self._mixed = (
@@ -68,7 +66,10 @@ class Averager:
                 transport=transport,
                 identity=identity,
                 terms=Terms(run=run, turns_per_round=2 * partners - 1, num_slices=num_slices, protocol=protocol),
-                capacity=LinkCapacity(most=partners, num_optional=num_optional, num_slices=num_slices),
+                capacity=LinkCapacity(
+                    most=partners, num_optional=num_optional, num_slices=num_slices, config=config.uplink
+                ),
+                config=config,
             )
             for protocol in (PROTOCOL, MIXED_PROTOCOL)
         )
@@ -154,7 +155,8 @@ class Averager:
 
     async def _main_first(self, main: LaneRound, mixed: LaneRound) -> list[ExchangeResult]:
         """Payloads of earlier rounds that are still on their way to public partners wait too."""
-        head_start_s = HEAD_START_SHARE * (main.limits.search_deadline_s - asyncio.get_running_loop().time())
+        search_s = main.limits.search_deadline_s - asyncio.get_running_loop().time()
+        head_start_s = self._config.trusted_head_start_share * search_s
         async with asyncio.TaskGroup() as tasks:
             self._is_uplink_free.clear()
             try:
@@ -167,7 +169,7 @@ class Averager:
 
     async def _both_at_once(self, main: LaneRound, mixed: LaneRound) -> list[ExchangeResult]:
         """Trusted peers answer late and pause their payloads on purpose, so waiting for them is not a failure."""
-        max_pause_s = HEAD_START_SHARE * mixed.limits.round_s
+        max_pause_s = self._config.trusted_head_start_share * mixed.limits.round_s
         async with asyncio.TaskGroup() as tasks:
             first = tasks.create_task(self._main.exchange(main))
             results = await self._mixed.exchange(replace(mixed, max_pause_s=max_pause_s, reports_waiting=False))
@@ -185,6 +187,6 @@ class Averager:
             member = members.get(peer)
             num_seen[member] += 1
             is_limited = member is not None and not member.is_trusted and member != own
-            if not is_limited or num_seen[member] <= CANDIDATES_PER_PUBLIC_INVITATION:
+            if not is_limited or num_seen[member] <= self._config.num_candidates_per_public_invitation:
                 chosen.append(peer)
         return chosen

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
+from averaging.config import MatchmakingConfig
 from averaging.exchange import Contribution, Terms, payload_hash
 from averaging.matchmaking.proposals import Proposals
 from averaging.matchmaking.search import Pairing, PartnerSearch, Patience
@@ -30,11 +31,6 @@ from protocol.wire.messages import bulk_buffer
 from protocol.wire.slots import Member
 from protocol.wire.transport import Transport
 
-SEARCH_SHARE = 0.5
-"""A peer that has a partner stops looking for further ones after this share of the time to the deadline."""
-FARTHER = 1.5
-"""A partner that expects this many times our distance might not be able to read our payload, so it gets a coarser one. This
-happens to a slow or new peer with a fast one, and to all others with a peer that has sat out some rounds."""
 _HASH_INLINE_BYTES = 1 << 20
 """Up to this size, hashing takes less time than starting a thread for it."""
 
@@ -92,7 +88,16 @@ class Lane:
         capacity: learns from this lane's transfers.
     """
 
-    def __init__(self, *, transport: Transport, identity: Identity, terms: Terms, capacity: LinkCapacity) -> None:
+    def __init__(
+        self,
+        *,
+        transport: Transport,
+        identity: Identity,
+        terms: Terms,
+        capacity: LinkCapacity,
+        config: MatchmakingConfig,
+    ) -> None:
+        self._config = config
         self.terms = terms
         self.capacity = capacity
         self.proposals = Proposals(terms=terms, identity=identity)
@@ -117,7 +122,11 @@ class Lane:
         loop = asyncio.get_running_loop()
         limits = work.limits
         started_s = loop.time()
-        patience = Patience(limits.search_deadline_s - started_s, seed=f"{self._identity.peer_id} {work.update.round}")
+        patience = Patience(
+            limits.search_deadline_s - started_s,
+            share=self._config.answer_time_share,
+            seed=f"{self._identity.peer_id} {work.update.round}",
+        )
         transfers: list[PayloadTransfer] = []
         ending: Ending = "timeout"
         try:
@@ -184,7 +193,7 @@ class Lane:
         update = work.update
         num_turns = self.terms.turns_per_round
         deadline_s = work.limits.search_deadline_s
-        search_ends_s = loop.time() + SEARCH_SHARE * (deadline_s - loop.time())
+        search_ends_s = loop.time() + self._config.search_time_share * (deadline_s - loop.time())
         first = update.round * num_turns
         invitations = {peer: member.invitation for peer, member in work.members.items()}
         gaps = work.gaps
@@ -192,7 +201,12 @@ class Lane:
         try:
             if not work.num_partners:
                 return
-            payloads = _Payloads(update, await _digest(update.payload), max_coarser=num_turns)
+            payloads = _Payloads(
+                update,
+                await _digest(update.payload),
+                max_coarser=num_turns,
+                coarser_ratio=self._config.coarser_payload_ratio,
+            )
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as time_limit:
                     for turn in range(first, first + num_turns):
@@ -232,7 +246,8 @@ class Lane:
 class _Payloads:
     """The payloads of one update. A false distance costs us an encoding, so at most `max_coarser` are made."""
 
-    def __init__(self, update: Update, digest: bytes, *, max_coarser: int) -> None:
+    def __init__(self, update: Update, digest: bytes, *, max_coarser: int, coarser_ratio: float) -> None:
+        self._coarser_ratio = coarser_ratio
         self._update = update
         self._digest = digest
         self._num_left = max_coarser
@@ -251,7 +266,7 @@ class _Payloads:
     async def for_distance(self, distance: float) -> tuple[memoryview, bytes]:
         """The payload for a partner that expects this distance, with its digest."""
         update = self._update
-        if update.encode_for is None or distance <= FARTHER * update.distance or not self._num_left:
+        if update.encode_for is None or distance <= self._coarser_ratio * update.distance or not self._num_left:
             return update.payload, self._digest
         self._num_left -= 1
         is_small = update.payload.nbytes <= _HASH_INLINE_BYTES

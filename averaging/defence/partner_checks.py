@@ -17,21 +17,11 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from averaging.config import LossCheckConfig
 from averaging.defence.admission import REFUSED, Admission, Verdict
-from averaging.defence.public_partners import MAX_PUBLIC_SHARE, PublicPartners
+from averaging.defence.public_partners import PublicPartners
 from averaging.defence.recent_progress import Lag, RecentProgress, secret_of
 from protocol.identity import PeerId
-
-_MANY_TOKENS = 2.0
-"""A trusted partner that reports more than this many times our tokens is checked."""
-_NOISE = 0.03
-"""With a trusted partner, the loss may rise by this share, because the loss on a short text is noisy. It is multiplied by
-the swarm's factor for the learning rate, because larger steps make the weights of honest partners noisier, too."""
-_PUBLIC_NOISE = 0.005
-"""With a public partner, the loss may rise by this share."""
-_MAX_DISTANCE = 8.0
-"""Partners that are farther away than this many times the norm of our weights get no loss check. In the first rounds, the
-weights of a fast peer become several times as large as those of a slow one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +58,8 @@ class PartnerChecks:
         lr_factor: the swarm's factor for the learning rate.
     """
 
+    config: LossCheckConfig
+    max_public_share: float
     admission: Admission
     public_admission: Admission
     public_partners: PublicPartners
@@ -104,7 +96,7 @@ class PartnerChecks:
     def _judge_public(self, partner: MeasuredUpdate) -> Verdict:
         """A slow partner is expected to lag, and counts little anyway. So it is not refused for that."""
         lag = self.progress.lag_of(partner.payload, self.base) if partner.is_readable else Lag()
-        is_slow = _MANY_TOKENS * partner.tokens < self.tokens
+        is_slow = self.config.unequal_token_ratio * partner.tokens < self.tokens
         if (lag.is_old and not is_slow) or not self._passes_as_public(partner):
             return REFUSED
         verdict = self.public_admission.judge(partner.peer, partner.distance, own=self.motion)
@@ -119,27 +111,27 @@ class PartnerChecks:
         is_due = random.Random(secret).random() < self.public_partners.check_share(partner.peer)
         if not is_due and partner.distance <= limit:
             return True
-        share = MAX_PUBLIC_SHARE * min(1.0, limit / partner.distance)
+        share = self.max_public_share * min(1.0, limit / partner.distance)
         if (before := self._own_loss) is None or (after := self.loss_with([(partner.payload, share)])) is None:
             return False
-        has_passed = after < before + self.noise_scale * _PUBLIC_NOISE * abs(before)
+        has_passed = after < before + self.noise_scale * self.config.max_public_loss_rise * abs(before)
         self.public_partners.count_check(partner.peer, has_passed=has_passed)
         return has_passed
 
     def _proven(self, trusted: Sequence[MeasuredUpdate]) -> dict[PeerId, float]:
         """Partners are checked together first, which is quicker and less noisy. If that fails, each is checked alone."""
         limit = self.admission.limit(self.motion)
-        many = _MANY_TOKENS * max(self.tokens, 1)
+        many = self.config.unequal_token_ratio * max(self.tokens, 1)
         checked = [each for each in trusted if each.distance > limit or each.tokens > many]
         norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
-        checked = [each for each in checked if 0.0 < each.distance <= _MAX_DISTANCE * norm]
+        checked = [each for each in checked if 0.0 < each.distance <= self.config.max_relative_distance * norm]
         if not checked:
             return {}
         # A pipeline stage has no loss. If it has never trained, it accepts any distance.
         if (before := self._own_loss) is None:
             return {} if limit else {each.peer: each.distance for each in checked}
         most = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
-        highest_loss = before + self.noise_scale * _NOISE * self.lr_factor * abs(before)
+        highest_loss = before + self.noise_scale * self.config.max_trusted_loss_rise * self.lr_factor * abs(before)
 
         def pass_together(group: Sequence[MeasuredUpdate]) -> bool:
             shares = self.shares(group, {each.peer for each in group})

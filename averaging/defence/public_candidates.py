@@ -9,26 +9,24 @@ met yet. A peer whose first update is used does not inherit that. The chances ar
 import random
 from collections.abc import Mapping
 
+from averaging.config import DEFAULT_CONFIG, PublicCandidatesConfig
 from protocol.identity import PeerId
 from protocol.run.records import ExchangeOutcome
 
-MIN_CHANCE = 1 / 16
-_FIRST, _HIGHEST = 2.0, 4.0
-"""The chance of a new peer, and the highest one. Values above 1 count as 1, and are a reserve against rare failures. Honest
-peers need that, because a peer that waits for a silent candidate also seems silent."""
 _MAX_REMEMBERED = 4096
 
 
 class PublicCandidates:
     """One peer's chances for the public peers."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: PublicCandidatesConfig = DEFAULT_CONFIG.defence.public_candidates) -> None:
+        self._config = config
         self._of_peer: dict[PeerId, float] = {}
         self._of_invitation: dict[str, float] = {}
 
     def chance(self, peer: PeerId, invitation: str) -> float:
         """The probability with which this peer is a candidate."""
-        return min(self._of_peer.get(peer, self._of_invitation.get(invitation, _FIRST)), 1.0)
+        return min(self._of_peer.get(peer, self._of_invitation.get(invitation, self._config.first_chance)), 1.0)
 
     def draw(self, invitations: Mapping[PeerId, str], *, secret: bytes) -> list[PeerId]:
         """The candidates among these peers, each of which is given with its invitation. All, if none is drawn."""
@@ -38,10 +36,16 @@ class PublicCandidates:
 
     def count(self, peer: PeerId, invitation: str, outcome: ExchangeOutcome) -> None:
         """Note how an exchange with a public peer has ended."""
+        config = self._config
         is_used = outcome in ("averaged", "clipped")
         if (chance := self._of_peer.pop(peer, None)) is None:
-            chance = _FIRST if is_used else self._of_invitation.get(invitation, _FIRST)
-            self._of_invitation[invitation] = _FIRST if is_used else max(chance / 2, MIN_CHANCE)
-        self._of_peer[peer] = min(2 * chance, _HIGHEST) if is_used else max(chance / 4, MIN_CHANCE)
+            chance = config.first_chance if is_used else self._of_invitation.get(invitation, config.first_chance)
+            self._of_invitation[invitation] = (
+                config.first_chance if is_used else max(chance * config.invitation_failure_factor, config.min_chance)
+            )
+        if is_used:
+            self._of_peer[peer] = min(chance * config.success_factor, config.max_chance)
+        else:
+            self._of_peer[peer] = max(chance * config.failure_factor, config.min_chance)
         if len(self._of_peer) > _MAX_REMEMBERED:
             del self._of_peer[next(iter(self._of_peer))]

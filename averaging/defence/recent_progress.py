@@ -4,7 +4,7 @@ The loss check cannot do this. Old weights pass it, because any mean has less no
 after the slice's last turn, and u their displacement in the two periods before that. A partner with the weights w
 *lags* by −(w − m)·u / |u|². That is 0 if it is level with m, and 1 if it is where we were two periods ago.
 
-    bound     an update that lags by more than MAX_LAG gets the weight MAX_LAG / lag, so more lag undoes no more progress
+    bound     an update that lags by more than `max_lag` gets the weight `max_lag` / lag, so more lag undoes no more progress
     refusal   an update is useless if it lies behind us on our own path, because then it contains nothing new
 
 Lag alone is no reason to refuse. Two honest peers that have trained apart both seem to lag, and must be able to meet again.
@@ -19,14 +19,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from averaging.config import LagConfig
 from kernels import lattice
 
-MAX_LAG = 0.25
-ON_PATH_COSINES = (0.9, 0.75, 0.66)
-"""A partner lies on our path if two vectors from our present weights have a larger cosine than this: one to the partner's
-weights, and one to the start of the path. The values are for a path of one, two and three periods, including the present
-one. If all steps are independent noise, an honest partner that uses our updates has 0.71, 0.67 and 0.62."""
-NUM_PERIODS = 2
 SAMPLE_BLOCKS = 128
 
 
@@ -47,10 +42,11 @@ def secret_of(weights: Tensor) -> bytes:
 class RecentProgress:
     """The last positions of one slice. They are not saved, so a restarted peer has no bound in its first period."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: LagConfig) -> None:
+        self._config = config
         self._blocks: Tensor | None = None
         """The numbers of the sampled blocks; None if the slice is so small that all count."""
-        self._starts: deque[Tensor] = deque(maxlen=NUM_PERIODS + 1)
+        self._starts: deque[Tensor] = deque(maxlen=len(config.on_path_cosines))
 
     def begin_turn(self, *, start: Tensor, end: Tensor) -> None:
         """Note the weights after the last turn and now, fp32 [N] each. Without training between them, there is no limit."""
@@ -76,7 +72,7 @@ class RecentProgress:
         is_old = self._is_on_path(back=(near - values).double(), path=((near - self._starts[0]) * is_read).double())
         path = (self._starts[-1] - self._starts[0]).double()
         behind = float((self._starts[-1] - values).double() @ path)
-        allowed = MAX_LAG * float(path @ path)
+        allowed = self._config.max_lag * float(path @ path)
         return Lag(weight=allowed / behind if behind > allowed else 1.0, is_old=is_old)
 
     def _is_on_path(self, *, back: Tensor, path: Tensor) -> bool:
@@ -87,8 +83,8 @@ class RecentProgress:
             path: our weights minus those at the start of the path.
         """
         product = back @ path
-        is_far_behind = product > MAX_LAG * (path @ path)
-        is_aligned = product > ON_PATH_COSINES[len(self._starts) - 1] * back.norm() * path.norm()
+        is_far_behind = product > self._config.max_lag * (path @ path)
+        is_aligned = product > self._config.on_path_cosines[len(self._starts) - 1] * back.norm() * path.norm()
         return bool(is_far_behind and is_aligned)
 
     def _sample(self, weights: Tensor) -> Tensor:

@@ -27,8 +27,6 @@ from protocol.wire.transport import Stream, Transport, log_violation
 
 OFFER_TIMEOUT_S = 10.0
 """Time from the acceptance of a proposal until both Offers have arrived."""
-ANSWER_SHARE = 0.25
-"""A candidate that has kept us waiting for this share of the time to the deadline is tried last."""
 
 
 class Patience:
@@ -37,11 +35,12 @@ class Patience:
 
     Args:
         search_s: the time until the search must end.
+        share: each candidate gets about this share of that time.
         seed: varies the limit, so that peers that start together do not all time out together and miss each other again.
     """
 
-    def __init__(self, search_s: float, *, seed: str) -> None:
-        self._limit_s = ANSWER_SHARE * random.Random(seed).uniform(0.75, 1.25) * search_s
+    def __init__(self, search_s: float, *, share: float, seed: str) -> None:
+        self._limit_s = share * random.Random(seed).uniform(0.75, 1.25) * search_s
         self._waited_s: dict[PeerId, float] = {}
 
     def left_s(self, peer: PeerId) -> float:

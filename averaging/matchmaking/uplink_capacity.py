@@ -13,19 +13,8 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
+from averaging.config import UplinkConfig
 from protocol.run.manifest import OPTIONAL_PARTNERS_SHARE
-
-TIME_SHARE = 0.75
-"""The transfers should keep the link busy for at most this share of the time."""
-PROBE_ROUNDS = 16
-"""Once in this many rounds, a capacity such as 1.5 payloads counts as 2 partners instead of 1. The measured capacity is
-too low if all partners were slower than this peer, and only an attempt with more partners can show that."""
-MAX_INTERVAL = 8
-"""A peer takes part about once in this many rounds or more often, whatever its link and its quota."""
-MANY_TIMEOUTS = 5
-"""A peer sits out rounds only while none of its last measurements was fast, because its partners may have been the cause. It
-remembers this many. If all were timeouts, it takes part as seldom as possible, because each attempt also
-costs another peer a partner."""
 
 
 class LinkCapacity:
@@ -37,17 +26,18 @@ class LinkCapacity:
             OPTIONAL_PARTNERS_SHARE of a round.
     """
 
-    def __init__(self, *, most: int, num_optional: int, num_slices: int) -> None:
+    def __init__(self, *, most: int, num_optional: int, num_slices: int, config: UplinkConfig) -> None:
+        self._config = config
         self.most = most
         self._num_optional = num_optional
         self._num_slices = num_slices
-        self._measured: deque[float] = deque(maxlen=MANY_TIMEOUTS)
+        self._measured: deque[float] = deque(maxlen=self._config.num_measurements)
         """Payloads per round, newest last."""
 
     @property
     def is_too_slow(self) -> bool:
         """Whether all exchanges have timed out in many rounds in a row."""
-        return len(self._measured) == MANY_TIMEOUTS and not any(self._measured)
+        return len(self._measured) == self._config.num_measurements and not any(self._measured)
 
     @property
     def best(self) -> float:
@@ -68,19 +58,19 @@ class LinkCapacity:
         if round % self._interval(min(best if is_known else math.inf, allowed_payloads)):
             return 0
         possible = self._possible(self._measured[-1] if self._measured else math.inf)
-        measured = math.ceil(possible) if round % PROBE_ROUNDS == 0 else math.floor(possible)
+        measured = math.ceil(possible) if round % self._config.probe_interval_rounds == 0 else math.floor(possible)
         return max(1, min(measured, math.floor(self._possible(allowed_payloads))))
 
     def _interval(self, num_payloads: float) -> int:
         """A peer with this capacity takes part once in this many rounds."""
         if num_payloads >= 1.0:
             return 1
-        least = math.ceil(1.0 / max(TIME_SHARE * num_payloads, 1.0 / MAX_INTERVAL))
+        least = math.ceil(1.0 / max(self._config.max_busy_share * num_payloads, 1.0 / self._config.max_interval_rounds))
         return next(interval for interval in itertools.count(least) if math.gcd(interval, self._num_slices) == 1)
 
     def _possible(self, num_payloads: float) -> float:
         useful = max(self.most - self._num_optional, OPTIONAL_PARTNERS_SHARE * num_payloads)
-        return min(self.most, useful, TIME_SHARE * num_payloads)
+        return min(self.most, useful, self._config.max_busy_share * num_payloads)
 
     def measure(self, finished_s: Sequence[float], *, has_timeouts: bool, round_s: float) -> None:
         """Update the capacity from the transfers of one round.

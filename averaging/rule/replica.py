@@ -20,13 +20,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.admission import Admission
 from averaging.rule.slice import Slice, Update
 from averaging.rule.swarm_size import SwarmSize
 from kernels import lattice
 from kernels.huge_pages import in_huge_pages
-
-BEHIND_PERIODS = 2
 
 
 def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
@@ -54,21 +53,24 @@ class Replica:
         num_slices: int = 1,
         num_buffer_values: int = 0,
         loss: Callable[[slice, Tensor], float | None] = lambda span, values: None,
+        config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
+        self._rule = config.rule
         self.theta = theta
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """Each slice as it was after its last turn; fp32 [N], in main memory."""
-        self.swarm_size = SwarmSize()
+        self.swarm_size = SwarmSize(config.swarm_size)
         self._num_learnt = theta.numel() - num_buffer_values
         self._spans = slice_spans(theta.numel(), num_slices)
         self.slices = [
             Slice(
                 theta[span],
                 base=self.base[span],
-                admission=Admission(),
                 loss=functools.partial(loss, span),
                 swarm_size=self.swarm_size,
                 num_slices=len(self._spans),
+                rule=config.rule,
+                defence=config.defence,
             )
             for span in self._spans
         ]
@@ -119,7 +121,7 @@ class Replica:
         values if they pass the loss check, instead of pulling them back.
         """
         for each in self.slices:
-            each.is_behind = num_rounds > BEHIND_PERIODS * len(self.slices)
+            each.is_behind = num_rounds > self._rule.max_missed_periods * len(self.slices)
 
     def has_diverged(self, *, believes_public: bool) -> bool:
         """Whether some slice is so far from all recent partners that this peer should fetch other weights.

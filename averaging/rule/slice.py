@@ -30,25 +30,16 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from averaging.config import DefenceConfig, RuleConfig
 from averaging.defence.admission import REFUSED, Admission, Verdict
 from averaging.defence.partner_checks import MeasuredUpdate, PartnerChecks
-from averaging.defence.public_partners import MAX_PUBLIC_SHARE, PublicPartners
+from averaging.defence.public_partners import PublicPartners
 from averaging.defence.recent_progress import RecentProgress
 from averaging.rule.expected_distances import ExpectedDistances
 from averaging.rule.swarm_size import SwarmSize
 from kernels import lattice, outer_step
 from kernels.huge_pages import in_huge_pages
 from protocol.identity import PeerId
-
-OUTER_MOMENTUM = 0.85
-"""μ: the share of the outer momentum that is kept from one turn of a slice to the next."""
-
-_LAG_WEIGHT = 0.5
-"""Weight of a partner whose round is one before or after ours. That is possible only if there is a single slice."""
-
-_PUBLIC_SIZE = 0.25
-"""Factor for a public partner's weight in the swarm's size, in rounds that also have a trusted partner. The public one
-may not have trained at all, and larger steps would then only add noise."""
 
 _PIECE = 1 << 20
 """Number of weights that are processed at a time. All at once would need memory for copies of the slice."""
@@ -124,7 +115,6 @@ class Slice:
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
         base: θ after its last turn, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
-        admission: limits how far a trusted partner can move θ. Public partners have a history of their own.
         loss: returns the model's loss on a short text with other values for θ, or None if it cannot be measured. It
             decides whether partners beyond the limits of `admission` are accepted.
         num_slices: of the whole model.
@@ -135,17 +125,21 @@ class Slice:
         theta: Tensor,
         *,
         base: Tensor,
-        admission: Admission,
         loss: Callable[[Tensor], float | None],
         swarm_size: SwarmSize,
         num_slices: int,
+        rule: RuleConfig,
+        defence: DefenceConfig,
     ) -> None:
+        self._rule = rule
+        self._defence = defence
         self.theta = theta
         self.base = base
-        self.admission = admission
+        self.admission = Admission(defence.admission)
+        """Limits how far a trusted partner can move θ. Public partners have a history of their own."""
         self.swarm_size = swarm_size
-        self.public_admission = Admission()
-        self.public_partners = PublicPartners()
+        self.public_admission = Admission(defence.admission)
+        self.public_partners = PublicPartners(defence.loss_check)
         self.is_behind = False
         """See `Replica.fall_behind`."""
         self._loss = loss
@@ -153,8 +147,8 @@ class Slice:
         """The noise of the loss is smaller by this factor if only one slice changes."""
         self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
         """The outer momentum v, bf16 [N], in main memory."""
-        self._expected = ExpectedDistances(theta.numel())
-        self._progress = RecentProgress()
+        self._expected = ExpectedDistances(theta.numel(), config=rule.rounding)
+        self._progress = RecentProgress(defence.lag)
         self._turn: _Turn | None = None
         self._motion = 0.0
 
@@ -183,7 +177,7 @@ class Slice:
         vectors = (torch.split(vector[:num_values], _PIECE) for vector in (self.theta, self.base, self._momentum))
         for theta, base, momentum in zip(*vectors, strict=True):
             weights = theta.cpu().float()
-            velocity = (weights - base).add_(momentum, alpha=OUTER_MOMENTUM)
+            velocity = (weights - base).add_(momentum, alpha=self._rule.outer_momentum)
             momentum.copy_(velocity)
             outer_step.write_rounded(theta, velocity.mul_(step).add_(weights))
 
@@ -249,7 +243,7 @@ class Slice:
             self._move_to_mean(parts)
 
         if own.tokens:  # if no step has ended since the last turn, the shares say nothing about the speeds
-            self.swarm_size.count_round(_sizes(accepted, shares))
+            self.swarm_size.count_round(self._sizes(accepted, shares))
         public_limit = self.public_admission.limit(self._motion)
         self._expected.adapt(turn.measured, accepted=accepted, proven=turn.proven, public_limit=public_limit)
         self.is_behind = self.is_behind and not accepted
@@ -282,7 +276,7 @@ class Slice:
         assert partner.payload.nbytes == self.payload_bytes
         payload = torch.frombuffer(partner.payload, dtype=torch.uint8)
         squares = outer_step.measure(self.base, self._payload, payload)
-        is_readable = 2 * int((squares < 0.0).sum()) <= len(squares)
+        is_readable = int((squares < 0.0).sum()) <= self._defence.max_unreadable_share * len(squares)
         return MeasuredUpdate(
             peer=partner.peer,
             round=partner.round,
@@ -298,6 +292,8 @@ class Slice:
         new = sorted((each for each in partners if each.peer not in turn.verdicts), key=lambda each: each.peer)
         measured = [self._measure(each) for each in new]
         verdicts, proven = PartnerChecks(
+            config=self._defence.loss_check,
+            max_public_share=self._defence.max_public_share,
             admission=self.admission,
             public_admission=self.public_admission,
             public_partners=self.public_partners,
@@ -319,7 +315,7 @@ class Slice:
         accepted = turn.accepted
         shares = self._shares(turn.own, accepted, turn.proven)
         public_share = sum(shares[each.peer] for each in accepted if not each.is_trusted)
-        public_scale = MAX_PUBLIC_SHARE / max(public_share, MAX_PUBLIC_SHARE)
+        public_scale = self._defence.max_public_share / max(public_share, self._defence.max_public_share)
         return {
             each.peer: shares[each.peer] * turn.verdicts[each.peer].weight * (1.0 if each.is_trusted else public_scale)
             for each in accepted
@@ -330,7 +326,10 @@ class Slice:
     ) -> dict[PeerId, float]:
         """Each partner's share of the mean: in proportion to its tokens, and less if it is in another round."""
         shares = self.admission.token_shares(own.tokens, {each.peer: each.tokens for each in partners}, proven=proven)
-        return {each.peer: shares[each.peer] * _LAG_WEIGHT ** abs(each.round - own.round) for each in partners}
+        return {
+            each.peer: shares[each.peer] * self._rule.adjacent_round_weight ** abs(each.round - own.round)
+            for each in partners
+        }
 
     def _move_to_mean(self, partners: Sequence[tuple[Tensor, float]]) -> None:
         """Average with the partners' payloads, each with its share of the mean."""
@@ -358,12 +357,13 @@ class Slice:
         for theta, base, new in zip(*vectors, strict=True):
             outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
 
-
-def _sizes(accepted: Sequence[MeasuredUpdate], shares: Mapping[PeerId, float]) -> dict[PeerId, float]:
-    """How much each partner counts in the swarm's size, if we count as 1."""
-    own_share = 1.0 - sum(shares.values())
-    public_size = _PUBLIC_SIZE if any(each.is_trusted for each in accepted) else 1.0
-    return {each.peer: shares[each.peer] / own_share * (1.0 if each.is_trusted else public_size) for each in accepted}
+    def _sizes(self, accepted: Sequence[MeasuredUpdate], shares: Mapping[PeerId, float]) -> dict[PeerId, float]:
+        """How much each partner counts in the swarm's size, if we count as 1."""
+        own_share = 1.0 - sum(shares.values())
+        public_size = self._defence.public_weight_in_swarm_size if any(each.is_trusted for each in accepted) else 1.0
+        return {
+            each.peer: shares[each.peer] / own_share * (1.0 if each.is_trusted else public_size) for each in accepted
+        }
 
 
 def _outcome(verdicts: Mapping[PeerId, Verdict], measured: Sequence[MeasuredUpdate]) -> Outcome:

@@ -20,17 +20,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
+from averaging.config import DEFAULT_CONFIG, SwarmSizeConfig
 from protocol.identity import PeerId
-
-REMEMBERED_ROUNDS = 8
-"""A partner counts for this many rounds. So with fewer partners per round, a large swarm counts as smaller. This is
-intended, since its weights mix more slowly."""
-MAX_SIZE = 32.0
-MAX_SLOWNESS = 8.0
-MAX_CHANGE = math.sqrt(2.0)
-"""Largest factor by which the size and the slowness change in one round."""
-_MAX_LEARNING_RATE_FACTOR = 2.0
-_MOMENTUM_STEP_PER_DOUBLING = 0.06
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,26 +37,27 @@ class Gains:
     momentum_step: float
 
     @classmethod
-    def for_size(cls, size: float) -> Self:
-        """The gains for an effective size from 1 to MAX_SIZE. The formulas are fitted to measurements."""
-        learning_rate = min(math.sqrt(size), _MAX_LEARNING_RATE_FACTOR)
-        momentum_step = _MOMENTUM_STEP_PER_DOUBLING * math.log2(size)
+    def for_size(cls, size: float, *, config: SwarmSizeConfig) -> Self:
+        """The gains for an effective size from 1 to `max_size`. The formulas are fitted to measurements."""
+        learning_rate = min(math.sqrt(size), config.max_learning_rate_factor)
+        momentum_step = config.momentum_step_per_doubling * math.log2(size)
         return cls(learning_rate=learning_rate, momentum_step=momentum_step)
 
 
 class SwarmSize:
     """One peer's estimate of the effective number of peers that it averages with, including itself."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: SwarmSizeConfig = DEFAULT_CONFIG.swarm_size) -> None:
+        self._config = config
         self.value = 1.0
         self._slowness = 1.0
         """The speed of our fastest recent partners, divided by our own speed."""
-        self._rounds: deque[dict[PeerId, float]] = deque(maxlen=REMEMBERED_ROUNDS)
+        self._rounds: deque[dict[PeerId, float]] = deque(maxlen=self._config.num_remembered_rounds)
 
     @property
     def gains(self) -> Gains:
         """The gains for the present size."""
-        return Gains.for_size(self.value)
+        return Gains.for_size(self.value, config=self._config)
 
     @property
     def slow_peer_factor(self) -> float:
@@ -85,12 +77,12 @@ class SwarmSize:
         """
         self._rounds.append(dict(partners))
         latest = {peer: weight for round in self._rounds for peer, weight in round.items()}
-        weights = [1.0, *(min(weight, MAX_SLOWNESS) for weight in latest.values())]
+        weights = [1.0, *(min(weight, self._config.max_slowness) for weight in latest.values())]
         measured = sum(weights) ** 2 / sum(weight**2 for weight in weights)
-        self.value = _towards(self.value, min(measured, MAX_SIZE))
+        self.value = self._towards(self.value, min(measured, self._config.max_size))
         # The second highest value counts, because this peer may have paused in one round, or a partner may have lied.
         fastest = sorted([1.0, 1.0, *(max(round.values(), default=1.0) for round in self._rounds)])[-2]
-        self._slowness = _towards(self._slowness, min(fastest, MAX_SLOWNESS))
+        self._slowness = self._towards(self._slowness, min(fastest, self._config.max_slowness))
 
     def state_dict(self) -> dict[str, Any]:
         """The state, in types that JSON can represent."""
@@ -100,8 +92,7 @@ class SwarmSize:
         """Restore a state from `state_dict`."""
         self.value = float(state["value"])
         self._slowness = float(state["slowness"])
-        self._rounds = deque(state["rounds"], maxlen=REMEMBERED_ROUNDS)
+        self._rounds = deque(state["rounds"], maxlen=self._config.num_remembered_rounds)
 
-
-def _towards(value: float, target: float) -> float:
-    return min(max(target, value / MAX_CHANGE), value * MAX_CHANGE)
+    def _towards(self, value: float, target: float) -> float:
+        return min(max(target, value / self._config.max_change_per_round), value * self._config.max_change_per_round)

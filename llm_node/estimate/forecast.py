@@ -7,7 +7,7 @@ wait, except for the uplink. So its figures are upper bounds.
 import math
 from dataclasses import dataclass
 
-from averaging.matchmaking.uplink_capacity import TIME_SHARE
+from averaging.config import DEFAULT_CONFIG
 from bootstrap.creation.defaults import nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from llm_node.estimate.scaling import (
@@ -154,7 +154,8 @@ def _tokens_per_s(manifest: Manifest, budget: Budget) -> float:
 def _activation_bytes_per_s(manifest: Manifest, budget: Budget) -> float:
     """Activations get at most what averaging leaves of the uplink."""
     uplink = budget.uplink_bytes_per_s / WIRE_OVERHEAD
-    return max(uplink - daily_traffic(manifest, tokens_per_s=0.0).total_bytes / _DAY_S, (1 - TIME_SHARE) * uplink)
+    busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
+    return max(uplink - daily_traffic(manifest, tokens_per_s=0.0).total_bytes / _DAY_S, (1 - busy_share) * uplink)
 
 
 def _stage_time(manifest: Manifest, budget: Budget) -> StageTime:

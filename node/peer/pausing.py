@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from averaging.matchmaking.uplink_capacity import TIME_SHARE
+from averaging.config import DEFAULT_CONFIG
 from node.data.disk_estimate import max_disk_bytes
 from node.events.limits import Paused, Resumed
 from node.events.log import EventLog
@@ -23,11 +23,12 @@ from protocol.run.manifest import Manifest
 def run_needs(manifest: Manifest) -> RunNeeds:
     """What the owner's limits must allow for this run. The activations of a pipeline are not included."""
     has_partners = manifest.num_partners > 0
+    busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
     return RunNeeds(
         disk_bytes=max_disk_bytes(manifest),
         bytes_per_s=has_partners
         * manifest.payload_bytes
-        / (TIME_SHARE * manifest.exchange_rounds * manifest.sync.round_s),
+        / (busy_share * manifest.exchange_rounds * manifest.sync.round_s),
         round_bytes=2 * manifest.num_partners * manifest.payload_bytes,
     )
 

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Awaitable, Callable
 
 from averaging.clock import SUSPENDED_S
-from averaging.matchmaking.uplink_capacity import TIME_SHARE
+from averaging.config import DEFAULT_CONFIG
 from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from model.training.trainer import StepStats
@@ -231,7 +231,8 @@ class RoundLoop:
     def _warn_of_slow_link(self, update: Update) -> None:
         manifest, is_too_slow = self._session.manifest, self.partners.averager.is_link_too_slow
         if is_too_slow and not self._has_warned:
-            bytes_per_s = update.payload.nbytes / (TIME_SHARE * manifest.exchange_rounds * manifest.sync.round_s)
+            busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
+            bytes_per_s = update.payload.nbytes / (busy_share * manifest.exchange_rounds * manifest.sync.round_s)
             self._session.events.emit(ConnectionSlow(mbit_per_s=round_to(8e-6 * bytes_per_s, 2)))
         self._has_warned = is_too_slow
 

@@ -35,7 +35,7 @@ class Partners:
         self._identity = identity
         self._compute = compute
         self._state = state
-        self.public_candidates = PublicCandidates()
+        self.public_candidates = PublicCandidates(state.config.defence.public_candidates)
         self._invitations: dict[int, dict[PeerId, str]] = {}
         """By round, the invitations of the public candidates, between `exchange` and `average`."""
         num_partners = max(self._run.manifest.num_partners, 1)
@@ -46,6 +46,7 @@ class Partners:
             partners=num_partners,
             num_optional=num_partners - MIN_AUTO_PARTNERS if self._run.manifest.sync.partners == "auto" else 0,
             num_slices=len(state.replica.slices),
+            config=state.config.matchmaking,
         )
 
     def limits(self, round: int) -> ExchangeLimits:

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.rule.replica import Replica
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
@@ -24,8 +25,6 @@ from model.training.flat_parameters import FlatWeights
 from model.training.learning_rate import RateFactors
 from node.rounds.divergence import LossHistory
 
-EMA_SHARE, MAX_EMA_PERIODS = 1 / 8, 16
-"""The EMA covers about the last eighth of all rounds so far, but never more than 16 periods."""
 ALL_WEIGHTS = slice(None)
 
 
@@ -51,7 +50,16 @@ class TrainingState:
             rate never falls, so the weights of a single round are noisy, and their EMA has a much lower loss.
     """
 
-    def __init__(self, learner: LearnerCalls, flat: FlatWeights, *, num_slices: int, keeps_ema: bool) -> None:
+    def __init__(
+        self,
+        learner: LearnerCalls,
+        flat: FlatWeights,
+        *,
+        num_slices: int,
+        keeps_ema: bool,
+        config: AveragingConfig = DEFAULT_CONFIG,
+    ) -> None:
+        self.config = config
         self._learner = learner
         self.flat = flat
         self.replica = Replica(
@@ -59,6 +67,7 @@ class TrainingState:
             num_slices=num_slices,
             num_buffer_values=flat.num_buffer_values,
             loss=learner.sample_loss,
+            config=config,
         )
         self.num_rollbacks = 0
         """`Control.num_rollbacks` when the weights were loaded."""
@@ -158,7 +167,8 @@ class TrainingState:
             outcome = current.apply(own, partners)
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
         if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
-            num_periods = min(max(EMA_SHARE * self.round / len(replica.slices), 1.0), MAX_EMA_PERIODS)
+            ema = self.config.ema
+            num_periods = min(max(ema.share_of_run * self.round / len(replica.slices), 1.0), ema.max_periods)
             self._ema[span].lerp_(replica.base[span], 1.0 / num_periods)
         return outcome
 

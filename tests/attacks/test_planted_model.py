@@ -3,8 +3,7 @@
 import pytest
 import torch
 
-from averaging.defence.admission import CLIP_FACTOR
-from averaging.defence.public_partners import MAX_PUBLIC_SHARE
+from averaging.config import DEFAULT_CONFIG
 from averaging.rule.slice import RemoteUpdate, Update
 from kernels import lattice
 from node.learners.full_model_learner import FullModelLearner
@@ -74,6 +73,8 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
     moved = float((replica.base - before).norm())
     assert moved > 0.0
     share = float((replica.base - before) @ (planted - before) / (planted - before).square().sum())
-    assert share <= MAX_PUBLIC_SHARE + 0.01  # the payload is rounded
+    assert share <= DEFAULT_CONFIG.defence.max_public_share + 0.01  # the payload is rounded
     # Many partners raise the usual distance, and each is clipped alone. Then only the cap of the limit holds.
-    assert moved <= MAX_PUBLIC_SHARE * (usual_limit if num_partners == 1 else CLIP_FACTOR * motion)
+    assert moved <= DEFAULT_CONFIG.defence.max_public_share * (
+        usual_limit if num_partners == 1 else DEFAULT_CONFIG.defence.admission.clip_factor * motion
+    )

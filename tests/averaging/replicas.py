@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG
 from averaging.defence.admission import Admission, Verdict
 from averaging.rule.slice import Outcome, RemoteUpdate, Slice, Update
 from averaging.rule.swarm_size import SwarmSize
@@ -44,11 +45,13 @@ class OneSlice(Slice):
         super().__init__(
             theta,
             base=theta.to("cpu", torch.float32, copy=True),
-            admission=admission,
             loss=loss,
             swarm_size=SwarmSize(),
             num_slices=1,
+            rule=DEFAULT_CONFIG.rule,
+            defence=DEFAULT_CONFIG.defence,
         )
+        self.admission = admission
 
     def average(self, partners: Sequence[RemoteUpdate]) -> Outcome:
         """`apply` for the update that was packed last."""

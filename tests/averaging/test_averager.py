@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from averaging.averager import Averager
+from averaging.config import DEFAULT_CONFIG
 from averaging.exchange import PROTOCOL, Exchange, Propose
-from averaging.matchmaking.uplink_capacity import PROBE_ROUNDS
 from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
@@ -209,7 +209,9 @@ class TestSlowLinks:
             assert most == expected
 
     @pytest.mark.slow
-    @pytest.mark.parametrize(("others_s", "rounds"), [(0.5, 2), (12.0, PROBE_ROUNDS + 3)])
+    @pytest.mark.parametrize(
+        ("others_s", "rounds"), [(0.5, 2), (12.0, DEFAULT_CONFIG.matchmaking.uplink.probe_interval_rounds + 3)]
+    )
     @virtual
     async def test_a_peer_takes_more_partners_again_when_its_link_has_recovered(
         self, others_s: float, rounds: int

@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from averaging.defence.admission import HISTORY, MAX_REMEMBERED_PEERS, RECENT_MEETINGS, Admission, Verdict
+from averaging.config import DEFAULT_CONFIG, AdmissionConfig
+from averaging.defence.admission import MAX_REMEMBERED_PEERS, Admission, Verdict
 from protocol.identity import PeerId
 from tests.averaging.replicas import OneSlice, TrustingAdmission, packed
 
@@ -42,12 +43,12 @@ def floats(largest: float) -> st.SearchStrategy[float]:
 class TestClipping:
     @pytest.mark.parametrize(
         ("distances", "limit"),
-        [([], 1.0), ([1.5, 2.9, 1.4], 1.875), ([2.0] * 9, 2.5), ([0.0] * 5, 1.0), ([8.0] * 9, 3.0)],
+        [([], 1.0), ([1.5, 2.9, 1.4], 2.25), ([2.0] * 9, 3.0), ([0.0] * 5, 1.0), ([8.0] * 9, 4.0)],
     )
-    def test_the_limit_is_a_quarter_above_the_median_distance_but_between_one_and_three_times_our_own_motion(
+    def test_the_limit_follows_the_median_distance_within_bounds_that_our_own_motion_sets(
         self, distances: list[float], limit: float
     ) -> None:
-        admission = Admission()
+        admission = Admission(AdmissionConfig(headroom=1.5, clip_factor=4.0))
         for distance in distances:
             judge(admission, "bob", distance)
         assert admission.limit(1.0) == limit
@@ -61,7 +62,7 @@ class TestClipping:
     def test_no_exchange_moves_our_weights_by_more_than_three_times_our_own_motion(
         self, meetings: list[tuple[int, float, float]]
     ) -> None:
-        admission, motions = Admission(), deque[float](maxlen=HISTORY + 1)
+        admission, motions = Admission(), deque[float](maxlen=DEFAULT_CONFIG.defence.admission.history_length + 1)
         for number, distance, own in meetings:
             if own > 0.0:
                 motions.append(own)
@@ -92,8 +93,10 @@ class TestRefusing:
     def test_the_only_partner_that_is_left_is_accepted_again(self) -> None:
         """The other partners were near, but have left the run."""
         admission = acquainted("bob", "cyd", "dan", times=10)
-        kinds = [judge(admission, "ann", 20.0).kind for _ in range(RECENT_MEETINGS + 1)]
-        assert kinds == ["refused"] * (RECENT_MEETINGS - 1) + ["clipped"] * 2
+        kinds = [
+            judge(admission, "ann", 20.0).kind for _ in range(DEFAULT_CONFIG.defence.admission.num_recent_exchanges + 1)
+        ]
+        assert kinds == ["refused"] * (DEFAULT_CONFIG.defence.admission.num_recent_exchanges - 1) + ["clipped"] * 2
 
     def test_when_all_are_far_from_each_other_each_is_refused_at_most_once(self) -> None:
         admission = acquainted("ann", "bob", "cyd")

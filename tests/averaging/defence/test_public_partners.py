@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from averaging.defence.public_candidates import MIN_CHANCE, PublicCandidates
-from averaging.defence.public_partners import MIN_CHECK_SHARE, PublicPartners
+from averaging.config import DEFAULT_CONFIG
+from averaging.defence.public_candidates import PublicCandidates
+from averaging.defence.public_partners import PublicPartners
 from protocol.identity import PeerId
 from protocol.run.records import ExchangeOutcome
 
@@ -27,7 +28,7 @@ def test_checks_become_rarer_until_one_fails() -> None:
         shares.append(history.check_share(HONEST))
         history.count_check(HONEST, has_passed=True)
     assert shares == sorted(shares, reverse=True)
-    assert (shares[0], shares[-1]) == (1.0, MIN_CHECK_SHARE)
+    assert (shares[0], shares[-1]) == (1.0, DEFAULT_CONFIG.defence.loss_check.min_public_check_share)
     history.count_check(HONEST, has_passed=False)
     assert history.check_share(HONEST) == 1.0
 
@@ -42,7 +43,9 @@ def test_a_failing_peer_is_drawn_seldom_but_never_banned(failure: ExchangeOutcom
         candidates.count(LIAR, "forum", failure)
     draws = [candidates.draw(peers, secret=b"%d" % round) for round in range(1000)]
     assert all(HONEST in drawn for drawn in draws)
-    assert sum(LIAR in drawn for drawn in draws) == pytest.approx(1000 * MIN_CHANCE, rel=0.3)
+    assert sum(LIAR in drawn for drawn in draws) == pytest.approx(
+        1000 * DEFAULT_CONFIG.defence.public_candidates.min_chance, rel=0.3
+    )
     assert candidates.draw({LIAR: "forum"}, secret=b"") == [LIAR]
     for _ in range(4):
         candidates.count(LIAR, "forum", "averaged")
@@ -54,13 +57,16 @@ def test_good_updates_between_failures_do_not_restore_the_chance() -> None:
     for _ in range(10):
         candidates.count(LIAR, "forum", "timeout")
         candidates.count(LIAR, "forum", "averaged")
-    assert candidates.chance(LIAR, "forum") == 2 * MIN_CHANCE
+    assert candidates.chance(LIAR, "forum") == 2 * DEFAULT_CONFIG.defence.public_candidates.min_chance
 
 
 def test_new_keys_do_not_help_an_invitation_whose_peers_fail() -> None:
     candidates = PublicCandidates()
     for number in range(10):
         candidates.count(PeerId(f"sybil{number}"), "forum", "timeout")
-    assert (candidates.chance(NEW, "forum"), candidates.chance(NEW, "club")) == (MIN_CHANCE, 1.0)
+    assert (candidates.chance(NEW, "forum"), candidates.chance(NEW, "club")) == (
+        DEFAULT_CONFIG.defence.public_candidates.min_chance,
+        1.0,
+    )
     candidates.count(HONEST, "forum", "averaged")
     assert candidates.chance(HONEST, "forum") == 1.0

@@ -6,8 +6,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG
 from averaging.defence.admission import Admission
-from averaging.defence.recent_progress import MAX_LAG, SAMPLE_BLOCKS, secret_of
+from averaging.defence.recent_progress import SAMPLE_BLOCKS, secret_of
 from averaging.rule.slice import RemoteUpdate
 from kernels import lattice
 from protocol.identity import PeerId
@@ -85,7 +86,8 @@ def test_a_partner_that_has_trained_apart_is_used_but_undoes_little_progress() -
     assert offer(victim, public_update(path[-3] + noise(50, 2e-3))) != "refused"
     way = path[-1] - path[-3]
     undone = float((path[-1] + noise(99, 1e-3) - victim.base) @ way / (way @ way))
-    assert 0.0 < undone < MAX_LAG / 2 * 0.5  # its share is at most a half, and clipping halves that
+    max_lag = DEFAULT_CONFIG.defence.lag.max_lag
+    assert 0.0 < undone < max_lag / 2 * 0.5  # its share is at most a half, and clipping halves that
 
 
 def test_unreadable_blocks_with_huge_steps_do_not_make_our_rounding_ever_coarser() -> None:

@@ -6,6 +6,14 @@ import pytest
 import torch
 from torch import Tensor
 
+from averaging.config import (
+    AdmissionConfig,
+    AveragingConfig,
+    DefenceConfig,
+    RoundingConfig,
+    RuleConfig,
+    SwarmSizeConfig,
+)
 from averaging.rule.replica import Replica, slice_spans
 from averaging.rule.slice import RemoteUpdate, Update
 from kernels import lattice
@@ -151,3 +159,22 @@ def test_the_state_of_another_model_is_refused() -> None:
     with pytest.raises(ValueError, match="distance"):
         replica.load_state_dict(tensors | {"base": torch.zeros(NUMEL), "1.distance": torch.zeros(3)}, histories)
     assert torch.equal(replica.base, base)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        AveragingConfig(rule=RuleConfig(outer_momentum=0.5)),
+        AveragingConfig(rule=RuleConfig(rounding=RoundingConfig(headroom=3.0))),
+        AveragingConfig(swarm_size=SwarmSizeConfig(momentum_step_per_doubling=0.0)),
+        AveragingConfig(defence=DefenceConfig(admission=AdmissionConfig(clip_factor=0.5))),
+    ],
+)
+def test_another_config_gives_other_weights(config: AveragingConfig) -> None:
+    usual = pair()
+    varied = [Replica(noise(0, 0.02), num_slices=NUM_SLICES, config=config) for _ in range(2)]
+    for replicas, round in itertools.product((usual, varied), range(3 * NUM_SLICES)):
+        for number, replica in enumerate(replicas):
+            train(replica, 2 * round + number)
+        average(replicas, [each.end_round(round) for each in replicas])
+    assert not torch.equal(usual[0].theta, varied[0].theta)

@@ -12,7 +12,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from averaging.defence.admission import MAX_TOKEN_RATIO, Admission
+from averaging.config import DEFAULT_CONFIG
+from averaging.defence.admission import Admission
 from averaging.rule.slice import RemoteUpdate
 from kernels import lattice, outer_step
 from protocol.identity import PeerId
@@ -55,7 +56,7 @@ class TestRule:
     def test_partners_get_their_mean_weighted_by_tokens(self, tokens: tuple[int, ...]) -> None:
         replicas = [new_replica() for _ in tokens]
         thetas = [replica.base + train(replica, number) for number, replica in enumerate(replicas)]
-        counted = [max(count, max(tokens) / MAX_TOKEN_RATIO) for count in tokens]
+        counted = [max(count, max(tokens) / DEFAULT_CONFIG.defence.admission.max_token_ratio) for count in tokens]
         mean = sum(theta * (count / sum(counted)) for theta, count in zip(thetas, counted, strict=True))
         exchange(replicas, tokens=tokens)
         for replica in replicas:

@@ -8,15 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from averaging.rule.swarm_size import REMEMBERED_ROUNDS, Gains, SwarmSize
+from averaging.config import DEFAULT_CONFIG, SwarmSizeConfig
+from averaging.rule.swarm_size import Gains, SwarmSize
 from protocol.identity import PeerId
 
 ALONE = Gains(learning_rate=1.0, momentum_step=0.0)
 
 
-def settled(weights: Sequence[float]) -> SwarmSize:
+def settled(weights: Sequence[float], *, config: SwarmSizeConfig = DEFAULT_CONFIG.swarm_size) -> SwarmSize:
     """The size after many rounds with partners of these weights."""
-    size = SwarmSize()
+    size = SwarmSize(config)
     for _ in range(20):
         size.count_round({PeerId(f"peer{number}"): weight for number, weight in enumerate(weights)})
     return size
@@ -41,7 +42,7 @@ def test_a_slow_peer_raises_its_learning_rate_until_its_fast_partners_have_left(
 ) -> None:
     size = settled(weights)
     assert size.slow_peer_factor == pytest.approx(factor)
-    for _ in range(REMEMBERED_ROUNDS + 6):
+    for _ in range(DEFAULT_CONFIG.swarm_size.num_remembered_rounds + 6):
         size.count_round({})
     assert size.slow_peer_factor == 1.0
 
@@ -49,7 +50,7 @@ def test_a_slow_peer_raises_its_learning_rate_until_its_fast_partners_have_left(
 def test_one_round_with_a_much_faster_partner_changes_little() -> None:
     size, others = settled([1.0] * 31), {PeerId(f"peer{number}"): 1.0 for number in range(31)}
     size.count_round(others | {PeerId("liar"): 64.0})
-    for _ in range(REMEMBERED_ROUNDS):
+    for _ in range(DEFAULT_CONFIG.swarm_size.num_remembered_rounds):
         size.count_round(others)
         assert size.slow_peer_factor == 1.0
         assert size.value > 16.0
@@ -64,7 +65,7 @@ def test_the_partners_of_several_rounds_add_up_but_each_counts_once() -> None:
 
 def test_when_all_partners_have_left_a_peer_trains_alone_again() -> None:
     size = settled([1.0] * 7)
-    for _ in range(REMEMBERED_ROUNDS + 6):
+    for _ in range(DEFAULT_CONFIG.swarm_size.num_remembered_rounds + 6):
         size.count_round({})
     assert size.gains == ALONE
 
@@ -81,8 +82,8 @@ def test_whatever_partners_claim_the_gains_change_slowly_and_stay_within_bounds(
         assert 1.0 <= size.slow_peer_factor < 2.83
 
 
-def test_any_number_of_false_identities_counts_as_32_peers() -> None:
-    assert settled([1.0] * 1000).value == 32.0
+def test_any_number_of_false_identities_counts_only_up_to_the_limit() -> None:
+    assert settled([1.0] * 1000, config=SwarmSizeConfig(max_size=5.0)).value == 5.0
 
 
 def test_the_size_survives_a_restart() -> None:

@@ -1,0 +1,247 @@
+"""The numbers that steer how a swarm learns, each with its meaning and its source.
+
+They are not settings: every peer uses `DEFAULT_CONFIG`. A test or benchmark passes other values:
+
+    Replica(theta, config=AveragingConfig(rule=RuleConfig(outer_momentum=0.9)))
+
+A source in quotes is an entry of docs/decisions.md. "Measured" means that the entry has figures for
+this value, mostly from a small model and one seed. "Chosen, not measured" means that no comparison
+with other values is recorded. A *period* is the time in which each slice is exchanged once.
+"""
+
+import math
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundingConfig:
+    """The expected distance to a partner, which sets the 4-bit steps (rule/expected_distances.py)."""
+
+    headroom: float = 1.7
+    """Expected distance to the next partner, divided by that to the last one. Chosen, not measured."""
+    max_rise_factor: float = 2.0
+    """One exchange multiplies the expected distance by at most this. Chosen, not measured."""
+    min_fall_factor: float = 0.8
+    """One exchange multiplies it by at least this. If a malicious partner doubles it, three honest
+    ones undo that. Chosen, not measured."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RuleConfig:
+    """The averaging rule (rule/slice.py, rule/replica.py)."""
+
+    outer_momentum: float = 0.85
+    """μ: the share of the outer momentum that is kept from one period to the next.
+    Measured against 0.7 and 0.9: "Outer momentum, and steps that grow with the swarm"."""
+    adjacent_round_weight: float = 0.5
+    """Weight of a partner whose round is one before or after ours. That is possible only if there
+    is a single slice. Chosen, not measured."""
+    max_missed_periods: int = 2
+    """After a longer absence, each slice reports no tokens until it has averaged once.
+    Measured, but not against other values: "A peer with old weights counts nothing at first"."""
+    rounding: RoundingConfig = RoundingConfig()
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmSizeConfig:
+    """The effective size of the swarm, and the larger steps that it allows (rule/swarm_size.py)."""
+
+    max_learning_rate_factor: float = 2.0
+    """The learning rate grows with the square root of the size, up to this factor.
+    Measured against 2.8: "Outer momentum, and steps that grow with the swarm"."""
+    momentum_step_per_doubling: float = 0.06
+    """The outer momentum step b is this times log₂ of the size.
+    Measured with 8 peers against b = 0.3: "Outer momentum, and steps that grow with the swarm"."""
+    max_size: float = 32.0
+    """The largest size, whatever partners claim. Chosen so that false claims do little harm; a
+    single peer was measured at this limit: "Outer momentum, and steps that grow with the swarm"."""
+    max_slowness: float = 8.0
+    """A partner counts as at most this many times as fast as we are. Source: as `max_size`."""
+    max_change_per_round: float = math.sqrt(2.0)
+    """Largest factor by which the size and the slowness change. Chosen, not measured."""
+    num_remembered_rounds: int = 8
+    """A partner counts for this many rounds. So with fewer partners per round, a large swarm counts
+    as smaller. This is intended, since its weights mix more slowly. Chosen, not measured."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EmaConfig:
+    """The EMA of the weights that users and new peers get (node/rounds/training_state.py)."""
+
+    share_of_run: float = 1 / 8
+    """The EMA covers about this share of all rounds so far.
+    Measured, but not against other values: "Peers publish an EMA of their weights"."""
+    max_periods: int = 16
+    """It never covers more periods than this. Chosen, not measured."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdmissionConfig:
+    """Limits on a partner's distance and weight (defence/admission.py).
+
+    All values are chosen, not measured. The rules are explained in "Outlier updates are clipped,
+    unless they pass a loss check" and "Distant partners are refused only while most others are near".
+    """
+
+    history_length: int = 16
+    """Number of accepted exchanges whose distances are remembered."""
+    headroom: float = 1.25
+    """Updates are clipped at this many times the median distance. Honest partners exceed the median
+    mainly while the swarm's steps grow."""
+    clip_factor: float = 3.0
+    """That limit is at most this many times our own progress in a period."""
+    refuse_factor: float = 3.0
+    """A partner beyond this many times the limit is far away."""
+    near_majority: float = 2 / 3
+    """A far partner is refused if more than this share of the other recent partners was near."""
+    num_recent_exchanges: int = 8
+    """Number of exchanges that `near_majority` refers to. Older partners may have left. If they
+    still counted, the only remaining partner could be refused forever."""
+    newcomer_weight: float = 0.25
+    """Weight of a partner that was never accepted before, if the other recent ones are well known."""
+    num_newcomer_exchanges: int = 10
+    """Accepted exchanges after which a partner has its full weight."""
+    max_token_ratio: float = 64.0
+    """No peer's share of the mean is more than this many times that of another."""
+    diverged_factor: float = 30.0
+    """A distance above this many times the limit shows that a peer has diverged. Clipped updates
+    would take too long to reduce such a distance."""
+    num_diverged_exchanges: int = 4
+    """Number of such exchanges in a row after which this peer counts as diverged."""
+    num_diverged_partners: int = 2
+    """Different partners in these exchanges. With only one, either of the two may have diverged."""
+    weak_evidence_weight: float = 1 / 4
+    """Weight of such an exchange if the payload was unreadable or passed the loss check. The partner
+    may be healthy: perhaps it rounded too finely, or has trained much more than we have."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LossCheckConfig:
+    """When the loss check is made, and what passes (defence/partner_checks.py, public_partners.py)."""
+
+    unequal_token_ratio: float = 2.0
+    """A trusted partner with more than this many times our tokens is checked. A public one is not
+    refused for old weights if we have more than this many times its tokens. Chosen, not measured."""
+    max_trusted_loss_rise: float = 0.03
+    """With a trusted partner, the loss may rise by this share, because the loss on a short text is
+    noisy. It is multiplied by the swarm's factor for the learning rate, because larger steps make
+    honest weights noisier too. Chosen, not measured."""
+    max_public_loss_rise: float = 0.005
+    """With a public partner, the loss may rise by this share.
+    Set between measured honest and reversed updates: "Public partners must pass a stricter loss check"."""
+    max_relative_distance: float = 8.0
+    """Trusted partners beyond this many times the norm of our weights get no check. At first, a fast
+    peer's weights become several times as large as a slow one's. Chosen, not measured."""
+    min_public_check_share: float = 0.1
+    """At least this share of a public partner's updates is checked. Chosen, not measured."""
+    num_passes_to_forgive: int = 5
+    """A failed check is forgotten after this many passed ones in a row. Honest partners fail now
+    and then by chance. Chosen, not measured."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LagConfig:
+    """How much of our recent progress a public partner can undo (defence/recent_progress.py)."""
+
+    max_lag: float = 0.25
+    """An update that lags by more than this share of our path counts less.
+    Set between measured honest and old weights: "A public update counts less the more it lags"."""
+    on_path_cosines: tuple[float, ...] = (0.9, 0.75, 0.66)
+    """A partner lies on our path if two vectors from our weights have a larger cosine than this: one
+    to its weights, and one to the start of the path. The values are for a path of 1, 2, … periods,
+    including the present one; no longer path is kept. Set above 0.71, 0.67 and 0.62, which an honest
+    partner that uses our updates has if all steps are independent noise."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PublicCandidatesConfig:
+    """A public peer's chance to be a candidate in a round (defence/public_candidates.py)."""
+
+    first_chance: float = 2.0
+    """The chance of a new peer. Values above 1 count as 1, and are a reserve against rare failures:
+    an honest peer that waits for a silent candidate also seems silent. Chosen, not measured."""
+    max_chance: float = 4.0
+    """The limit of that reserve. Chosen, not measured."""
+    min_chance: float = 1 / 16
+    """The chance of a peer that always fails. Chosen, not measured."""
+    success_factor: float = 2.0
+    """A used update multiplies the chance by this. Measured against restoring the full chance:
+    "Public partners have a lane of their own, and are never banned"."""
+    failure_factor: float = 1 / 4
+    """A failed exchange multiplies the chance by this. Chosen, not measured."""
+    invitation_failure_factor: float = 1 / 2
+    """A failed first exchange multiplies the invitation's chance by this. Chosen, not measured."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DefenceConfig:
+    """The defence against bad updates (defence/)."""
+
+    max_public_share: float = 0.5
+    """All public partners of a round together have at most this share of the mean.
+    Measured against 0.15: "A public update counts less the more it lags"."""
+    public_weight_in_swarm_size: float = 0.25
+    """Factor for a public partner's weight in the swarm's size, in rounds that also have a trusted
+    partner. It may not have trained at all, and larger steps would then only add noise.
+    Measured against 0 and 1: "A public update counts less the more it lags"."""
+    max_unreadable_share: float = 0.5
+    """An update with a larger share of unreadable blocks is refused. Chosen, not measured."""
+    admission: AdmissionConfig = AdmissionConfig()
+    loss_check: LossCheckConfig = LossCheckConfig()
+    lag: LagConfig = LagConfig()
+    public_candidates: PublicCandidatesConfig = PublicCandidatesConfig()
+
+
+@dataclass(frozen=True, kw_only=True)
+class UplinkConfig:
+    """How many partners fit into a round (matchmaking/uplink_capacity.py).
+
+    All values are chosen, not measured.
+    """
+
+    max_busy_share: float = 0.75
+    """The transfers should keep the uplink busy for at most this share of the time."""
+    probe_interval_rounds: int = 16
+    """Once in this many rounds, a capacity such as 1.5 payloads counts as 2 partners instead of 1. The
+    measured capacity is too low if all partners were slower, and only such an attempt can show that."""
+    max_interval_rounds: int = 8
+    """A peer takes part about once in this many rounds or more often, whatever its uplink and quota."""
+    num_measurements: int = 5
+    """A peer sits out rounds only while none of this many measurements was fast, because its partners
+    may have been the cause. If all were timeouts, it takes part as seldom as possible, because each
+    attempt also costs another peer a partner."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MatchmakingConfig:
+    """The search for partners (averager.py, partner_pool.py, matchmaking/)."""
+
+    search_time_share: float = 0.5
+    """A peer that has a partner stops searching for further ones after this share of the time to the
+    deadline. Chosen, not measured."""
+    answer_time_share: float = 0.25
+    """A candidate that has kept us waiting for this share of that time is tried last.
+    Chosen, not measured."""
+    trusted_head_start_share: float = 0.6
+    """Public partners wait for our exchanges with trusted ones for at most this share of that time.
+    Set above the half round that those need on the expected uplink: "Each round exchanges one slice"."""
+    num_candidates_per_public_invitation: int = 4
+    """The most candidates in a round from a public invitation other than ours. Chosen, not measured."""
+    coarser_payload_ratio: float = 1.5
+    """A partner that expects this many times our distance might not be able to read our payload, so it
+    gets a coarser one. Only a ratio of 2 has figures: "Partners agree on the coarser rounding"."""
+    uplink: UplinkConfig = UplinkConfig()
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragingConfig:
+    """All sections. `TrainingState` and `Replica` pass each of their parts its own section."""
+
+    rule: RuleConfig = RuleConfig()
+    swarm_size: SwarmSizeConfig = SwarmSizeConfig()
+    ema: EmaConfig = EmaConfig()
+    defence: DefenceConfig = DefenceConfig()
+    matchmaking: MatchmakingConfig = MatchmakingConfig()
+
+
+DEFAULT_CONFIG = AveragingConfig()
