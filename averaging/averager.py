@@ -59,8 +59,8 @@ class Averager:
         self.transport = transport
         self.identity = identity
         self._config = config
-        # There are more turns than partners, because some turns find none. Odd turns prefer partners of similar speed.
-        # With an odd number of turns, a round's first turn is odd in every other round.
+        # There are more turns than partners, because some turns find none. Every other turn prefers similar speeds.
+        # With an odd number of turns, half of the rounds begin with such a turn.
         self._main, self._mixed = (
             Lane(
                 transport=transport,

@@ -14,7 +14,7 @@ So a proposal contains our turn and the supposed turn of the candidate. If this 
 proposal and names its turn. Between two rounds, a peer holds proposals for its next turn. So faster peers wait for
 slower ones.
 
-In odd turns, candidates of similar speed come first, and the random priority only breaks ties. Otherwise a few fast
+In every other turn, candidates of similar speed come first, and the priority only breaks ties. Otherwise a few fast
 peers among many slow ones would seldom meet. Two peers may have different records of each other's speed. Then peers
 could wait for each other in a cycle. So a proposal contains the proposer's speed gap, and the smaller gap counts.
 
@@ -52,6 +52,20 @@ def priority(seed: bytes, turn: int, a: str, b: str) -> int:
     first, second = sorted((a, b))
     text = b"llm-node:pairing\0%d\0%s\0%s\0" % (turn, first.encode(), second.encode())
     return int.from_bytes(hashlib.sha256(text + seed).digest())
+
+
+def _swaps_turns(terms: Terms, turn: int) -> bool:
+    """Whether the even turns of this round prefer similar speeds, instead of the odd ones.
+
+    A peer with room for one partner uses only the first turn of a round. With an even number of slices, that turn is
+    always odd for odd slices, which would never mix between fast and slow peers. So every other period swaps the turns.
+    A peer that takes part in every k-th round sees both kinds of period, because k is then odd (uplink_capacity.py).
+
+    Version 1.0 never swaps. To rule out cycles with such peers, a proposer in a swapped round counts as one of the
+    receiver's most similar candidates. So only a higher priority can keep it waiting, and all versions agree on those.
+    """
+    period = terms.round_of(turn) // terms.num_slices
+    return terms.num_slices % 2 == 0 and period % 2 == 1
 
 
 class Phase(Enum):
@@ -153,6 +167,7 @@ class Matcher:
         self._seed = terms.run.encode()
         self._invitations = invitations or {}
         self._terms = terms
+        self._is_swapped = _swaps_turns(terms, turn)
         self._candidates = {peer: _Candidate(turn, gap) for peer, gap in candidates.items() if peer != me}
         self._proposers: set[PeerId] = set()
         """Candidates whose proposals we hold."""
@@ -214,7 +229,10 @@ class Matcher:
         candidate.turn = turn
         candidate.is_last_resort = False
         candidate.is_out = False
-        candidate.speed_gap = min(candidate.speed_gap, speed_gap)
+        if not self._is_swapped:
+            candidate.speed_gap = min(candidate.speed_gap, speed_gap)
+        elif expected_turn == self.turn:  # other proposals are not held for this turn
+            candidate.speed_gap = min(each.speed_gap for each in self._candidates.values())
         if self.phase in (Phase.MATCHED, Phase.OVER):
             waits_for_next_turn = turn > self.turn and expected_turn == self.turn + 1
             reason: RejectReason = "matched" if self.phase is Phase.MATCHED else "busy"
@@ -280,7 +298,7 @@ class Matcher:
         candidate = self._candidates[best]
         candidate.num_proposals += 1
         self._sent = _Sent(best, candidate.turn)
-        return [*actions, CallPeer(best, candidate.turn, candidate.speed_gap)]
+        return [*actions, CallPeer(best, candidate.turn, 0 if self._is_swapped else candidate.speed_gap)]
 
     def _take_sent(self) -> _Sent:
         assert self._sent is not None
@@ -298,7 +316,8 @@ class Matcher:
     def _rank(self, peer: PeerId) -> tuple[bool, bool, int, tuple[int, int]]:
         candidate = self._candidates[peer]
         later = max(self.turn, candidate.turn)
-        similarity = -candidate.speed_gap if later % 2 else 0
+        prefers_similar = later % 2 == (0 if self._is_swapped else 1)
+        similarity = -candidate.speed_gap if prefers_similar else 0
         ours, theirs = (self._invitations.get(each, "") for each in (self.me, peer))
         drawn = priority(self._seed, later, ours, theirs), priority(self._seed, later, self.me, peer)
         is_same_round = self._terms.round_of(candidate.turn) == self._terms.round_of(self.turn)

@@ -2,8 +2,10 @@
 
 import asyncio
 import hashlib
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 from averaging.averager import Averager
@@ -54,6 +56,7 @@ class Averagers:
         self.averagers: list[Averager] = []
         self.speeds: dict[PeerId, float] = {}
         self.members: dict[PeerId, Member] = {}
+        self.bytes_per_s = math.inf
 
     async def meet(
         self, number: int, *, round: int = ROUND, deadline_s: float = 60.0, at_s: float = 0.0, num_rounds: int = 1
@@ -71,7 +74,7 @@ class Averagers:
         return await self.averagers[number].exchange(
             update,
             candidates=self.ids,
-            limits=limits(deadline_s, num_rounds=num_rounds),
+            limits=replace(limits(deadline_s, num_rounds=num_rounds), bytes_per_s=self.bytes_per_s),
             speeds=self.speeds,
             members=self.members,
         )

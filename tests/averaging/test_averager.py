@@ -142,6 +142,35 @@ class TestSeveralPartners:
                 num_met += frozenset({0, 1}) in pairs
         assert num_met >= least
 
+    @pytest.mark.parametrize("num_slices", [1, 2, 3, 4])
+    @pytest.mark.parametrize(("partners", "payloads_per_round"), [(1, 9.0), (2, 1.5), (2, 0.7), (4, 0.3)])
+    @virtual
+    async def test_every_slice_mixes_between_fast_and_slow_peers(
+        self, num_slices: int, partners: int, payloads_per_round: float
+    ) -> None:
+        """Each peer has room for one partner. With less than one payload per round, it sits out rounds."""
+        unmixed = set(range(num_slices))
+        async with open_swarm(4, partners=partners, num_slices=num_slices) as swarm:
+            swarm.speeds = dict(zip(swarm.ids, (800.0, 800.0, 100.0, 100.0), strict=True))
+            swarm.bytes_per_s = payloads_per_round * swarm.num_bytes / 60.0
+            for round in range(50 * num_slices):
+                pairs = swarm.pairs(await swarm.all_meet(round=round), rounds=dict.fromkeys(range(4), round))
+                if any(min(pair) < 2 <= max(pair) for pair in pairs):
+                    unmixed.discard(round % num_slices)
+                if not unmixed:
+                    break
+        assert not unmixed
+
+    @virtual
+    async def test_two_fast_peers_average_each_slice_in_every_other_period(self) -> None:
+        num_met = [0, 0]
+        async with open_swarm(10, num_slices=2) as swarm:
+            swarm.speeds = dict.fromkeys(swarm.ids, 100.0) | dict.fromkeys(swarm.ids[:2], 800.0)
+            for round in range(16):
+                pairs = swarm.pairs(await swarm.all_meet(round=round), rounds=dict.fromkeys(range(10), round))
+                num_met[round % 2] += frozenset({0, 1}) in pairs
+        assert min(num_met) >= 4
+
     @virtual
     async def test_a_late_peer_delays_peers_that_have_a_partner_by_at_most_half_of_the_time(self) -> None:
         async with open_swarm(3, partners=4) as swarm:

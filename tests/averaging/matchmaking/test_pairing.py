@@ -4,6 +4,7 @@ import itertools
 import random
 from collections.abc import Iterable, Mapping
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -165,6 +166,7 @@ class Network:
 
     Args:
         gaps: the speed gap that the first peer of a pair believes to have to the second; 0 if missing.
+        num_slices: the number of slices that each peer assumes; 1 if missing.
     """
 
     def __init__(
@@ -174,15 +176,15 @@ class Network:
         seed: int,
         dead: Iterable[PeerId] = (),
         gaps: Mapping[tuple[PeerId, PeerId], int] | None = None,
+        num_slices: Mapping[PeerId, int] | None = None,
     ) -> None:
         self.random, self.dead = random.Random(seed), set(dead)
         peers = sorted([*turns, *self.dead])
         self.matchers: dict[PeerId, Matcher] = {}
         for me, turn in turns.items():
             candidates = {peer: (gaps or {}).get((me, peer), 0) for peer in peers}
-            self.matchers[me] = Matcher(
-                me=me, turn=turn, candidates=candidates, terms=Terms(run=RunId(SEED.decode()), turns_per_round=lag)
-            )
+            terms = Terms(run=RunId(SEED.decode()), turns_per_round=lag, num_slices=(num_slices or {}).get(me, 1))
+            self.matchers[me] = Matcher(me=me, turn=turn, candidates=candidates, terms=terms)
         self.numbers = itertools.count()
         self.queues: dict[int, list[tuple[PeerId, str, PeerId, tuple[object, ...]]]] = {}
         self.streams: dict[tuple[PeerId, PeerId], int] = {}  # (proposer, candidate) → open stream of the proposal
@@ -321,3 +323,14 @@ class TestSpeeds:
         )
         network.run()
         network.check(lag)
+
+    @pytest.mark.parametrize("turns", [[6], [7], [6, 7, 8]])
+    def test_the_search_ends_if_some_peers_have_version_1_0(self, turns: list[int]) -> None:
+        """These turns are in the second period of two slices. Version 1.0 ranks as if there were one slice."""
+        for seed in range(100):
+            chance = random.Random(seed)
+            peers = {PeerId(f"p{seed}/{number}"): chance.choice(turns) for number in range(6)}
+            gaps = {pair: chance.randrange(4) for pair in itertools.permutations(peers, 2)}
+            network = Network(peers, 3, seed, gaps=gaps, num_slices={peer: chance.choice((1, 2)) for peer in peers})
+            network.run()
+            network.check(lag=3)
