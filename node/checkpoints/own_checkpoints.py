@@ -3,8 +3,8 @@
 Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
 memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
 once an hour. If a full checkpoint per hour would exceed a budget, it saves *light* ones, which have only the weights. It also
-does so for an hour after a full one has failed, since a light one may still fit. When a peer pauses or leaves, it always
-saves a full one.
+does so for an hour after a full one has failed, since a light one may still fit. When a peer pauses or leaves, it
+tries a full one, and saves a light one if that fails.
 """
 
 from __future__ import annotations
@@ -87,7 +87,9 @@ class Checkpoints:
         return now_s >= self._overdue_at_s
 
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
-        """Save the learner's state, unless the last save was too short a time ago. A `final` save is full and never skipped.
+        """Save the learner's state, unless the last save was too short a time ago.
+
+        A `final` save is never skipped. It is full, or light if that fails.
 
         Returns:
             False if saving failed.
@@ -95,10 +97,16 @@ class Checkpoints:
         loop, folder = asyncio.get_running_loop(), self._folder
         if folder is None or (loop.time() < self._next_at_s and not final):
             return True
-        generation = self._generation = self._generation + 1
+        if final:
+            return await self._write(state, folder, is_full=True) or await self._write(state, folder, is_full=False)
         usual_pause_s = FULL_BYTES_PER_WEIGHT * len(state.flat.theta) / BYTES_PER_S
         is_within_budgets = (self._full_pause_s or usual_pause_s) <= MAX_UNSAVED_S
-        is_full = final or (is_within_budgets and loop.time() >= self._light_until_s)
+        return await self._write(state, folder, is_full=is_within_budgets and loop.time() >= self._light_until_s)
+
+    async def _write(self, state: TrainingState, folder: Path, *, is_full: bool) -> bool:
+        """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
+        loop = asyncio.get_running_loop()
+        generation = self._generation = self._generation + 1
 
         def write() -> tuple[float, int]:
             started_s = time.perf_counter()

@@ -83,15 +83,29 @@ async def test_after_a_slow_save_only_the_weights_are_saved(
         await asyncio.sleep(MAX_UNSAVED_S)
 
 
+def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *arguments: Any, **options: Any) -> None:
+    if len(tensors) > 1:
+        raise CheckpointError("No space left on device")
+    save_checkpoint(folder, tensors, *arguments, **options)
+
+
+@virtual
+async def test_the_last_save_falls_back_to_the_weights(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.save_checkpoint", save_to_small_disk)
+    learner = learner_of(run[0].manifest, run[1])
+    step(learner, batches_of(run[0].manifest, run[1]))
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
+    assert await checkpoints.save(learner.state, final=True)
+    assert (saved := load_newest(tmp_path)) is not None
+    assert torch.equal(saved.tensors["theta"], learner.flat.theta)
+
+
 @virtual
 async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *arguments: Any, **options: Any) -> None:
-        if len(tensors) > 1:
-            raise CheckpointError("No space left on device")
-        save_checkpoint(folder, tensors, *arguments, **options)
-
     monkeypatch.setattr("node.checkpoints.own_checkpoints.save_checkpoint", save_to_small_disk)
     state = learner_of(run[0].manifest, run[1]).state
     checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
