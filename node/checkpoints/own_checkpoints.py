@@ -26,6 +26,8 @@ SAVING_SHARE = 0.03
 """Saving may take this share of the time."""
 BYTES_PER_S = 3e6
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
+MAX_LIGHT_S = 86_400.0
+"""After a slow full save, the next one is tried within this time. The disk may only have been busy."""
 FULL_BYTES_PER_WEIGHT = 18
 """The usual size of a full checkpoint. It is assumed until one has been saved."""
 
@@ -46,10 +48,10 @@ class Checkpoints:
         """Loop time before which nothing is saved."""
         self._overdue_at_s: float | None = None
         """Loop time at which a checkpoint is saved even within a round."""
-        self._full_pause_s: float | None = None
-        """The pause that the budgets demand after a full checkpoint; None until one has been saved."""
+        self._full_bytes: int | None = None
+        """The size of the last full checkpoint; None until one has been saved."""
         self._light_until_s = float("-inf")
-        """Loop time before which only light checkpoints are saved, because a full one has failed."""
+        """Loop time before which only light checkpoints are saved, because a full one has failed or was slow."""
 
     async def load(self) -> LoadedCheckpoint | None:
         """The newest checkpoint that is not damaged; None if there is none.
@@ -99,9 +101,9 @@ class Checkpoints:
             return True
         if final:
             return await self._write(state, folder, is_full=True) or await self._write(state, folder, is_full=False)
-        usual_pause_s = FULL_BYTES_PER_WEIGHT * len(state.flat.theta) / BYTES_PER_S
-        is_within_budgets = (self._full_pause_s or usual_pause_s) <= MAX_UNSAVED_S
-        return await self._write(state, folder, is_full=is_within_budgets and loop.time() >= self._light_until_s)
+        full_bytes = self._full_bytes or FULL_BYTES_PER_WEIGHT * len(state.flat.theta)
+        is_small_enough = full_bytes / BYTES_PER_S <= MAX_UNSAVED_S
+        return await self._write(state, folder, is_full=is_small_enough and loop.time() >= self._light_until_s)
 
     async def _write(self, state: TrainingState, folder: Path, *, is_full: bool) -> bool:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
@@ -128,6 +130,7 @@ class Checkpoints:
             self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
             self._overdue_at_s = loop.time() + overdue_in_s
         if is_full:
-            self._full_pause_s = pause_s
+            self._full_bytes = num_bytes
+            self._light_until_s = loop.time() + min(pause_s, MAX_LIGHT_S)
         self._events.emit(CheckpointSaved(seconds=round(seconds, 3)))
         return True

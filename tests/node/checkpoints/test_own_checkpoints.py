@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -81,6 +83,22 @@ async def test_after_a_slow_save_only_the_weights_are_saved(
         assert (saved := load_newest(tmp_path)) is not None
         assert (saved.generation, "replica.base" in saved.tensors) == (generation, is_full)
         await asyncio.sleep(MAX_UNSAVED_S)
+
+
+@pytest.mark.parametrize(("slow_s", "num_light"), [(270.0, 2), (36_000.0, 23)])
+@virtual
+async def test_full_checkpoints_return_after_one_slow_save(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow_s: float, num_light: int
+) -> None:
+    times_s = itertools.chain([0.0], itertools.repeat(slow_s))
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.time", SimpleNamespace(perf_counter=lambda: next(times_s)))
+    state = learner_of(run[0].manifest, run[1]).state
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
+    for is_full in [True, *[False] * num_light, True, True]:
+        await checkpoints.save(state)
+        assert (saved := load_newest(tmp_path)) is not None
+        assert ("replica.base" in saved.tensors) == is_full
+        await asyncio.sleep(MAX_UNSAVED_S + 1.0)
 
 
 def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *arguments: Any, **options: Any) -> None:
