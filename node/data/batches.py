@@ -210,7 +210,12 @@ class ShardSource(BatchSource):
 
 
 async def open_source(
-    service: Service, *, run: RunState, progress: Progress, local_data: Path | None, reading: ReadOptions = DEFAULT_READING
+    service: Service,
+    *,
+    run: RunState,
+    progress: Progress,
+    local_data: Path | None,
+    reading: ReadOptions = DEFAULT_READING,
 ) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
