@@ -49,7 +49,7 @@ test-slow: .venv/testing       ## the tests marked slow; 20 minutes on 2 cores
 test-all: .venv/testing        ## the slow and the very slow tests too
 	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
 
-test-gpu: .venv/testing        ## the tests that need a real GPU; `make test-slow` runs most of them on a stand-in
+test-gpu: .venv/testing        ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
 	@$(BIN)/python -m pytest -m gpu $(ARGS)
 
 check: .venv/testing           ## code style, types, and imports between packages

@@ -1,14 +1,14 @@
 """The exchanges of one round: takes our update, and returns those of the partners.
 
-Trusted peers must average with each other as if the run had no public link. So each peer has two *lanes*
-(averaging/partner_pool.py), each with its own protocol, search, places and measurement of the link:
+Trusted peers must average with each other as if the run had no public invitation link. So each peer has two *partner pools*
+(averaging/partner_pool.py), each with its own protocol, search, places and measurement of the uplink:
 
-    main lane    partners of our own kind: trusted with trusted, public with public
-    mixed lane   a trusted peer with a public one
+    main pool    partners of our own kind: trusted with trusted, public with public
+    mixed pool   a trusted peer with a public one
 
-The mixed lane gets the places that the main lane cannot fill, or else one more place if the link has room for it. A
-trusted peer starts its mixed lane when its main lane is done, so that public partners do not share its uplink.
-One search that ranks trusted peers first would not be enough: a public partner could stall it between two turns.
+The mixed pool gets the places that the main pool cannot fill, or else one more place if the uplink has room for it. A
+trusted peer searches its mixed pool after its main pool is done, so that public partners do not share its uplink.
+One search that ranks trusted peers first would not be enough: a public partner could stall it between two attempts.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from typing import Self
 from averaging.config import DEFAULT_CONFIG, MatchmakingConfig
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL, Terms
 from averaging.matchmaking.pairing import speed_gap
-from averaging.matchmaking.uplink_capacity import LinkCapacity
-from averaging.partner_pool import ExchangeLimits, Lane, LaneRound
+from averaging.matchmaking.uplink_capacity import UplinkCapacity
+from averaging.partner_pool import ExchangeLimits, PartnerPool, PoolRound
 from averaging.rule.slice import RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
 from protocol.identity import Identity, PeerId, RunId
@@ -39,9 +39,9 @@ class Averager:
         transport: the network; its peer id must be the identity's.
         run: the run. Its id also determines the random priorities of the pairs.
         partners: number of partners per round, at least 1; the same for all peers of the run. A peer takes fewer if its
-            link is too slow.
-        num_optional: see `LinkCapacity`.
-        num_slices: the number of slices that take turns (averaging/rule/replica.py).
+            uplink is too slow.
+        num_optional: see `UplinkCapacity`.
+        num_slices: the number of slices that are exchanged one after another (averaging/rule/replica.py).
     """
 
     def __init__(
@@ -59,14 +59,14 @@ class Averager:
         self.transport = transport
         self.identity = identity
         self._config = config
-        # There are more turns than partners, because some turns find none. Every other turn prefers similar speeds.
-        # With an odd number of turns, half of the rounds begin with such a turn.
+        # There are more attempts than partners, because some attempts find none. Every other attempt prefers similar speeds.
+        # With an odd number of attempts, half of the rounds begin with such an attempt.
         self._main, self._mixed = (
-            Lane(
+            PartnerPool(
                 transport=transport,
                 identity=identity,
-                terms=Terms(run=run, turns_per_round=2 * partners - 1, num_slices=num_slices, protocol=protocol),
-                capacity=LinkCapacity(
+                terms=Terms(run=run, attempts_per_round=2 * partners - 1, num_slices=num_slices, protocol=protocol),
+                capacity=UplinkCapacity(
                     most=partners, num_optional=num_optional, num_slices=num_slices, config=config.uplink
                 ),
                 config=config,
@@ -74,13 +74,13 @@ class Averager:
             for protocol in (PROTOCOL, MIXED_PROTOCOL)
         )
         self._is_uplink_free = asyncio.Event()
-        """Not set while the main lane has its head start."""
-        self.is_link_too_slow = False
+        """Not set while the main pool has its head start."""
+        self.is_uplink_too_slow = False
         """Whether the exchanges have timed out in many rounds in a row."""
 
     async def __aenter__(self) -> Self:
-        for lane in (self._main, self._mixed):
-            self.transport.handle(lane.terms.protocol, lane.proposals.serve)
+        for pool in (self._main, self._mixed):
+            self.transport.handle(pool.terms.protocol, pool.proposals.serve)
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -120,7 +120,7 @@ class Averager:
         chosen = self._with_few_public([peer for peer in candidates if peer != me], members or {}, round=update.round)
         gaps = {peer: speed_gap(speeds.get(me, 0.0), speeds.get(peer, 0.0)) for peer in chosen}
         main, mixed = self._divide(
-            LaneRound(
+            PoolRound(
                 update=update, limits=limits, gaps=gaps, members=members or {}, num_partners=0, on_update=on_update
             )
         )
@@ -131,18 +131,18 @@ class Averager:
             results = await self._main_first(main, mixed)
         else:
             results = await self._both_at_once(main, mixed)
-        self.is_link_too_slow = (self._main if main.gaps or not mixed.gaps else self._mixed).capacity.is_too_slow
+        self.is_uplink_too_slow = (self._main if main.gaps or not mixed.gaps else self._mixed).capacity.is_too_slow
         return [each for each in results if each.partner is not None] or results[:1]
 
-    def _divide(self, work: LaneRound) -> tuple[LaneRound, LaneRound]:
-        """The candidates and places of the main lane, and those of the mixed lane."""
+    def _divide(self, work: PoolRound) -> tuple[PoolRound, PoolRound]:
+        """The candidates and places of the main pool, and those of the mixed pool."""
         is_trusted = work.is_trusted(self.transport.peer_id)
         alike = {peer: gap for peer, gap in work.gaps.items() if work.is_trusted(peer) == is_trusted}
         others = {peer: gap for peer, gap in work.gaps.items() if peer not in alike}
         allowed = work.limits.bytes_per_s * work.limits.round_s / work.update.payload.nbytes
         num_main, num_mixed = (
-            lane.capacity.num_partners(work.update.round, allowed_payloads=allowed, is_sending=lane.is_sending)
-            for lane in (self._main, self._mixed)
+            pool.capacity.num_partners(work.update.round, allowed_payloads=allowed, is_sending=pool.is_sending)
+            for pool in (self._main, self._mixed)
         )
         if alike:
             num_taken = min(num_main, len(alike))
@@ -153,7 +153,7 @@ class Averager:
             replace(work, gaps=others, num_partners=num_mixed if others else 0),
         )
 
-    async def _main_first(self, main: LaneRound, mixed: LaneRound) -> list[ExchangeResult]:
+    async def _main_first(self, main: PoolRound, mixed: PoolRound) -> list[ExchangeResult]:
         """Payloads of earlier rounds that are still on their way to public partners wait too."""
         search_s = main.limits.search_deadline_s - asyncio.get_running_loop().time()
         head_start_s = self._config.trusted_head_start_share * search_s
@@ -167,7 +167,7 @@ class Averager:
             results = await self._mixed.exchange(replace(mixed, may_send=self._is_uplink_free))
         return [*first.result(), *results]
 
-    async def _both_at_once(self, main: LaneRound, mixed: LaneRound) -> list[ExchangeResult]:
+    async def _both_at_once(self, main: PoolRound, mixed: PoolRound) -> list[ExchangeResult]:
         """Trusted peers answer late and pause their payloads on purpose, so waiting for them is not a failure."""
         max_pause_s = self._config.trusted_head_start_share * mixed.limits.round_s
         async with asyncio.TaskGroup() as tasks:

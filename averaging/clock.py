@@ -4,7 +4,7 @@ Every round lasts the same time. At its end all peers exchange their weights, no
 no peer waits for a slower one. The peers only need to agree on the moment at which round 0 began. That moment moves later
 whenever the run pauses, so it cannot simply be fixed by the organiser, who may be offline.
 
-- The control record has the last moment that the leader's node knew. No peer ever counts from an earlier one.
+- The control record has the last moment that the bootstrap node knew. No peer ever counts from an earlier one.
 - Trusted peers publish their moment, and all peers use the median, counted per invitation. A peer whose system clock is
   wrong notices this from the times at which trusted nodes sent their records.
 - Public peers vouch for nothing. Without a trusted trainer, they follow the control record.
@@ -86,7 +86,7 @@ class RoundClock:
             self._is_certain = is_online
 
     def follow(self, nodes: Records) -> None:
-        """Adjust the clock to the records of the other live trainers, and of the leader's node if it is online."""
+        """Adjust the clock to the records of the other live trainers, and of the bootstrap node if it is online."""
         trusted = {peer: record for peer, record in nodes.items() if record.is_trusted}
         self._correct_system_clock(trusted)
         if starts_s := self._starts_s(trusted):

@@ -44,7 +44,7 @@ class RuleConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmSizeConfig:
-    """The effective size of the swarm, and the larger steps that it allows (rule/swarm_size.py)."""
+    """The effective size of the swarm, and the higher learning rates that it allows (rule/swarm_size.py)."""
 
     max_learning_rate_factor: float = 2.0
     """The learning rate grows with the square root of the size, up to this factor.
@@ -117,14 +117,14 @@ class AdmissionConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class LossCheckConfig:
-    """When the loss check is made, and what passes (defence/partner_checks.py, public_partners.py)."""
+    """When the loss check is made, and what passes (defence/partner_checks.py, defence/public_partners.py)."""
 
     unequal_token_ratio: float = 2.0
     """A trusted partner with more than this many times our tokens is checked. A public one is not
     refused for old weights if we have more than this many times its tokens. Chosen, not measured."""
     max_trusted_loss_rise: float = 0.03
     """With a trusted partner, the loss may rise by this share, because the loss on a short text is
-    noisy. It is multiplied by the swarm's factor for the learning rate, because larger steps make
+    noisy. It is multiplied by the swarm's factor for the learning rate, because higher learning rates make
     honest weights noisier too. Chosen, not measured."""
     max_public_loss_rise: float = 0.005
     """With a public partner, the loss may rise by this share.
@@ -166,7 +166,7 @@ class PublicCandidatesConfig:
     """The chance of a peer that always fails. Chosen, not measured."""
     success_factor: float = 2.0
     """A used update multiplies the chance by this. Measured against restoring the full chance:
-    "Public partners have a lane of their own, and are never banned"."""
+    "Public partners have a pool of their own, and are never banned"."""
     failure_factor: float = 1 / 4
     """A failed exchange multiplies the chance by this. Chosen, not measured."""
     invitation_failure_factor: float = 1 / 2
@@ -182,7 +182,7 @@ class DefenceConfig:
     Measured against 0.15: "A public update counts less the more it lags"."""
     public_weight_in_swarm_size: float = 0.25
     """Factor for a public partner's weight in the swarm's size, in rounds that also have a trusted
-    partner. It may not have trained at all, and larger steps would then only add noise.
+    partner. It may not have trained at all, and higher learning rates would then only add noise.
     Measured against 0 and 1: "A public update counts less the more it lags"."""
     max_unreadable_share: float = 0.5
     """An update with a larger share of unreadable blocks is refused. Chosen, not measured."""
@@ -203,13 +203,13 @@ class UplinkConfig:
     """The transfers should keep the uplink busy for at most this share of the time."""
     probe_interval_rounds: int = 16
     """Once in this many rounds, a capacity such as 1.5 payloads counts as 2 partners instead of 1. The
-    measured capacity is too low if all partners were slower, and only such an attempt can show that."""
+    measured capacity is too low if all partners were slower, and only such a probe can show that."""
     max_interval_rounds: int = 8
     """A peer takes part about once in this many rounds or more often, whatever its uplink and quota."""
     num_measurements: int = 5
     """A peer sits out rounds only while none of this many measurements was fast, because its partners
     may have been the cause. If all were timeouts, it takes part as seldom as possible, because each
-    attempt also costs another peer a partner."""
+    probe also costs another peer a partner."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,7 @@
 """One exchange of weights between two peers, as a state machine without input and output.
 
     proposer                                   other peer
-    Propose  ───────────────────────────────►            turn of the proposer, expected turn of the other peer
+    Propose  ───────────────────────────────►            attempt of the proposer, expected attempt of the other peer
              ◄───────────────────────────────  Answer    accepted, or a reason
     Offer    ◄──────────────────────────────►  Offer     signed description of the payload
     payload  ◄──────────────────────────────►  payload   raw bytes, length known from the manifest
@@ -51,9 +51,9 @@ Distance = Annotated[float, Field(ge=0.0, le=1e30)]
 
 RejectReason = Literal["matched", "busy", "other-turn", "passed", "too-far", "unknown", "wrong-run"]
 """Why a peer rejects a proposal:
-matched: the peer has a partner for this turn. busy: its search is over, or it holds too many proposals. other-turn: it
-is in another turn than expected, and the proposer may propose again. passed: it has finished the proposer's turn.
-too-far: the two turns differ too much, or are for different slices. unknown: the proposer is not one of its
+matched: the peer has a partner for this attempt. busy: its search is over, or it holds too many proposals. other-turn: it
+is in another attempt than expected, and the proposer may propose again. passed: it has finished the proposer's attempt.
+too-far: the two attempts differ too much, or are for different slices. unknown: the proposer is not one of its
 candidates. wrong-run: it trains another run."""
 
 
@@ -61,17 +61,18 @@ candidates. wrong-run: it trains another run."""
 
 
 class Propose(Message):
-    """Asks a peer to be the partner of this turn. The proposer may close the stream while it waits for the Answer.
+    """Asks a peer to be the partner of this attempt. The proposer may close the stream while it waits for the Answer.
 
-    In each turn, a peer can exchange weights with one partner. With one partner per round, turns are rounds.
+    In each attempt, a peer can exchange weights with one partner. With one partner per round, attempts are rounds.
+    On the wire, an attempt is called `turn`.
     """
 
     kind: Literal["propose"] = "propose"
     run: Hash
     turn: Count
-    """The proposer's turn."""
+    """The proposer's attempt."""
     expected_turn: Count
-    """The turn in which the proposer expects the other peer to be (see averaging/matchmaking/pairing.py)."""
+    """The attempt in which the proposer expects the other peer to be (see averaging/matchmaking/pairing.py)."""
     speed_gap: Count
     """How much the speeds of the two peers differ, as far as the proposer knows (see `pairing.speed_gap`)."""
     distance: Distance = 0.0
@@ -86,7 +87,7 @@ class Answer(Message):
     reason: RejectReason | None
     """None exactly if accepted."""
     turn: Count
-    """The earliest turn in which the answering peer can accept a proposal."""
+    """The earliest attempt in which the answering peer can accept a proposal."""
     distance: Distance = 0.0
     nonce: Nonce
 
@@ -94,7 +95,7 @@ class Answer(Message):
 class Offer(Message):
     """Describes the payload that its sender is about to send, with a signature.
 
-    The nonces make an old Offer useless in a new exchange. Two Offers of one peer for one turn with different digests
+    The nonces make an old Offer useless in a new exchange. Two Offers of one peer for one attempt with different digests
     prove that it sent different weights to different partners.
     """
 
@@ -193,25 +194,25 @@ class Terms:
     """Settings that both sides know from the run's manifest and from their invitations."""
 
     run: RunId
-    turns_per_round: int
+    attempts_per_round: int
     num_slices: int = 1
     protocol: str = PROTOCOL
 
-    def round_of(self, turn: int) -> int:
-        """The round that a turn belongs to."""
-        return turn // self.turns_per_round
+    def round_of(self, attempt: int) -> int:
+        """The round that an attempt belongs to."""
+        return attempt // self.attempts_per_round
 
-    def can_pair(self, turn: int, other_turn: int) -> bool:
-        """Whether peers in these turns send the same slice, and are at most a round apart."""
-        is_same_slice = (self.round_of(turn) - self.round_of(other_turn)) % self.num_slices == 0
-        return is_same_slice and abs(turn - other_turn) <= self.turns_per_round
+    def can_pair(self, attempt: int, other_attempt: int) -> bool:
+        """Whether peers in these attempts send the same slice, and are at most a round apart."""
+        is_same_slice = (self.round_of(attempt) - self.round_of(other_attempt)) % self.num_slices == 0
+        return is_same_slice and abs(attempt - other_attempt) <= self.attempts_per_round
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contribution:
     """What our messages say about our update. `digest` is the BLAKE3 of the payload. The partner's must have as many bytes."""
 
-    turn: int
+    attempt: int
     tokens: int
     num_bytes: int
     digest: bytes
@@ -228,29 +229,29 @@ class Exchange:
     def __init__(self, *, terms: Terms, identity: Identity, partner: PeerId) -> None:
         self.state = State.NEW
         self.partner = partner
-        self.partner_turn = 0
-        """The partner's turn; 0 until it is known."""
+        self.partner_attempt = 0
+        """The partner's attempt; 0 until it is known."""
         self.partner_distance = 0.0
         self.terms = terms
         self._identity = identity
         self._nonce = os.urandom(NONCE_BYTES)
         self._partner_nonce = b""
         self._contribution: Contribution | None = None
-        self._expected_turn = 0
+        self._expected_attempt = 0
         self._our_offer: Offer | None = None
         self._their_offer: Offer | None = None
 
     # ---- becoming a pair
 
-    def propose(self, contribution: Contribution, expected_turn: int, *, speed_gap: int = 0) -> Propose:
-        """Start as the proposer. `expected_turn` and `speed_gap` are the fields of `Propose`."""
+    def propose(self, contribution: Contribution, expected_attempt: int, *, speed_gap: int = 0) -> Propose:
+        """Start as the proposer. `expected_attempt` and `speed_gap` go into `Propose`."""
         self._step(Event.SEND_PROPOSE)
         self._contribution = contribution
-        self._expected_turn = expected_turn
+        self._expected_attempt = expected_attempt
         return Propose(
             run=self.terms.run,
-            turn=contribution.turn,
-            expected_turn=expected_turn,
+            turn=contribution.attempt,
+            expected_turn=expected_attempt,
             speed_gap=speed_gap,
             distance=contribution.distance,
             nonce=self._nonce,
@@ -264,23 +265,23 @@ class Exchange:
         """
         self._allow(Event.RECEIVE_PROPOSE)
         self._partner_nonce = message.nonce
-        self.partner_turn = message.turn
+        self.partner_attempt = message.turn
         self.partner_distance = message.distance
         self._step(Event.RECEIVE_PROPOSE)
 
     def accept(self, contribution: Contribution) -> Answer:
         """Accept the proposal."""
-        assert self.terms.can_pair(contribution.turn, self.partner_turn)
+        assert self.terms.can_pair(contribution.attempt, self.partner_attempt)
         self._step(Event.SEND_ACCEPT)
         self._contribution = contribution
         return Answer(
-            accepted=True, reason=None, turn=contribution.turn, distance=contribution.distance, nonce=self._nonce
+            accepted=True, reason=None, turn=contribution.attempt, distance=contribution.distance, nonce=self._nonce
         )
 
-    def reject(self, reason: RejectReason, turn: int) -> Answer:
-        """Reject the proposal. `turn` is the earliest turn in which we can accept a proposal."""
+    def reject(self, reason: RejectReason, attempt: int) -> Answer:
+        """Reject the proposal. `attempt` is the earliest attempt in which we can accept a proposal."""
         self._step(Event.SEND_REJECT)
-        return Answer(accepted=False, reason=reason, turn=turn, nonce=self._nonce)
+        return Answer(accepted=False, reason=reason, turn=attempt, nonce=self._nonce)
 
     def receive_answer(self, message: Answer) -> bool:
         """Process the answer to our proposal.
@@ -289,15 +290,15 @@ class Exchange:
             Whether the partner accepted.
 
         Raises:
-            ProtocolError: the answer is out of order or contradictory, or accepts for another turn than proposed.
+            ProtocolError: the answer is out of order or contradictory, or accepts for another attempt than proposed.
         """
         event = Event.RECEIVE_ACCEPT if message.accepted else Event.RECEIVE_REJECT
         self._allow(event)
         self._require(message.accepted == (message.reason is None), "only a rejection must have a reason")
         if message.accepted:
-            self._require(message.turn == self._expected_turn, "acceptance for another turn than proposed")
+            self._require(message.turn == self._expected_attempt, "acceptance for another attempt than proposed")
             self._partner_nonce = message.nonce
-            self.partner_turn = message.turn
+            self.partner_attempt = message.turn
             self.partner_distance = message.distance
         self._step(event)
         return message.accepted
@@ -310,7 +311,7 @@ class Exchange:
         assert self._contribution is not None
         unsigned = Offer(
             run=self.terms.run,
-            turn=self._contribution.turn,
+            turn=self._contribution.attempt,
             sender=self._identity.peer_id,
             receiver=self.partner,
             sender_nonce=self._nonce,
@@ -328,7 +329,7 @@ class Exchange:
         """Check the partner's Offer. Only then may its payload be read.
 
         Raises:
-            ProtocolError: the Offer is out of order, replayed, badly signed, or for another peer, run, turn or length.
+            ProtocolError: the Offer is out of order, replayed, badly signed, or for another peer, run, attempt or length.
         """
         self._allow(Event.RECEIVE_OFFER)
         assert self._contribution is not None
@@ -337,8 +338,10 @@ class Exchange:
         self._require(message.receiver == self._identity.peer_id, "offer for another peer")
         self._require(message.sender_nonce == self._partner_nonce, "offer from another exchange")
         self._require(message.receiver_nonce == self._nonce, "replayed offer")
-        self._require(message.turn == self.partner_turn, "offer of another turn than agreed")
-        self._require(self.terms.can_pair(message.turn, self._contribution.turn), "offer outside the window of turns")
+        self._require(message.turn == self.partner_attempt, "offer of another attempt than agreed")
+        self._require(
+            self.terms.can_pair(message.turn, self._contribution.attempt), "offer outside the window of attempts"
+        )
         self._require(message.num_bytes == self._contribution.num_bytes, "offer of a wrong length")
         signed = verify(self.partner, _OFFER_DOMAIN, message.statement(), message.signature)
         self._require(signed, "offer with a bad signature")

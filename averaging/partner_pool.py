@@ -1,8 +1,8 @@
-"""The exchanges of one round with one group of candidates. averaging/averager.py says why a peer has two such lanes.
+"""The exchanges of one round with one group of candidates. averaging/averager.py says why a peer has two partner pools.
 
-A round is divided into *turns*, in each of which a peer can find one partner. In each turn, all peers that still need a
+A round is divided into matchmaking *attempts*. A peer can find one partner in each. In an attempt, all peers that still need a
 partner form pairs (averaging/matchmaking/search.py), and each pair starts to exchange its weights (averaging/transfer.py). The next
-turn begins immediately, while the weights are still on their way. So a partner with a slow link delays no other transfer.
+attempt begins immediately, while the weights are still on their way. So a partner with a slow uplink delays no other transfer.
 The search ends with the round, but transfers may go on while the next rounds exchange other slices.
 
 If a partner crashes, stalls or breaks the protocol, no exception is raised: the result says how the exchange ended. If
@@ -23,7 +23,7 @@ from averaging.config import MatchmakingConfig
 from averaging.exchange import Contribution, Terms, payload_hash
 from averaging.matchmaking.proposals import Proposals
 from averaging.matchmaking.search import Pairing, PartnerSearch, Patience
-from averaging.matchmaking.uplink_capacity import LinkCapacity
+from averaging.matchmaking.uplink_capacity import UplinkCapacity
 from averaging.rule.slice import RemoteUpdate, Update
 from averaging.transfer import Ending, ExchangeResult, PayloadTransfer
 from protocol.identity import Identity, PeerId
@@ -53,8 +53,8 @@ class ExchangeLimits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LaneRound:
-    """What one lane has to do in one round.
+class PoolRound:
+    """What one pool has to do in one round.
 
     Args:
         gaps: the candidates, each with its `speed_gap` to us.
@@ -81,11 +81,11 @@ class LaneRound:
         return not self.members or self.members[peer].is_trusted
 
 
-class Lane:
+class PartnerPool:
     """Searches for partners, and transfers the weights.
 
     Args:
-        capacity: learns from this lane's transfers.
+        capacity: learns from this pool's transfers.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Lane:
         transport: Transport,
         identity: Identity,
         terms: Terms,
-        capacity: LinkCapacity,
+        capacity: UplinkCapacity,
         config: MatchmakingConfig,
     ) -> None:
         self._config = config
@@ -112,7 +112,7 @@ class Lane:
         """Whether a transfer of an earlier round is still in progress."""
         return bool(self._transfers)
 
-    async def exchange(self, work: LaneRound) -> list[ExchangeResult]:
+    async def exchange(self, work: PoolRound) -> list[ExchangeResult]:
         """Exchange weights with some of the candidates. This may be called for the next round before it has returned.
 
         Returns:
@@ -169,8 +169,8 @@ class Lane:
         search = ExchangeResult(outcome=ending, partner=None, remote=None, seconds=loop.time() - started_s)
         return [*missed, *results] or [search]
 
-    def _measure(self, work: LaneRound, transfers: list[PayloadTransfer], *, has_search_timed_out: bool) -> None:
-        """A withheld Ack and the silence of public candidates say nothing about our link."""
+    def _measure(self, work: PoolRound, transfers: list[PayloadTransfer], *, has_search_timed_out: bool) -> None:
+        """A withheld Ack and the silence of public candidates say nothing about our uplink."""
         if transfers:
             has_timeouts = any(each.ending == "timeout" and not each.has_payload for each in transfers)
         else:
@@ -182,19 +182,19 @@ class Lane:
         )
 
     async def _find_partners(
-        self, work: LaneRound, *, patience: Patience, on_partner: Callable[[Pairing, memoryview, float], None]
+        self, work: PoolRound, *, patience: Patience, on_partner: Callable[[Pairing, memoryview, float], None]
     ) -> None:
-        """Take the turns of a round, until there are enough partners or no candidate is left.
+        """Make the attempts of a round, until there are enough partners or no candidate is left.
 
         Args:
             on_partner: see `PartnerSearch.run`.
         """
         loop = asyncio.get_running_loop()
         update = work.update
-        num_turns = self.terms.turns_per_round
+        num_attempts = self.terms.attempts_per_round
         deadline_s = work.limits.search_deadline_s
         search_ends_s = loop.time() + self._config.search_time_share * (deadline_s - loop.time())
-        first = update.round * num_turns
+        first = update.round * num_attempts
         invitations = {peer: member.invitation for peer, member in work.members.items()}
         gaps = work.gaps
         partners: list[PeerId] = []
@@ -204,14 +204,14 @@ class Lane:
             payloads = _Payloads(
                 update,
                 await _digest(update.payload),
-                max_coarser=num_turns,
+                max_coarser=num_attempts,
                 coarser_ratio=self._config.coarser_payload_ratio,
             )
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as time_limit:
-                    for turn in range(first, first + num_turns):
+                    for attempt in range(first, first + num_attempts):
                         search = PartnerSearch(
-                            payloads.contribution(turn),
+                            payloads.contribution(attempt),
                             transport=self._transport,
                             identity=self._identity,
                             terms=self.terms,
@@ -220,9 +220,9 @@ class Lane:
                             patience=patience,
                             payload_for=payloads.for_distance,
                         )
-                        self.proposals.attach(search, turn=turn, candidates=gaps)
+                        self.proposals.attach(search, attempt=attempt, candidates=gaps)
                         await search.run(on_partner)
-                        self.proposals.detach(next_turn=turn + 1)
+                        self.proposals.detach(next_attempt=attempt + 1)
                         if search.partner is not None:
                             partners.append(search.partner)
                             time_limit.reschedule(search_ends_s)
@@ -232,9 +232,9 @@ class Lane:
                         if len(partners) == work.num_partners or not gaps or is_late:
                             break
         finally:
-            self.proposals.detach(next_turn=first + num_turns)
+            self.proposals.detach(next_attempt=first + num_attempts)
 
-    def _crowded_out(self, work: LaneRound, partners: list[PeerId]) -> list[PeerId]:
+    def _crowded_out(self, work: PoolRound, partners: list[PeerId]) -> list[PeerId]:
         """The candidates of public invitations that have half of the run's number of partners. Our own invitation is not
         limited, because it may be the only one."""
         own = work.members.get(self._identity.peer_id)
@@ -252,11 +252,11 @@ class _Payloads:
         self._digest = digest
         self._num_left = max_coarser
 
-    def contribution(self, turn: int) -> Contribution:
-        """What our messages of this turn say about the update."""
+    def contribution(self, attempt: int) -> Contribution:
+        """What our messages of this attempt say about the update."""
         update = self._update
         return Contribution(
-            turn=turn,
+            attempt=attempt,
             tokens=update.tokens,
             num_bytes=update.payload.nbytes,
             digest=self._digest,

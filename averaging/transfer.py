@@ -78,7 +78,7 @@ class PayloadTransfer:
         long as the payloads took, plus the time for one chunk or a round, whichever is shorter.
 
         Args:
-            may_send, max_pause_s, on_update: see `LaneRound`.
+            may_send, max_pause_s, on_update: see `PoolRound`.
         """
         loop = asyncio.get_running_loop()
         stream = self.pairing.stream
@@ -115,7 +115,7 @@ class PayloadTransfer:
             partner=self.pairing.exchange.partner,
             remote=self._remote() if self.ending == "averaged" else None,
             seconds=self._search_s + self.ended_s - self.started_s,
-            # On a slow link, the payloads take most of the time, and the deadline may pass just before the Ack.
+            # On a slow connection, the payloads take most of the time, and the deadline may pass just before the Ack.
             is_silent=self.ending != "averaged" and self.ended_s - self.started_s > 4 * self._payload_s,
         )
 
@@ -131,7 +131,7 @@ class PayloadTransfer:
         exchange = self.pairing.exchange
         return RemoteUpdate(
             peer=exchange.partner,
-            round=exchange.terms.round_of(exchange.partner_turn),
+            round=exchange.terms.round_of(exchange.partner_attempt),
             tokens=exchange.partner_tokens,
             payload=self._buffer,
             is_trusted=self._is_trusted,

@@ -1,4 +1,4 @@
-"""What the organiser's node does about damaged blobs, of which it may have had the only copy.
+"""What the bootstrap node does about damaged blobs, of which it may have had the only copy.
 
     tokenizer, index, held-out text   every peer needs them and they are small, so the run's folder has spare copies
     shards, initial weights           they are downloaded from peers; repeating `llm-node init` also writes them again

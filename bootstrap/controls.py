@@ -18,7 +18,7 @@ from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
 from protocol.run.control import MAX_REVOKED, Control, Succession
-from protocol.run.invitation_link import MAX_ADDRESSES, Link
+from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink
 from protocol.run.invitations import Kind, Ticket
 from protocol.run.ledger import earliest_end
 from protocol.run.manifest import Manifest
@@ -28,12 +28,12 @@ from protocol.version import FIRST_VERSION
 logger = logging.getLogger(__name__)
 
 ADDRESSES_FILE = "addresses.json"
-"""The addresses for new links. The bootstrap node keeps them up to date."""
+"""The addresses for new invitation links. The bootstrap node keeps them up to date."""
 DEFAULT_NAME = "default"
 """Name of the invitation that `llm-node bootstrap` prints."""
 OPEN_NAME = "open"
-MIN_FALL_ROUNDS = 3
-DEFAULT_FALL_SHARE = 0.1
+MIN_DECAY_ROUNDS = 3
+DEFAULT_DECAY_SHARE = 0.1
 """By default, `finish` adds this share of the rounds so far."""
 _MIN_SUFFIX_CHARS = 6
 
@@ -59,13 +59,13 @@ class Controls:
     def check_leads(self, control: Control | None = None) -> None:
         """Raise UserError unless this home's key may change the run."""
         control = control or self.file.read()
-        leader, own = control.leader, self._identity.peer_id
-        if leader == own:
+        signer, own = control.leader, self._identity.peer_id
+        if signer == own:
             control.check_understood()
             return
         if own == self.manifest.organiser:
             raise UserError(
-                f"your successor {leader} has taken over this run; `llm-node successor --none` takes it back"
+                f"your successor {signer} has taken over this run; `llm-node successor --none` takes it back"
             )
         raise UserError(f"only the organiser of {self.manifest.name} can do this; use the --home of its bootstrap node")
 
@@ -115,7 +115,7 @@ class Controls:
         }
 
     def link(self, ticket: Ticket) -> str:
-        """The link for a ticket.
+        """The invitation link for a ticket.
 
         Raises:
             UserError: the bootstrap node has never run, so its address is unknown.
@@ -123,7 +123,7 @@ class Controls:
         addresses = read_list(self.folder / ADDRESSES_FILE)[:MAX_ADDRESSES]
         if not addresses:
             raise UserError("the run has no address yet; start `llm-node bootstrap MANIFEST` first")
-        return Link(run=self.manifest.run_id, addresses=addresses, ticket=ticket).encode()
+        return InvitationLink(run=self.manifest.run_id, addresses=addresses, ticket=ticket).encode()
 
     def invite(self, *, kind: Kind, name: str = "", days: float = 0.0) -> Ticket:
         """Issue an invitation. With 0 `days` it never expires."""
@@ -172,8 +172,8 @@ class Controls:
             total = earliest_end(control.last_round, planned)
             if total and round >= total - 1:
                 raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
-            wanted = DEFAULT_FALL_SHARE * round if in_s is None else in_s / round_s
-            last_round = min(round + 1 + max(math.ceil(wanted), MIN_FALL_ROUNDS), MAX_ROUND)
+            wanted = DEFAULT_DECAY_SHARE * round if in_s is None else in_s / round_s
+            last_round = min(round + 1 + max(math.ceil(wanted), MIN_DECAY_ROUNDS), MAX_ROUND)
             if 0 < planned <= last_round:
                 raise UserError(f"the run ends after {planned} rounds anyway; choose a shorter --in")
             fall_from_round = control.fall_from_round if control.last_round else round + 1

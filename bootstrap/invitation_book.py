@@ -16,11 +16,11 @@ from protocol.helpers.state_files import load_state, write_state
 from protocol.run.invitations import Ticket
 
 _FILE = "invitations.json"
-_IF_LOST = "earlier links are no longer listed, but stay valid; the revocations were taken from the runs in this home"
+_IF_LOST = "earlier invitation links are no longer listed, but stay valid; the revocations were taken from the runs in this home"
 
 
 class InvitationBook(BaseModel):
-    """The content of the file. It contains the secrets of all links."""
+    """The content of the file. It contains the secrets of all invitation links."""
 
     tickets: list[Ticket] = []
     revoked: list[str] = []

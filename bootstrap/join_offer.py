@@ -20,7 +20,7 @@ _CUSTOM_BYTES = 22
 
 
 class JoinOfferer:
-    """Keeps the offer up to date, because the addresses in its link change. An open run is never split into stages."""
+    """Keeps the offer up to date, because the addresses in its invitation link change. An open run is never split into stages."""
 
     def __init__(self, service: StatusService, controls: Controls) -> None:
         self._service = service

@@ -53,7 +53,7 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.control import Control
 from protocol.run.gate import Gate
-from protocol.run.invitation_link import MAX_ADDRESSES, Link
+from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.run.signed_manifest import SignedManifest
 
@@ -62,7 +62,7 @@ logger = logging.getLogger(__name__)
 CHECKED_PARAMETERS = 200_000_000
 """Up to this model size, the hash of the initial weights is checked before publishing, which takes a few seconds."""
 NUM_OWN_ADDRESSES = 2
-"""Addresses of this node in a link."""
+"""Addresses of this node in an invitation link."""
 ROUTER_S = 12
 """p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
 
@@ -173,9 +173,9 @@ async def serve(
                 if manifest.custom
                 else fetch_initial_files(manifest, service, None)
             )
-            _start_watchers(home, service, controls, compute=compute, options=options)
+            _start_callbacks(home, service, controls, compute=compute, options=options)
             addresses = await transport.addresses()
-            link = Link(run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket).encode()
+            link = InvitationLink(run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket).encode()
             await _store_link_addresses(service, controls)
             events.emit(
                 RunPublished(
@@ -197,7 +197,7 @@ async def serve(
             announcement.state = "leaving"
 
 
-def _start_watchers(
+def _start_callbacks(
     home: Home, service: StatusService, controls: Controls, *, compute: Compute, options: ServeOptions
 ) -> None:
     manifest = controls.manifest
@@ -256,14 +256,14 @@ def _announce_approved(announcement: Announcement, control: Control, manifest: M
 
 
 def _for_links(own: list[str]) -> list[str]:
-    """This node's addresses for a link. A private one would make volunteers dial private addresses in records, too."""
+    """This node's addresses for an invitation link. A private one would make volunteers dial private addresses in records, too."""
     direct = [address for address in own if not is_relayed(address)]
     usable = [address for address in direct if is_public(address)] or direct
     return list(dict.fromkeys([*one_per_ip_version(usable), *usable]))[:NUM_OWN_ADDRESSES]
 
 
 async def _store_link_addresses(service: StatusService, controls: Controls) -> None:
-    """Store addresses for new links: this node's, then those of trusted peers, which answer while this node is offline."""
+    """Store addresses for new invitation links: this node's, then those of trusted peers, for when this node is offline."""
     addresses = _for_links(await service.transport.addresses())
     is_on_internet = any(map(is_public, addresses))
     for peer, record in sorted(service.directory.trusted_trainers.items()):

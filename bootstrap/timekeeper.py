@@ -1,4 +1,4 @@
-"""The organiser's node writes the time of the run into the control record (see averaging/clock.py).
+"""The bootstrap node writes the time of the run into the control record (see averaging/clock.py).
 
 The run pauses while no peer trains, so its start time (when round 0 began) only ever moves later. If trusted peers train,
 this node signs the median of their start times. If only public peers train after a pause, it sets the start time so that

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    pass
-
 
 def count(number: float) -> str:
-    """A number in full below ten thousand, then as 12.3k, 1.23M and so on."""
-    return f"{number:,.0f}" if number < 9_999.5 else _scaled(number, ("k", "M", "G", "T"))
+    """A number in full below ten thousand, then as 12.3k, 1.23M, 1.1B and so on."""
+    if number < 9_999.5:
+        return f"{number:,.0f}"
+    text = _scaled(number, ("k", "M", "B", "T"))
+    return text[:-1].rstrip("0").rstrip(".") + text[-1] if "." in text else text
 
 
 def size(num_bytes: float) -> str:
@@ -24,7 +22,7 @@ def gibibytes(num_bytes: float) -> str:
 
 
 def rate(bytes_per_s: float) -> str:
-    """The speed of a link, in Mbit/s."""
+    """A bandwidth, in Mbit/s."""
     mbit = bytes_per_s / 125_000
     return f"{mbit:,.{2 if mbit < 1 else 1 if mbit < 10 else 0}f} Mbit/s"
 

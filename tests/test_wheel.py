@@ -81,7 +81,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The `bin` of an environment with the wheel and a stand-in for Hugging Face's package `kernels`."""
+    """The `bin` of an environment with the wheel and a fake of Hugging Face's package `kernels`."""
     folder = tmp_path_factory.mktemp("environment")
     programs = install(wheel, folder)
     (packages,) = folder.glob("lib/*/site-packages")

@@ -54,7 +54,7 @@ class PartnerChecks:
         tokens: the tokens of that training.
         shares: returns these partners' shares of the mean, if the given peers have passed the loss check.
         loss_with: returns the loss of our weights, averaged with these payloads and shares; None if it cannot be measured.
-        noise_scale: factor for the allowed rise of the loss; 1 for a whole model.
+        noise_scale: factor for the allowed rise of the loss; 1 for a full model.
         lr_factor: the swarm's factor for the learning rate.
     """
 

@@ -1,7 +1,7 @@
 """Limits how much of our recent progress a public partner can undo.
 
 The loss check cannot do this. Old weights pass it, because any mean has less noise than one replica. Let m be our weights
-after the slice's last turn, and u their displacement in the two periods before that. A partner with the weights w
+after the slice's last exchange, and u their displacement in the two periods before that. A partner with the weights w
 *lags* by −(w − m)·u / |u|². That is 0 if it is level with m, and 1 if it is where we were two periods ago.
 
     bound     an update that lags by more than `max_lag` gets the weight `max_lag` / lag, so more lag undoes no more progress
@@ -48,8 +48,8 @@ class RecentProgress:
         """The numbers of the sampled blocks; None if the slice is so small that all count."""
         self._starts: deque[Tensor] = deque(maxlen=len(config.on_path_cosines))
 
-    def begin_turn(self, *, start: Tensor, end: Tensor) -> None:
-        """Note the weights after the last turn and now, fp32 [N] each. Without training between them, there is no limit."""
+    def begin_round(self, *, start: Tensor, end: Tensor) -> None:
+        """Note the weights after the last exchange and now, fp32 [N] each. Without training between them, there is no limit."""
         num_blocks = len(end) // lattice.BLOCK
         if not self._starts and num_blocks > SAMPLE_BLOCKS:
             self._blocks = torch.tensor(random.Random(secret_of(end)).sample(range(num_blocks), SAMPLE_BLOCKS))

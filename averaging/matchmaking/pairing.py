@@ -6,22 +6,22 @@ proposals unanswered until every candidate that it prefers has rejected it. When
 proposals, so that their senders can try the next candidate. Among the peers without a partner, the two with the highest
 priority always find each other. So the search always ends. If the number of peers is odd, one stays alone.
 
-A peer can have one partner per turn (averaging/partner_pool.py). Peers are not exactly synchronised, so a candidate may be
-in another turn than we are. Candidates in our own round are possible in any of its turns, so that a peer that is one
-turn behind still finds partners. Those in a neighbouring round come later, and only if the run has a single slice.
-If two peers are in different turns, both compute their priority for the later turn.
-So a proposal contains our turn and the supposed turn of the candidate. If this is wrong, the candidate rejects the
-proposal and names its turn. Between two rounds, a peer holds proposals for its next turn. So faster peers wait for
+A peer can have one partner per attempt (averaging/partner_pool.py). Peers are not exactly synchronised, so a candidate may be
+in another attempt than we are. Candidates in our own round are possible in any of its attempts, so that a peer that is one
+attempt behind still finds partners. Those in a neighbouring round come later, and only if the run has a single slice.
+If two peers are in different attempts, both compute their priority for the later attempt.
+So a proposal contains our attempt and the supposed attempt of the candidate. If this is wrong, the candidate rejects the
+proposal and names its attempt. Between two rounds, a peer holds proposals for its next attempt. So faster peers wait for
 slower ones.
 
-In every other turn, candidates of similar speed come first, and the priority only breaks ties. Otherwise a few fast
+In every other attempt, candidates of similar speed come first, and the priority only breaks ties. Otherwise a few fast
 peers among many slow ones would seldom meet. Two peers may have different records of each other's speed. Then peers
 could wait for each other in a cycle. So a proposal contains the proposer's speed gap, and the smaller gap counts.
 
 An attacker could create keys until one has a high priority with a victim. So the priority of the two peers' invitations
 counts first, and that of their keys only among peers of the same invitations.
 
-Some candidates are tried only if no others are left: those that must finish a turn first, those that have not answered
+Some candidates are tried only if no others are left: those that must finish an attempt first, those that have not answered
 for a long time, and those with which a pairing has failed. After a proposal from such a candidate, it is a normal one.
 
 `Matcher` does no input or output. averaging/matchmaking/search.py tells it what has happened and performs the returned actions.
@@ -37,7 +37,7 @@ from averaging.exchange import RejectReason, Terms
 from protocol.identity import PeerId
 
 _MAX_FAILURES = 2
-"""Failed pairings after which a candidate is not tried again in this turn."""
+"""Failed pairings after which a candidate is not tried again in this attempt."""
 _UNKNOWN_GAP = 64
 """Speed gap to a peer that has not measured its speed yet. It is larger than all real gaps."""
 
@@ -47,24 +47,24 @@ def speed_gap(a: float, b: float) -> int:
     return round(abs(math.log2(a) - math.log2(b))) if min(a, b) > 0.0 else _UNKNOWN_GAP
 
 
-def priority(seed: bytes, turn: int, a: str, b: str) -> int:
-    """Priority of the pair of `a` and `b` in `turn`: a number of 256 bits. The order of `a` and `b` does not matter."""
+def priority(seed: bytes, attempt: int, a: str, b: str) -> int:
+    """Priority of the pair of `a` and `b` in `attempt`: a number of 256 bits. The order of `a` and `b` does not matter."""
     first, second = sorted((a, b))
-    text = b"llm-node:pairing\0%d\0%s\0%s\0" % (turn, first.encode(), second.encode())
+    text = b"llm-node:pairing\0%d\0%s\0%s\0" % (attempt, first.encode(), second.encode())
     return int.from_bytes(hashlib.sha256(text + seed).digest())
 
 
-def _swaps_turns(terms: Terms, turn: int) -> bool:
-    """Whether the even turns of this round prefer similar speeds, instead of the odd ones.
+def _swaps_attempts(terms: Terms, attempt: int) -> bool:
+    """Whether the even attempts of this round prefer similar speeds, instead of the odd ones.
 
-    A peer with room for one partner uses only the first turn of a round. With an even number of slices, that turn is
-    always odd for odd slices, which would never mix between fast and slow peers. So every other period swaps the turns.
+    A peer with room for one partner uses only the first attempt of a round. With an even number of slices, that attempt is
+    always odd for odd slices, which would never mix between fast and slow peers. So every other period swaps the attempts.
     A peer that takes part in every k-th round sees both kinds of period, because k is then odd (uplink_capacity.py).
 
     Version 1.0 never swaps. To rule out cycles with such peers, a proposer in a swapped round counts as one of the
     receiver's most similar candidates. So only a higher priority can keep it waiting, and all versions agree on those.
     """
-    period = terms.round_of(turn) // terms.num_slices
+    period = terms.round_of(attempt) // terms.num_slices
     return terms.num_slices % 2 == 0 and period % 2 == 1
 
 
@@ -80,10 +80,10 @@ class Phase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CallPeer:
-    """Send our proposal to `peer`, which we expect to be in `expected_turn`."""
+    """Send our proposal to `peer`, which we expect to be in `expected_attempt`."""
 
     peer: PeerId
-    expected_turn: int
+    expected_attempt: int
     speed_gap: int = 0
 
 
@@ -103,11 +103,11 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Reject:
-    """Reject the proposal from `peer`. `turn` is the earliest turn in which we can accept a proposal."""
+    """Reject the proposal from `peer`. `attempt` is the earliest attempt in which we can accept a proposal."""
 
     peer: PeerId
     reason: RejectReason
-    turn: int
+    attempt: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,10 +120,10 @@ Action = CallPeer | Withdraw | Accept | Reject | StayAlone
 
 @dataclass(slots=True)
 class _Candidate:
-    turn: int
+    attempt: int
     speed_gap: int
     is_out: bool = False
-    """The candidate has rejected us finally, is unreachable, or is too many turns away. It is not tried again unless it
+    """The candidate has rejected us finally, is unreachable, or is too many attempts away. It is not tried again unless it
     proposes to us."""
     is_last_resort: bool = False
     """The candidate is tried only if no others are left."""
@@ -136,13 +136,13 @@ class _Sent:
     """Our proposal that has no answer yet. There is at most one."""
 
     peer: PeerId
-    expected_turn: int
+    expected_attempt: int
     is_on_its_way: bool = False
     """Whether the stream to the peer is open."""
 
 
 class Matcher:
-    """The search for the partner of one turn.
+    """The search for the partner of one attempt.
 
     Args:
         candidates: the peers that we may pair with, each with its `speed_gap` to us. Proposals from others are rejected.
@@ -154,21 +154,21 @@ class Matcher:
         self,
         *,
         me: PeerId,
-        turn: int,
+        attempt: int,
         candidates: Mapping[PeerId, int],
         terms: Terms,
         invitations: Mapping[PeerId, str] | None = None,
     ) -> None:
         self.me = me
-        self.turn = turn
+        self.attempt = attempt
         self.phase = Phase.COLLECTING
         self.partner: PeerId | None = None
         """None until a proposal is accepted, and again if the pairing fails."""
         self._seed = terms.run.encode()
         self._invitations = invitations or {}
         self._terms = terms
-        self._is_swapped = _swaps_turns(terms, turn)
-        self._candidates = {peer: _Candidate(turn, gap) for peer, gap in candidates.items() if peer != me}
+        self._is_swapped = _swaps_attempts(terms, attempt)
+        self._candidates = {peer: _Candidate(attempt, gap) for peer, gap in candidates.items() if peer != me}
         self._proposers: set[PeerId] = set()
         """Candidates whose proposals we hold."""
         self._sent: _Sent | None = None
@@ -190,14 +190,16 @@ class Matcher:
         self.phase = Phase.PAIRING
         self.partner = self._take_sent().peer
 
-    def rejected(self, reason: RejectReason, turn: int) -> list[Action]:
-        """Our proposal was rejected. `turn` is the earliest turn in which the candidate can accept a proposal."""
+    def rejected(self, reason: RejectReason, attempt: int) -> list[Action]:
+        """Our proposal was rejected. `attempt` is the earliest attempt in which the candidate can accept a proposal."""
         sent = self._take_sent()
         candidate = self._candidates[sent.peer]
-        is_possible = reason == "other-turn" or (reason in ("matched", "busy") and turn <= self.turn)
-        is_inconsistent = turn == sent.expected_turn or candidate.num_proposals >= 2 * self._terms.turns_per_round + 4
-        candidate.is_out = not is_possible or is_inconsistent or not self._terms.can_pair(turn, self.turn)
-        candidate.turn = turn
+        is_possible = reason == "other-turn" or (reason in ("matched", "busy") and attempt <= self.attempt)
+        is_inconsistent = (
+            attempt == sent.expected_attempt or candidate.num_proposals >= 2 * self._terms.attempts_per_round + 4
+        )
+        candidate.is_out = not is_possible or is_inconsistent or not self._terms.can_pair(attempt, self.attempt)
+        candidate.attempt = attempt
         candidate.is_last_resort = reason != "other-turn"
         return self._decide()
 
@@ -215,32 +217,32 @@ class Matcher:
 
     # ---- proposals from others
 
-    def proposed(self, peer: PeerId, turn: int, expected_turn: int, speed_gap: int = 0) -> list[Action]:
-        """`peer` proposes to us. It is in `turn`, expects us to be in `expected_turn`, and has computed `speed_gap`.
+    def proposed(self, peer: PeerId, attempt: int, expected_attempt: int, speed_gap: int = 0) -> list[Action]:
+        """`peer` proposes to us. It is in `attempt`, expects us to be in `expected_attempt`, and has computed `speed_gap`.
 
         Returns:
             The actions to perform. If none of them accepts or rejects this proposal, the caller must hold it.
         """
         candidate = self._candidates.get(peer)
         if candidate is None:
-            return [Reject(peer, "unknown", self.turn)]
-        if not self._terms.can_pair(turn, self.turn):
-            return [Reject(peer, "too-far", self.turn)]
-        candidate.turn = turn
+            return [Reject(peer, "unknown", self.attempt)]
+        if not self._terms.can_pair(attempt, self.attempt):
+            return [Reject(peer, "too-far", self.attempt)]
+        candidate.attempt = attempt
         candidate.is_last_resort = False
         candidate.is_out = False
         if not self._is_swapped:
             candidate.speed_gap = min(candidate.speed_gap, speed_gap)
-        elif expected_turn == self.turn:  # other proposals are not held for this turn
+        elif expected_attempt == self.attempt:  # other proposals are not held for this attempt
             candidate.speed_gap = min(each.speed_gap for each in self._candidates.values())
         if self.phase in (Phase.MATCHED, Phase.OVER):
-            waits_for_next_turn = turn > self.turn and expected_turn == self.turn + 1
+            waits_for_next_attempt = attempt > self.attempt and expected_attempt == self.attempt + 1
             reason: RejectReason = "matched" if self.phase is Phase.MATCHED else "busy"
-            return [] if waits_for_next_turn else [Reject(peer, reason, self.turn + 1)]
+            return [] if waits_for_next_attempt else [Reject(peer, reason, self.attempt + 1)]
         if candidate.num_failures >= _MAX_FAILURES:
-            return [Reject(peer, "busy", self.turn + 1)]
-        if expected_turn != self.turn:
-            return [Reject(peer, "other-turn", self.turn), *self._decide()]
+            return [Reject(peer, "busy", self.attempt + 1)]
+        if expected_attempt != self.attempt:
+            return [Reject(peer, "other-turn", self.attempt), *self._decide()]
         self._proposers.add(peer)
         return self._decide()
 
@@ -297,8 +299,8 @@ class Matcher:
             return [*actions, Accept(best)]
         candidate = self._candidates[best]
         candidate.num_proposals += 1
-        self._sent = _Sent(best, candidate.turn)
-        return [*actions, CallPeer(best, candidate.turn, 0 if self._is_swapped else candidate.speed_gap)]
+        self._sent = _Sent(best, candidate.attempt)
+        return [*actions, CallPeer(best, candidate.attempt, 0 if self._is_swapped else candidate.speed_gap)]
 
     def _take_sent(self) -> _Sent:
         assert self._sent is not None
@@ -315,15 +317,15 @@ class Matcher:
 
     def _rank(self, peer: PeerId) -> tuple[bool, bool, int, tuple[int, int]]:
         candidate = self._candidates[peer]
-        later = max(self.turn, candidate.turn)
+        later = max(self.attempt, candidate.attempt)
         prefers_similar = later % 2 == (0 if self._is_swapped else 1)
         similarity = -candidate.speed_gap if prefers_similar else 0
         ours, theirs = (self._invitations.get(each, "") for each in (self.me, peer))
         drawn = priority(self._seed, later, ours, theirs), priority(self._seed, later, self.me, peer)
-        is_same_round = self._terms.round_of(candidate.turn) == self._terms.round_of(self.turn)
+        is_same_round = self._terms.round_of(candidate.attempt) == self._terms.round_of(self.attempt)
         return not candidate.is_last_resort, is_same_round, similarity, drawn
 
     def _reject_all(self, reason: RejectReason) -> list[Action]:
         peers = sorted(self._proposers)
         self._proposers = set()
-        return [Reject(peer, reason, self.turn + 1) for peer in peers]
+        return [Reject(peer, reason, self.attempt + 1) for peer in peers]

@@ -36,8 +36,8 @@ class Proposal:
     def __init__(self, *, stream: Stream, message: Propose, exchange: Exchange) -> None:
         self.peer = stream.peer
         self.stream = stream
-        self.turn = message.turn
-        self.expected_turn = message.expected_turn
+        self.attempt = message.turn
+        self.expected_attempt = message.expected_turn
         self.speed_gap = message.speed_gap
         self.exchange = exchange
         self.is_accepted = False
@@ -52,10 +52,10 @@ class Proposal:
         """Whether the proposal can still be accepted or rejected."""
         return not self.is_accepted and not self.end.done()
 
-    def reject(self, reason: RejectReason, turn: int) -> None:
-        """Send a rejection in the background. `turn` is the earliest turn in which we can accept a proposal."""
+    def reject(self, reason: RejectReason, attempt: int) -> None:
+        """Send a rejection in the background. `attempt` is the earliest attempt in which we can accept a proposal."""
         if not self.end.done():
-            self.end.set_result(self.exchange.reject(reason, turn))
+            self.end.set_result(self.exchange.reject(reason, attempt))
 
     def finish(self) -> None:
         """Close the stream. A second call does nothing."""
@@ -93,7 +93,7 @@ class Proposals:
     """Reads and checks incoming proposals, and holds them until they are answered.
 
     Each incoming stream carries one `Proposal`. While this peer searches for a partner, the search decides about the
-    proposals. Between two searches, this class holds the proposals for our next turn, so that faster peers wait for
+    proposals. Between two searches, this class holds the proposals for our next attempt, so that faster peers wait for
     slower ones, and rejects all others. A proposal for the slice of our next round is held until we are in that round.
 
     Any peer may open a stream, but it can only make us read one small message and keep the stream open. If MAX_HELD
@@ -106,27 +106,27 @@ class Proposals:
         self._identity = identity
         self._held: dict[PeerId, Proposal] = {}
         self._search: ProposalListener | None = None
-        self._turn: int | None = None
-        """The turn of the present search, or else of the next one; None before the first one."""
+        self._attempt: int | None = None
+        """The attempt of the present search, or else of the next one; None before the first one."""
         self._candidates: frozenset[PeerId] = frozenset()
         """The candidates of the last search."""
         self._is_closed = False
 
     # ---- called by the search
 
-    def attach(self, search: ProposalListener, *, turn: int, candidates: Iterable[PeerId]) -> None:
+    def attach(self, search: ProposalListener, *, attempt: int, candidates: Iterable[PeerId]) -> None:
         """Start a search: pass the waiting proposals to `search`, and from now on each new one."""
         assert self._search is None, "another search is still running"
         self._search = search
-        self._turn = turn
+        self._attempt = attempt
         self._candidates = frozenset(candidates)
         for proposal in self._waiting():
             self._pass_on(proposal)
 
-    def detach(self, *, next_turn: int) -> None:
-        """End the search. The next one will be for `next_turn` or a later turn."""
+    def detach(self, *, next_attempt: int) -> None:
+        """End the search. The next one will be for `next_attempt` or a later attempt."""
         self._search = None
-        self._turn = next_turn
+        self._attempt = next_attempt
         for proposal in self._waiting():
             self._pass_on(proposal)
 
@@ -134,7 +134,7 @@ class Proposals:
         """Reject all proposals, now and later."""
         self._is_closed = True
         for proposal in self._waiting():
-            proposal.reject("busy", self._turn or 0)
+            proposal.reject("busy", self._attempt or 0)
 
     # ---- called by the network
 
@@ -193,7 +193,7 @@ class Proposals:
         older = self._held.get(proposal.peer)
         is_possible = not older.is_accepted if older is not None else self._make_room(proposal)
         if self._is_closed or not is_possible:
-            proposal.reject("busy", proposal.turn)
+            proposal.reject("busy", proposal.attempt)
             return
         if older is not None:
             self._forget(older)
@@ -209,24 +209,24 @@ class Proposals:
         replaced = next((each for each in self._waiting() if each.peer not in self._candidates), None)
         if replaced is not None:
             self._forget(replaced)
-            replaced.reject("busy", replaced.turn)
+            replaced.reject("busy", replaced.attempt)
         return True
 
     def _pass_on(self, proposal: Proposal) -> None:
-        """Let the search decide about a proposal. Between two searches, reject it unless it is for our next turn."""
-        if (turn := self._turn) is None:
+        """Let the search decide about a proposal. Between two searches, reject it unless it is for our next attempt."""
+        if (attempt := self._attempt) is None:
             return
-        can_pair = self._terms.can_pair(proposal.turn, turn)
-        if not can_pair and self._terms.round_of(proposal.turn) == self._terms.round_of(turn) + 1:
+        can_pair = self._terms.can_pair(proposal.attempt, attempt)
+        if not can_pair and self._terms.round_of(proposal.attempt) == self._terms.round_of(attempt) + 1:
             return
         if self._search is not None:
             self._search.arrived(proposal)
-        elif proposal.turn < turn:
-            proposal.reject("passed", turn)
+        elif proposal.attempt < attempt:
+            proposal.reject("passed", attempt)
         elif not can_pair:
-            proposal.reject("too-far", turn)
-        elif proposal.expected_turn != turn:
-            proposal.reject("other-turn", turn)
+            proposal.reject("too-far", attempt)
+        elif proposal.expected_attempt != attempt:
+            proposal.reject("other-turn", attempt)
 
     def _waiting(self) -> list[Proposal]:
         return [proposal for proposal in self._held.values() if proposal.is_waiting]

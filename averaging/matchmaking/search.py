@@ -30,7 +30,7 @@ OFFER_TIMEOUT_S = 10.0
 
 
 class Patience:
-    """How long each candidate may keep us waiting in one round. All turns count together, so a candidate gains nothing
+    """How long each candidate may keep us waiting in one round. All attempts count together, so a candidate gains nothing
     by rejecting each proposal just in time.
 
     Args:
@@ -88,7 +88,7 @@ class Pairing:
 
 
 class PartnerSearch:
-    """One turn: finds a partner and exchanges Offers with it. `Matcher` decides, and this class sends and receives.
+    """One attempt: finds a partner and exchanges Offers with it. `Matcher` decides, and this class sends and receives.
 
     Args:
         candidates, invitations: see `Matcher`.
@@ -116,7 +116,7 @@ class PartnerSearch:
         self._terms = terms
         self._matcher = Matcher(
             me=identity.peer_id,
-            turn=contribution.turn,
+            attempt=contribution.attempt,
             candidates=candidates,
             terms=terms,
             invitations=invitations,
@@ -171,7 +171,9 @@ class PartnerSearch:
     def arrived(self, proposal: Proposal) -> None:
         """A proposal has arrived. It may be accepted or rejected now or later."""
         self._received[proposal.peer] = proposal
-        self._perform(self._matcher.proposed(proposal.peer, proposal.turn, proposal.expected_turn, proposal.speed_gap))
+        self._perform(
+            self._matcher.proposed(proposal.peer, proposal.attempt, proposal.expected_attempt, proposal.speed_gap)
+        )
 
     def departed(self, proposal: Proposal) -> None:
         """A proposal that had arrived has ended."""
@@ -196,8 +198,8 @@ class PartnerSearch:
                     proposal = self._received[peer]
                     proposal.is_accepted = True
                     self._pairings.put_nowait(Pairing(proposal.stream, proposal.exchange, proposal))
-                case Reject(peer, reason, turn):
-                    self._received[peer].reject(reason, turn)
+                case Reject(peer, reason, attempt):
+                    self._received[peer].reject(reason, attempt)
                 case StayAlone():
                     self._pairings.put_nowait(None)
 
@@ -222,7 +224,7 @@ class PartnerSearch:
                 stream = await self._transport.open(peer, self._terms.protocol)
                 self._matcher.sent()
                 await write_message(
-                    stream, exchange.propose(self.contribution, call.expected_turn, speed_gap=call.speed_gap)
+                    stream, exchange.propose(self.contribution, call.expected_attempt, speed_gap=call.speed_gap)
                 )
                 answer = await read_message(stream, Answer)
             is_accepted = exchange.receive_answer(answer)

@@ -1,6 +1,6 @@
-"""How many partners fit into a round on this peer's link, and in which rounds a slow peer takes part.
+"""How many partners fit into a round on this peer's uplink, and in which rounds a slow peer takes part.
 
-A peer sends its slice to all partners of a round at the same time. If its link is slow, these exchanges end late or
+A peer sends its slice to all partners of a round at the same time. If its uplink is slow, these exchanges end late or
 time out, for the partners too. So the peer measures how quickly its exchanges finish, and takes fewer partners if
 necessary. It uses the highest rate that it has seen during the round, so one slow partner does not reduce the number.
 
@@ -17,7 +17,7 @@ from averaging.config import UplinkConfig
 from protocol.run.manifest import OPTIONAL_PARTNERS_SHARE
 
 
-class LinkCapacity:
+class UplinkCapacity:
     """The number of payloads that this peer can exchange in a round. It is unlimited until it has been measured.
 
     Args:

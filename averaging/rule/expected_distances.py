@@ -24,7 +24,7 @@ class ExpectedDistances:
         self.per_block = torch.zeros(lattice.num_blocks(num_values))
         """fp32 [B]; `outer_step.pack` adds our own progress to it."""
         self.drift = torch.zeros(1)
-        """1 after a turn without a partner, else 0."""
+        """1 after a round of this slice without a partner, else 0."""
 
     def adapt(
         self,
@@ -48,7 +48,7 @@ class ExpectedDistances:
         for each in [each for each in accepted if each.is_trusted] or accepted:
             found = config.headroom * (each.squares / lattice.block_sizes(self._num_values)).sqrt()
             if_unreadable = config.max_rise_factor * self._expected_by(each)
-            if not each.is_trusted:  # it could otherwise double our steps in every turn
+            if not each.is_trusted:  # it could otherwise double our steps in every exchange
                 found *= public_limit / max(each.distance, public_limit, 1e-30)
                 if_unreadable.clamp_(
                     max=config.max_rise_factor * config.headroom * public_limit / math.sqrt(self._num_values)

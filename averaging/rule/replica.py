@@ -1,8 +1,8 @@
-"""One peer's copy of the weights, cut into slices that take turns in the exchanges.
+"""One peer's copy of the weights, cut into slices that are exchanged one after another.
 
-A home link cannot send a large model in one round. So the weights are cut into consecutive slices of equal size, and round
+A home uplink cannot send a large model in one round. So the weights are cut into consecutive slices of equal size, and round
 r exchanges slice r mod their number (as Streaming DiLoCo, arXiv 2501.18512, but with gossip). A *period* is the time in
-which each slice has one turn. Longer rounds with all weights would send the same bytes, but the mean would arrive later,
+which each slice is exchanged once. Longer rounds with all weights would send the same bytes, but the mean would arrive later,
 and each peer would meet fewer partners. A small model has one slice.
 
 averaging/rule/slice.py has the averaging rule, which works on one slice. Only the swarm's size is shared between slices.
@@ -58,7 +58,7 @@ class Replica:
         self._rule = config.rule
         self.theta = theta
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
-        """Each slice as it was after its last turn; fp32 [N], in main memory."""
+        """Each slice as it was after its last exchange; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize(config.swarm_size)
         self._num_learnt = theta.numel() - num_buffer_values
         self._spans = slice_spans(theta.numel(), num_slices)
@@ -75,7 +75,7 @@ class Replica:
             for span in self._spans
         ]
         self._tokens = [0] * len(self.slices)
-        """For each slice, the training tokens since its last turn."""
+        """For each slice, the training tokens since its last exchange."""
 
     def slice_of(self, round: int) -> Slice:
         """The slice that is exchanged after `round`."""
@@ -103,7 +103,7 @@ class Replica:
         return update
 
     def undo_training(self) -> None:
-        """Set each slice back to its last turn. Call this if θ is no longer finite."""
+        """Set each slice back to its last exchange. Call this if θ is no longer finite."""
         for each in self.slices:
             each.undo_training()
         self._tokens = [0] * len(self.slices)

@@ -1,6 +1,6 @@
 """The averaging rule, and the state that one peer keeps for one slice of the weights (averaging/rule/replica.py).
 
-    in the slice's turn:        v ← μ·v + (θ − base)     (outer momentum, of this peer's own progress)
+    in the slice's round:       v ← μ·v + (θ − base)     (outer momentum, of this peer's own progress)
                                 θ ← θ + b·v              (b follows the size of the swarm, see swarm_size.py)
                                 base ← θ                 (the training of θ continues during the exchange)
     when the exchange is done:  m ← mean of the partners' weights and `base`, weighted by tokens
@@ -16,7 +16,7 @@ make them overshoot. `base` (fp32) and v (bf16) are in main memory.
 An update that arrives before the others moves θ at once (`Slice.add`). `base` changes only at the end, so the order of
 arrival does not change the mean.
 
-partner_checks.py decides which partners count, and expected_distances.py how finely the weights are rounded.
+defence/partner_checks.py decides which partners count, and expected_distances.py how finely the weights are rounded.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Update:
 
     Args:
         round: the round just finished, counted from 0.
-        tokens: training tokens since the slice's last turn; they determine the weight in the mean.
+        tokens: training tokens since the slice's last exchange; they determine the weight in the mean.
         payload: the encoded weights of the slice.
         distance: the distance to a partner's weights for which they are encoded; the mean of all blocks.
         encode_for: encodes the same weights for a larger distance. Any thread may call it.
@@ -93,7 +93,7 @@ class Outcome:
 
 
 @dataclass(slots=True, kw_only=True)
-class _Turn:
+class _PendingExchanges:
     """The exchanges of a slice that are in progress. So only such slices need memory for payloads."""
 
     own: Update
@@ -114,10 +114,10 @@ class Slice:
 
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
-        base: θ after its last turn, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
+        base: θ after its last exchange, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
         loss: returns the model's loss on a short text with other values for θ, or None if it cannot be measured. It
             decides whether partners beyond the limits of `admission` are accepted.
-        num_slices: of the whole model.
+        num_slices: of the full model.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class Slice:
         """The outer momentum v, bf16 [N], in main memory."""
         self._expected = ExpectedDistances(theta.numel(), config=rule.rounding)
         self._progress = RecentProgress(defence.lag)
-        self._turn: _Turn | None = None
+        self._pending: _PendingExchanges | None = None
         self._motion = 0.0
 
     @property
@@ -159,11 +159,11 @@ class Slice:
 
     @property
     def _payload(self) -> Tensor:
-        assert self._turn is not None
-        return torch.frombuffer(self._turn.own.payload, dtype=torch.uint8)
+        assert self._pending is not None
+        return torch.frombuffer(self._pending.own.payload, dtype=torch.uint8)
 
     def take_momentum_step(self, *, num_values: int | None = None) -> None:
-        """Add the progress since the last turn to the outer momentum, and move θ along it. Call this before `pack`.
+        """Add the progress since the last exchange to the outer momentum, and move θ along it. Call this before `pack`.
 
         A peer that trains alone takes no such step, and keeps no momentum.
 
@@ -185,8 +185,8 @@ class Slice:
         """Set θ back to `base`, and discard the outer momentum. Call this if θ is no longer finite."""
         self.theta.copy_(self.base)
         self._momentum.zero_()
-        if self._turn is not None:
-            self._turn.added.clear()
+        if self._pending is not None:
+            self._pending.added.clear()
 
     def pack(self, *, round: int, tokens: int) -> Update:
         """Copy θ to `base`, and encode it for the partners. The arguments are those of `Update`.
@@ -199,7 +199,7 @@ class Slice:
         theta = self.theta.cpu().float()
         payload = in_huge_pages(torch.empty(self.payload_bytes, dtype=torch.uint8))
         expected = self._expected
-        self._progress.begin_turn(start=self.base, end=theta)
+        self._progress.begin_round(start=self.base, end=theta)
         self._motion = outer_step.pack(theta, self.base, expected.per_block, payload, drift=float(expected.drift))
         own = Update(
             round=round,
@@ -208,7 +208,7 @@ class Slice:
             distance=float(expected.per_block.mean()),
             encode_for=self._encode_for,
         )
-        self._turn = _Turn(own=own)
+        self._pending = _PendingExchanges(own=own)
         return own
 
     def _encode_for(self, distance: float) -> memoryview:
@@ -218,9 +218,9 @@ class Slice:
 
     def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
         """Like `apply`, while further updates may still arrive. Only θ changes. `apply` must follow."""
-        if (turn := self._turn) is not None and turn.own is own:
-            self._judge(turn, partners)
-            self._move_theta(turn, self._final_shares(turn))
+        if (pending := self._pending) is not None and pending.own is own:
+            self._judge(pending, partners)
+            self._move_theta(pending, self._final_shares(pending))
 
     def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
         """Measure the partners' distances, judge them, and average with those that are accepted. If our weights were
@@ -230,32 +230,32 @@ class Slice:
             own: what `pack` has returned.
             partners: the updates of all committed exchanges, including those that `add` has got.
         """
-        if (turn := self._turn) is None or turn.own is not own:
+        if (pending := self._pending) is None or pending.own is not own:
             return _outcome({each.peer: REFUSED for each in partners}, [])
-        self._judge(turn, partners)
-        accepted = turn.accepted
-        shares = self._final_shares(turn)
+        self._judge(pending, partners)
+        accepted = pending.accepted
+        shares = self._final_shares(pending)
         parts = [(each.payload, shares[each.peer]) for each in accepted]
-        if turn.added:
-            self._move_theta(turn, shares)
+        if pending.added:
+            self._move_theta(pending, shares)
             outer_step.step(self.base, self.base, self._payload, parts)
         elif parts:
             self._move_to_mean(parts)
 
-        if own.tokens:  # if no step has ended since the last turn, the shares say nothing about the speeds
+        if own.tokens:  # if no step has ended since the last exchange, the shares say nothing about the speeds
             self.swarm_size.count_round(self._sizes(accepted, shares))
         public_limit = self.public_admission.limit(self._motion)
-        self._expected.adapt(turn.measured, accepted=accepted, proven=turn.proven, public_limit=public_limit)
+        self._expected.adapt(pending.measured, accepted=accepted, proven=pending.proven, public_limit=public_limit)
         self.is_behind = self.is_behind and not accepted
-        self._turn = None
-        return _outcome(turn.verdicts, turn.measured)
+        self._pending = None
+        return _outcome(pending.verdicts, pending.measured)
 
     def has_added(self, partners: Sequence[RemoteUpdate]) -> bool:
         """Whether `apply` would leave θ as it is, because `add` has got all these updates."""
-        turn = self._turn
-        if turn is None or any(each.peer not in turn.verdicts for each in partners):
+        pending = self._pending
+        if pending is None or any(each.peer not in pending.verdicts for each in partners):
             return not partners
-        return len(turn.added) == len(turn.accepted)
+        return len(pending.added) == len(pending.accepted)
 
     def state_dict(self) -> dict[str, Tensor]:
         """The tensors that only this slice has. They are not copies."""
@@ -270,7 +270,7 @@ class Slice:
         self.admission.forget_distances()
         self.public_admission.forget_distances()
         self._progress.forget()
-        self._turn = None
+        self._pending = None
 
     def _measure(self, partner: RemoteUpdate) -> MeasuredUpdate:
         assert partner.payload.nbytes == self.payload_bytes
@@ -287,9 +287,9 @@ class Slice:
             distance=math.sqrt(float(squares.clamp(min=0.0).double().sum())) if is_readable else math.inf,
         )
 
-    def _judge(self, turn: _Turn, partners: Sequence[RemoteUpdate]) -> None:
+    def _judge(self, pending: _PendingExchanges, partners: Sequence[RemoteUpdate]) -> None:
         """Measure and judge those partners that have no verdict yet."""
-        new = sorted((each for each in partners if each.peer not in turn.verdicts), key=lambda each: each.peer)
+        new = sorted((each for each in partners if each.peer not in pending.verdicts), key=lambda each: each.peer)
         measured = [self._measure(each) for each in new]
         verdicts, proven = PartnerChecks(
             config=self._defence.loss_check,
@@ -300,24 +300,26 @@ class Slice:
             base=self.base,
             progress=self._progress,
             motion=self._motion,
-            tokens=turn.own.tokens,
-            shares=functools.partial(self._shares, turn.own),
+            tokens=pending.own.tokens,
+            shares=functools.partial(self._shares, pending.own),
             loss_with=lambda parts: self._loss(self._mean_with(parts) if parts else self.base),
             noise_scale=self._noise_scale,
             lr_factor=self.swarm_size.gains.learning_rate,
         ).judge(measured)
-        turn.measured += measured
-        turn.verdicts |= verdicts
-        turn.proven |= proven
+        pending.measured += measured
+        pending.verdicts |= verdicts
+        pending.proven |= proven
 
-    def _final_shares(self, turn: _Turn) -> dict[PeerId, float]:
+    def _final_shares(self, pending: _PendingExchanges) -> dict[PeerId, float]:
         """The accepted partners' shares of the mean, after clipping and with the limit for public partners."""
-        accepted = turn.accepted
-        shares = self._shares(turn.own, accepted, turn.proven)
+        accepted = pending.accepted
+        shares = self._shares(pending.own, accepted, pending.proven)
         public_share = sum(shares[each.peer] for each in accepted if not each.is_trusted)
         public_scale = self._defence.max_public_share / max(public_share, self._defence.max_public_share)
         return {
-            each.peer: shares[each.peer] * turn.verdicts[each.peer].weight * (1.0 if each.is_trusted else public_scale)
+            each.peer: shares[each.peer]
+            * pending.verdicts[each.peer].weight
+            * (1.0 if each.is_trusted else public_scale)
             for each in accepted
         }
 
@@ -344,12 +346,14 @@ class Slice:
         outer_step.step(mean, mean, self._payload, partners)
         return mean
 
-    def _move_theta(self, turn: _Turn, shares: dict[PeerId, float]) -> None:
+    def _move_theta(self, pending: _PendingExchanges, shares: dict[PeerId, float]) -> None:
         """Give θ what it still lacks of these shares."""
-        if shares != turn.added:
-            lacking = [(each.payload, shares[each.peer] - turn.added.get(each.peer, 0.0)) for each in turn.accepted]
+        if shares != pending.added:
+            lacking = [
+                (each.payload, shares[each.peer] - pending.added.get(each.peer, 0.0)) for each in pending.accepted
+            ]
             self._shift_theta(self._mean_with(lacking))
-            turn.added = shares
+            pending.added = shares
 
     def _shift_theta(self, mean: Tensor) -> None:
         """θ ← θ + (mean − base), for any θ. In pieces, because a GPU may have no room for a second copy of the slice."""

@@ -1,4 +1,4 @@
-"""The organiser's node downloads snapshots, checks them, and approves good ones in the control record.
+"""The bootstrap node downloads snapshots, checks them, and approves good ones in the control record.
 
 A checkpoint is approved if all its weights are finite, and its loss on the organiser's private text is at most MAX_RISE above
 the best one so far. The stages of a split model are checked together, as one model. Snapshots of public peers are used only
@@ -19,12 +19,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from bootstrap.checkpoints.model_check import whole_model_loss
+from bootstrap.checkpoints.model_check import full_model_loss
 from model.data.shards import Tokens
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
-from node.checkpoints.archive import serve_copies
 from node.checkpoints.offers import final_patience_s, vouched_snapshots
 from node.checkpoints.snapshot_store import SnapshotStore
+from node.checkpoints.stage_backup import serve_copies
 from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen, TrustedPeerNeeded
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
@@ -52,7 +52,7 @@ _MAX_REFUSED = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class _Offer:
+class _OfferedSnapshot:
     """A snapshot, the nodes to download it from, and the record of one of them."""
 
     ref: SnapshotRef
@@ -93,7 +93,7 @@ class Approval:
         self._has_asked_for_trusted = False
         self._control_file = ControlFile(folder, self._manifest)
         self._blobs = SnapshotStore(service.store, folder, name="approved-blobs.json")
-        self._pending: dict[int, _Offer] = {}
+        self._pending: dict[int, _OfferedSnapshot] = {}
         """By stage, the snapshots that are downloaded but not checked yet."""
         self._pending_since_s = 0.0
         self._num_rollbacks = 0
@@ -151,7 +151,7 @@ class Approval:
                 self._pending[stage] = offer
                 return
 
-    def _offers(self, stage: int, *, after_round: int) -> Iterator[_Offer]:
+    def _offers(self, stage: int, *, after_round: int) -> Iterator[_OfferedSnapshot]:
         """The snapshots of a stage to try, in order: those of trusted peers, the one in the control record, and, if no trusted
         peer has trained lately, a random one from each public invitation."""
         directory, control = self._service.directory, self._membership.control
@@ -164,13 +164,13 @@ class Approval:
         def is_wanted(ref: SnapshotRef) -> bool:
             return after_round < ref.round <= last_round and ref not in self._refused
 
-        def offer_of(ref: SnapshotRef, source: PeerRecord | None) -> _Offer:
-            return _Offer(ref, [peer for peer, record in trainers.items() if ref in record.snapshots], source)
+        def offer_of(ref: SnapshotRef, source: PeerRecord | None) -> _OfferedSnapshot:
+            return _OfferedSnapshot(ref, [peer for peer, record in trainers.items() if ref in record.snapshots], source)
 
         trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
         for ref, holders in vouched_snapshots(trusted).items():
             if is_wanted(ref):
-                yield _Offer(ref, holders, trusted[holders[0]])
+                yield _OfferedSnapshot(ref, holders, trusted[holders[0]])
         if control.approved is not None and is_wanted(earlier := control.approved.parts[stage]):
             yield offer_of(earlier, None)  # approved by the node that led the run before
         if self._manifest.custom:  # this node could not check those of public peers
@@ -187,7 +187,7 @@ class Approval:
         if self._pending:  # it must be checked first, or an attacker could always replace it
             offered = [(record, ref) for record, ref in offered if self._is_final(ref)]
         secrets.SystemRandom().shuffle(offered)
-        # The invitations take turns, and only one snapshot of each is tried.
+        # The invitations are served round-robin, and only one snapshot of each is tried.
         offered.sort(
             key=lambda each: (self._next_try_s.get(each[0].invitation, -math.inf), not self._is_final(each[1]))
         )
@@ -211,7 +211,7 @@ class Approval:
         checked = self._refused | {each.approved.parts[0] for each in kept}
         return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
 
-    async def _download(self, offer: _Offer) -> bool:
+    async def _download(self, offer: _OfferedSnapshot) -> bool:
         service, blob, limit = self._service, BlobId(offer.ref.root), self._manifest.max_snapshot_bytes
         if not service.store.has(blob):
             self._blobs.add(blob)
@@ -243,13 +243,13 @@ class Approval:
         has_rested = now_s >= self._next_check_s or any(self._is_final(offer.ref) for offer in self._pending.values())
         return (is_complete or is_late) and has_rested
 
-    async def _check(self, parts: list[SnapshotRef], offers: dict[int, _Offer]) -> None:
+    async def _check(self, parts: list[SnapshotRef], offers: dict[int, _OfferedSnapshot]) -> None:
         service, loop = self._service, asyncio.get_running_loop()
         source = next(iter(offers.values())).source
         is_trusted = source is None or source.is_trusted
         started_s = loop.time()
         try:
-            loss = await self._compute.run(whole_model_loss, self._manifest, service.store, parts, self._tokens)
+            loss = await self._compute.run(full_model_loss, self._manifest, service.store, parts, self._tokens)
             problem = self._objection(loss, is_trusted=is_trusted)
         except CheckpointError as error:
             loss, problem = None, str(error).removeprefix("weights: ").partition(";")[0]

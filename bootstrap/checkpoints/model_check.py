@@ -1,4 +1,4 @@
-"""Loads a whole model from the snapshots of its stages and measures its loss, on a node that does not train.
+"""Loads a full model from the snapshots of its stages and measures its loss, on a node that does not train.
 
 For the loss, the stages run one after the other, and their files are mapped into memory instead of being read. So the model
 may be larger than the machine's memory. A GPU with enough free memory computes in fp32, like the CPU.
@@ -18,7 +18,7 @@ from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.hardware.memory import free_memory_bytes
 from model.training.initial_model import initial_model, model_shapes, untrained_parts
-from node.checkpoints.archive import decode_stage
+from node.checkpoints.stage_backup import decode_stage
 from node.learners.script.custom_weights import decode_snapshot
 from node.runtime.device_choice import run_inference
 from protocol.blobs.store import BlobStore
@@ -33,9 +33,7 @@ _BATCH_TOKENS = 1024
 
 
 @torch.no_grad()
-def whole_model_loss(
-    manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], tokens: Tokens
-) -> float | None:
+def full_model_loss(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], tokens: Tokens) -> float | None:
     """The loss on `tokens` [T] in nats per token; None for a custom model, or if frozen weights do not fit into memory.
 
     Raises:
@@ -56,7 +54,7 @@ def whole_model_loss(
 
     def measure(device: torch.device) -> float:
         if len(parts) == 1:
-            model = whole_model(manifest, store, parts).to(device)
+            model = full_model(manifest, store, parts).to(device)
             return LossSum.total(LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in batches).mean
         first = _stage(manifest, store, 0, parts[0]).to(device)
         inputs = [batch[:, :-1].to(device) for batch in batches]
@@ -69,8 +67,8 @@ def whole_model_loss(
     return run_inference(measure, weight_bytes=(2 if manifest.inner.lora_rank else 4) * num_loaded)
 
 
-def whole_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> LanguageModel:
-    """All stages as one model, which must fit into memory. Raises CheckpointError like `whole_model_loss`."""
+def full_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> LanguageModel:
+    """All stages as one model, which must fit into memory. Raises CheckpointError like `full_model_loss`."""
     model = untrained_parts(manifest, store)
     for number, part in enumerate(parts):
         model.load_state_dict(_weights(manifest, store, number, part), strict=False, assign=True)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from bootstrap.checkpoints.model_check import whole_model
+from bootstrap.checkpoints.model_check import full_model
 from model.architectures.language_model import LanguageModel
 from model.data.chat_template import ChatTemplate
 from model.data.shards import decode_tokens
@@ -49,7 +49,7 @@ def write_samples(manifest: Manifest, store: BlobStore, parts: Sequence[Snapshot
     if _BYTES_PER_PARAMETER * manifest.model.num_parameters > free_memory_bytes():
         return []
     tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
-    model = whole_model(manifest, store, parts).float().eval()
+    model = full_model(manifest, store, parts).float().eval()
     prompts = _prompts(manifest, store, tokenizer)
 
     def write(device: torch.device) -> list[Sample]:

@@ -7,12 +7,12 @@ from typing import Any
 from model.architectures.presets import PRESETS
 from model.data.mixing import MAX_EPOCHS
 from model.training.batch_size import batch_for_enough_steps
-from model.training.lr_schedule import MAX_RISE_SHARE
+from model.training.lr_schedule import MAX_WARMUP_SHARE
 from protocol.run.manifest import InnerSpec, Manifest, ModelSpec, TransformersSpec
 
 LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
 DEFAULT_LEARNING_RATE = 3e-4
-"""From scratch, for one peer and the smallest step. docs/decisions.md says where each rate in this file comes from."""
+"""From scratch, for one peer and the smallest batch size. docs/decisions.md says where each rate in this file comes from."""
 CONTINUED_TRAINING_FACTOR = 1 / 3
 """Factor of the learning rate, if a run continues from the export of one of our runs from scratch."""
 FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
@@ -20,17 +20,17 @@ FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
 ADAPTER_FACTORS = {"adamw": 10.0, "muon": 30.0}
 """Adapters need a rate that is this many times as high."""
 WARMUP_STEPS = {"muon": 16, "adamw": 100}
-"""With a short warm-up, a swarm with AdamW learns hardly more than one peer. With Muon, a long one only costs time."""
+"""With a short warmup, a swarm with AdamW learns hardly more than one peer. With Muon, a long one only costs time."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
 """The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
 as much as training on 3 · width tokens."""
 MOST_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
-"""For runs that continue from published weights. On slow CPUs, larger steps would take ten minutes and more."""
+"""For runs that continue from published weights. On slow CPUs, a larger batch would take ten minutes and more."""
 BATCH_PER_ROOT = 2.0
 """A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
 RATE_EXPONENT = 1 / 3
-"""If a short run has a smaller batch, its learning rate falls with this power of the size."""
+"""If a short run has a smaller batch, its learning rate scales with this power of the batch size."""
 
 
 def snapshot_rounds(draft: Manifest) -> int:
@@ -71,7 +71,7 @@ def inner_spec(
 
 
 def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
-    """Lower batch size, learning rate and warm-up for a short run, so that one peer gets enough steps.
+    """Lower batch size, learning rate and warmup for a short run, so that one peer gets enough steps.
 
     Args:
         manifest: with its data, its length and the settings of `inner_spec`.
@@ -93,7 +93,7 @@ def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     batch = batch_sequences(manifest)
     schedule = {"inner.lr": float(f"{inner.lr * (batch / usual) ** RATE_EXPONENT:.2g}")}
     if manifest.sync.total_tokens:
-        schedule["inner.warmup_steps"] = min(inner.warmup_steps, int(MAX_RISE_SHARE * run_sequences / batch))
+        schedule["inner.warmup_steps"] = min(inner.warmup_steps, int(MAX_WARMUP_SHARE * run_sequences / batch))
     return _with_settings(manifest, schedule, fixed=fixed)
 
 

@@ -56,7 +56,7 @@ def train(model, link, home):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("link", nargs="?", help="join the run of this link")
+    action.add_argument("link", nargs="?", help="join the run of this invitation link")
     action.add_argument("--create", action="store_true", help="write run.toml")
     parser.add_argument("--home", help="each node on one machine needs its own folder")
     parser.add_argument("--save", default="convnet.pt", help="file for the final weights")

@@ -52,7 +52,7 @@ def train(model, link, tokens, home):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("link", nargs="?", help="join the run of this link")
+    action.add_argument("link", nargs="?", help="join the run of this invitation link")
     action.add_argument("--create", action="store_true", help="write run.toml")
     parser.add_argument("--model", required=True, help="a folder, or a name on the Hugging Face Hub")
     parser.add_argument("--text", type=Path, default="input.txt")

@@ -34,7 +34,7 @@ class PeerProcess:
         self.counters.duty = self.counters.lr_factor = self.counters.num_peers = 1.0
         self.connection, theirs = Pipe()
         self._errors = tempfile.TemporaryFile("w+", errors="replace")  # noqa: SIM115  # `close` closes it
-        # The link is a password, and other users can read command lines. The peer is no rank of the script's torchrun.
+        # The invitation link is a password, and other users can read command lines. The peer is no rank of the script's torchrun.
         environment = os.environ | {"LLM_NODE_PEER": link, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         environment.pop("TORCHELASTIC_RUN_ID", None)
         with theirs:

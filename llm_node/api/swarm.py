@@ -57,7 +57,7 @@ class Swarm:
     ranks use the same code, and are one peer. The peer's messages go to the logger `llm_node`.
 
     Args:
-        link: the link that the organiser has sent.
+        link: the invitation link that the organiser has sent.
         model: on its final device. Its trained parameters must be those of the run.
         optimizer: its state is cleared if the weights are replaced during training, as after a rollback.
         loss: returns the model's loss on a little held-out data; lower is better. It is called inside `step`, in evaluation
@@ -116,7 +116,7 @@ class Swarm:
     def lr_factor(self) -> float:
         """A suggested factor for your learning rate, from 1 to 2. It is never applied for you.
 
-        The mean of several peers has less noise, which allows larger steps. That helps only if noise limits your rate.
+        The mean of several peers has less noise, which allows a higher learning rate. That helps only if noise limits your rate.
         """
         return self._news.lr_factor
 

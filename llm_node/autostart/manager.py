@@ -17,7 +17,7 @@ from typing import Protocol
 from protocol.errors import UserError
 
 RESTART_S = 300
-"""Pause after a failure. A revoked link fails at every start, and each start takes several seconds of CPU time."""
+"""Pause after a failure. A revoked invitation link fails at every start, and each start takes several seconds of CPU time."""
 STOP_S = 120
 """Time that a node has to save its checkpoint before it is killed."""
 

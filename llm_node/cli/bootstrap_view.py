@@ -45,7 +45,9 @@ class BootstrapView:
                 if event.is_open:
                     self._say("Anyone can join with fewer rights, and watch with `llm-node status --peer ADDRESS`, at:")
                 else:
-                    self._say("Keep this link private. `llm-node invite --public` makes one that you can post.")
+                    self._say(
+                        "Keep this invitation link private. `llm-node invite --public` makes one that you can post."
+                    )
                     self._say("Anyone can watch with `llm-node status --peer ADDRESS`, at:")
                 for address in event.addresses:
                     self._say(f"  {address}")

@@ -1,4 +1,4 @@
-"""Runs the demo: `llm-node train` with a small model, and further peers on this machine that join by its link."""
+"""Runs the demo: `llm-node train` with a small model, and further peers on this machine that join by its invitation link."""
 
 import shutil
 import time

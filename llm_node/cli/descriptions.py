@@ -62,7 +62,7 @@ def _traffic_lines(manifest: Manifest) -> list[str]:
     lines = [f"Traffic: up to {size(traffic.total_bytes)} a day each way{part}"]
     if traffic.text_bytes > 0.01 * traffic.total_bytes:
         lines.append(f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer downloads less")
-    return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole link"]
+    return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole uplink"]
 
 
 def limits_line(limits: Limits) -> str:

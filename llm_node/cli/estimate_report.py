@@ -146,7 +146,7 @@ def steps_lines(manifest: Manifest) -> list[str]:
     )
     may_grow = inner.steps_grow and manifest.pipeline.stages == 1 and num_steps > AMPLE_STEPS
     lines = [
-        f"Steps: about {num_steps:,} {where}, with batches of {batch} × {inner.sequence_tokens:,} tokens and a warm-up of "
+        f"Steps: about {num_steps:,} {where}, with batches of {batch} × {inner.sequence_tokens:,} tokens and a warmup of "
         f"{inner.warmup_steps}" + "; a fast peer takes larger batches" * may_grow,
         f"Optimizer {inner.optimizer}, learning rate {inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
     ]

@@ -13,7 +13,7 @@ import typer
 from llm_node.cli.pasting import repeat_option
 from protocol.errors import ProtocolError, UserError
 from protocol.libp2p.addresses import check_announced, check_port_is_free, on_all_interfaces, split_address
-from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.invitation_link import PREFIX, InvitationLink
 
 
 def folder_option(text: str) -> Path | None:
@@ -208,21 +208,21 @@ def setting(text: str) -> tuple[str, Any]:
         return key, value
 
 
-def link_and_addresses(peers: list[str] | None) -> tuple[Link | None, list[str]]:
-    """The link among the values of `--peer`, if there is one, and all addresses, including those in the link."""
+def link_and_addresses(peers: list[str] | None) -> tuple[InvitationLink | None, list[str]]:
+    """The invitation link among the values of `--peer`, if there is one, and all addresses, including those in the link."""
     texts = [text.strip() for text in peers or []]
     addresses = [text for text in texts if not _looks_like_link(text)]
     try:
-        links = [Link.decode(text) for text in texts if _looks_like_link(text)]
+        links = [InvitationLink.decode(text) for text in texts if _looks_like_link(text)]
     except ProtocolError as error:
         raise UserError(error.reason) from None
     if len(links) > 1:
-        raise UserError("--peer has several links; use only one")
+        raise UserError("--peer has several invitation links; use only one")
     return (links[0], [*addresses, *links[0].addresses]) if links else (None, addresses)
 
 
 def _looks_like_link(text: str) -> bool:
-    """Also true for a link whose beginning is wrong or missing."""
+    """Also true for an invitation link whose beginning is wrong or missing."""
     return text.startswith(PREFIX[:4]) or (len(text) > 100 and "/" not in text)
 
 

@@ -48,7 +48,7 @@ def repeat_option(flag: str, value: str) -> None:
 
 
 def join_command(link: str, *, is_custom: bool) -> str:
-    """How a volunteer joins with a link. A custom run needs the organiser's script."""
+    """How a volunteer joins with an invitation link. A custom run needs the organiser's script."""
     if is_custom:
         return f'llm_node.Swarm("{link}", model, optimizer, ...)  # in the training script'
     return f"{_NAME} join --peer {link}"

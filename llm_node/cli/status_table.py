@@ -96,7 +96,7 @@ def _peer_table(peers: list[Mapping[str, Any]], unit: str) -> Table:
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="dim")
     table.add_column("peer", no_wrap=True)
     table.add_column("state", no_wrap=True)
-    table.add_column("link", no_wrap=True)
+    table.add_column("route", no_wrap=True)
     for name in ("round", f"{unit}/s", "train", "val", "sent", "received"):
         table.add_column(name, justify="right", no_wrap=True)
     for peer in peers[:_MAX_ROWS]:
@@ -117,8 +117,8 @@ def _peer_row(peer: Mapping[str, Any]) -> list[Text]:
         numbers = [str(peer["round"]), speed_text(peer["tokens_per_s"])]
     numbers += [loss_text(peer["train_loss"]), loss_text(peer["val_loss"])]
     numbers += [size(peer["sent_bytes"]), size(peer["received_bytes"])]
-    link = Text("relayed", style="yellow") if peer["num_relayed"] else Text("direct")
-    return [name, state, link, *map(Text, numbers)]
+    route = Text("relayed", style="yellow") if peer["num_relayed"] else Text("direct")
+    return [name, state, route, *map(Text, numbers)]
 
 
 def _exchange_table(exchanges: list[Mapping[str, Any]]) -> Table:

@@ -40,7 +40,7 @@ from node.peer.summary import Summary
 from node.runtime.home import Home
 from protocol.errors import LlmNodeError, first_leaf
 from protocol.libp2p.process import DaemonConfig
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.signed_manifest import SignedManifest
 
 T = TypeVar("T")
@@ -65,7 +65,9 @@ def run_bootstrap(
         _run(main(log))
 
 
-def run_join(home: Home, config: DaemonConfig, options: PeerOptions, *, link: Link | None, as_json: bool) -> None:
+def run_join(
+    home: Home, config: DaemonConfig, options: PeerOptions, *, link: InvitationLink | None, as_json: bool
+) -> None:
     """Take part in a run until it ends or a signal arrives, and print a summary."""
     console = Console(file=safe_stream(sys.stdout))
     if options.script is not None:
@@ -83,7 +85,7 @@ def run_peer(
     config: DaemonConfig,
     options: PeerOptions,
     *,
-    link: Link | None,
+    link: InvitationLink | None,
     console: Console,
     as_json: bool = False,
 ) -> Summary:

@@ -42,7 +42,7 @@ from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest
 from protocol.blobs.store import BlobDamagedError
 from protocol.identity import BlobId, hold_identity
 from protocol.libp2p.process import DaemonConfig
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 
 _BOOTSTRAP_EVENTS = (
@@ -95,7 +95,7 @@ class LocalRun:
         return manifest
 
     def say(self, *lines: str) -> None:
-        """Print lines without wrapping them, so that links and commands can be copied."""
+        """Print lines without wrapping them, so that invitation links and commands can be copied."""
         self._console.print(pasteable("\n".join(lines)), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
     def publish(self) -> RunPublished:
@@ -139,7 +139,7 @@ class LocalRun:
             listen=[*{f"{address.rpartition('/')[0]}/0": None for address in self._hosting.listen}],
             port_mapping=self._hosting.port_mapping,
         )
-        link = Link.decode(published.link)
+        link = InvitationLink.decode(published.link)
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
         summary = run_peer(home, config, replace(options, limits_home=self._home), link=link, console=self._console)
         if summary.is_stopped:
@@ -179,7 +179,7 @@ def run_training(
         if not has_ended(home, run.manifest):
             published = run.publish()
             run.say(
-                "Friends can join at any time with this private link:",
+                "Friends can join at any time with this private invitation link:",
                 f"  {join_command(published.link, is_custom=False)}",
                 "",
             )

@@ -1,4 +1,4 @@
-"""Checks, with the bootstrap node's help, whether others can reach this machine and how fast its link is."""
+"""Checks, with the bootstrap node's help, whether others can reach this machine and how fast its connection is."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -19,7 +19,7 @@ from protocol.wire.transport import Transport
 
 CHECKUP_S = 25.0
 _NEAR_LIMIT = 0.8
-"""A speed above this share of the owner's limit says nothing about the link."""
+"""A speed above this share of the owner's limit says nothing about the connection."""
 _FORWARD = "forward a TCP port such as 4001 in your router and firewall, and join with --listen /ip4/0.0.0.0/tcp/4001"
 
 Direction = Literal["upload", "download"]
@@ -48,7 +48,7 @@ async def check_connection(
         found.append(Finding("reachable", "warning", text, "ask the organiser to update llm-node"))
     except (LlmNodeError, TimeoutError):
         check = ("reachable", "upload", "download")[min(len(found), 2)]
-        text = "the test broke off; the link is very slow or unreliable"
+        text = "the test broke off; the connection is very slow or unreliable"
         found.append(Finding(check, "warning", text, "stop other transfers, and try again"))
     return found
 
@@ -77,7 +77,9 @@ async def _checkup(
 
 def _reach_finding(reply: CheckupReply) -> Finding:
     if reply.status == "refused":
-        return Finding("reachable", "failure", "the bootstrap node refuses the invitation", "ask for a new link")
+        return Finding(
+            "reachable", "failure", "the bootstrap node refuses the invitation", "ask for a new invitation link"
+        )
     if reply.status == "busy":
         text = "not tested, because your invitation was used for many tests"
         return Finding("reachable", "warning", text, f"try again in {WINDOW_S / 60:.0f} minutes")
@@ -98,9 +100,7 @@ def _speed_finding(direction: Direction, bytes_per_s: float, *, manifest: Manife
     text = f"{_mbit(bytes_per_s)}; {needs}"
     if bytes_per_s >= needed:
         return Finding(direction, "ok", text)
-    remedy = (
-        "stop other transfers, or ask the organiser to lower sync.uplink_mbit; that node's link may be the slow one"
-    )
+    remedy = "stop other transfers, or ask the organiser to lower sync.uplink_mbit; that node's connection may be the slow one"
     return Finding(direction, "failure", text, remedy)
 
 

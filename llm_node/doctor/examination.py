@@ -27,7 +27,7 @@ from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 
 
 async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
@@ -46,11 +46,11 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
             yield finding
         finding, identity = check_home(home)
         yield finding
-        link = Link.decode(request.link) if request.link else None
+        link = InvitationLink.decode(request.link) if request.link else None
         wanted = Wanted(home, tuple(request.addresses), link, PeerOptions())
         node = None
         if not wanted.given and wanted.folder is None:
-            yield Finding("run", "ok", "none joined yet; give a link to test the network too")
+            yield Finding("run", "ok", "none joined yet; give an invitation link to test the network too")
         elif transport is not None:
             finding, node = await check_run(transport, wanted)
             yield finding
@@ -100,7 +100,7 @@ async def _with_node(
     yield check_clock(await transport.dht.clock_difference_s(node.peer))
     finding, certificate = check_invitation(node, wanted, member)
     yield finding
-    if finding.level == "failure" or not node.is_leader:
+    if finding.level == "failure" or not node.is_bootstrap_node:
         return
     if monitor is not None:
         monitor.watch(transport.traffic)  # applies the owner's rates

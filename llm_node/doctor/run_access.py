@@ -36,9 +36,9 @@ class RunNode:
     membership: Membership
 
     @property
-    def is_leader(self) -> bool:
+    def is_bootstrap_node(self) -> bool:
         """Whether this is the bootstrap node."""
-        return self.peer == self.membership.leader
+        return self.peer == self.membership.bootstrap_node
 
 
 async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding, RunNode | None]:
@@ -57,7 +57,7 @@ async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding
                 problems.append(escaped(str(error), max_chars=1000))  # an upgrade command is long
             except LlmNodeError:
                 continue
-            if found is not None and found.is_leader:
+            if found is not None and found.is_bootstrap_node:
                 break
     for task in tasks:
         task.cancel()
@@ -72,9 +72,9 @@ async def _ask(transport: Libp2pTransport, address: str, wanted: Wanted) -> RunN
     except UnreadableRunError as error:
         if wanted.run in (None, error.run):
             raise
-        raise UserError("the node is now in another run; ask the organiser for a new link") from None
+        raise UserError("the node is now in another run; ask the organiser for a new invitation link") from None
     if wanted.run not in (None, manifest.run_id):
-        raise UserError(f"the node is now in another run, {manifest.name}; ask the organiser for a new link")
+        raise UserError(f"the node is now in another run, {manifest.name}; ask the organiser for a new invitation link")
     membership = _stored_membership(manifest, wanted)
     await exchange_control(transport, peer, membership)
     return RunNode(peer, membership)
@@ -99,10 +99,10 @@ def _run_finding(found: RunNode | None, problems: list[str], *, addresses: list[
         remedy = "check your network and this machine's date; ask the organiser if the node runs and its port is open"
         return Finding("run", "failure", f"no node answers{first}{others}", remedy)
     name = found.membership.manifest.name
-    if found.is_leader:
+    if found.is_bootstrap_node:
         return Finding("run", "ok", f"the bootstrap node of {name} answers")
     text = f"a peer of {name} answers, but not the bootstrap node, which tests your connection"
-    return Finding("run", "warning", text, "you can join; for that test, try later or with a new link")
+    return Finding("run", "warning", text, "you can join; for that test, try later or with a new invitation link")
 
 
 def check_clock(difference_s: float | None) -> Finding:

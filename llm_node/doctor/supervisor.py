@@ -29,7 +29,7 @@ _REMEDY = "reinstall llm-node with a torch build for this machine, and update th
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckRequest:
-    """What the checking process is told. It arrives on standard input, because a link is a password.
+    """What the checking process is told. It arrives on standard input, because an invitation link is a password.
 
     Attributes:
         scratch: a temporary folder, which serves as the home of the test node.

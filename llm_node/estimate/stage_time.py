@@ -37,14 +37,14 @@ def stage_time(manifest: Manifest, *, token_s: float, uplink_bytes_per_s: float)
     """Simulate an iteration.
 
     Args:
-        token_s: the time in which one peer would train the whole model on one token.
+        token_s: the time in which one peer would train the full model on one token.
         uplink_bytes_per_s: the part of the uplink that payloads get.
     """
     spec = manifest.pipeline
     num_tokens = spec.microbatch_sequences * manifest.inner.sequence_tokens
     payload_bytes = ActivationCodec.of_run(manifest).mean_bytes
     forward_s = _FORWARD_SHARE * num_tokens * token_s / spec.stages
-    line_s = payload_bytes / uplink_bytes_per_s
+    transmit_s = payload_bytes / uplink_bytes_per_s
     case = Case(
         num_nodes=spec.stages,
         stage_sizes=(1,) * spec.stages,
@@ -53,8 +53,8 @@ def stage_time(manifest: Manifest, *, token_s: float, uplink_bytes_per_s: float)
         forward_s=(forward_s,) * spec.stages,
         backward_multiplier=BACKWARD_MULTIPLIER,
         loss_multiplier=0.0,
-        link_s=((line_s,) * spec.stages,) * spec.stages,
-        uplink_s=(line_s,),
+        link_s=((transmit_s,) * spec.stages,) * spec.stages,
+        uplink_s=(transmit_s,),
         downlink_s=(0.0,),
     )
     # The stages are equal, so it hardly matters which ones are skipped.
@@ -63,7 +63,7 @@ def stage_time(manifest: Manifest, *, token_s: float, uplink_bytes_per_s: float)
     computing_s = (1.0 + BACKWARD_MULTIPLIER) * forward_s
     return StageTime(
         computing_s=computing_s,
-        sending_s=2 * line_s,
+        sending_s=2 * transmit_s,
         sent_bytes=2 * payload_bytes,
         computing_share=paths.size * computing_s / (spec.stages * iteration_s),
     )

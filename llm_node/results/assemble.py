@@ -1,4 +1,4 @@
-"""Finds the weights of the whole model: in a checkpoint that the organiser's node has approved, or in a peer's own."""
+"""Finds the weights of the full model: in a checkpoint that the bootstrap node has approved, or in a peer's own."""
 
 import contextlib
 import logging
@@ -9,7 +9,7 @@ from torch import Tensor
 from model.formats.checkpoint import LoadedCheckpoint, load_newest
 from model.training.flat_parameters import FlatWeights
 from node.checkpoints.approved import current, of_round, read_approved
-from node.checkpoints.archive import decode_stage
+from node.checkpoints.stage_backup import decode_stage
 from node.events.rounds import divergence_remedy
 from node.learners.script.custom_weights import decode_snapshot
 from node.status.reports import diverged_majority, trusted_reports
@@ -50,7 +50,7 @@ def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: Fla
         raise UserError(
             f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
         )
-    return flat.views(weights.float())  # the θ of a light checkpoint may have 16 bits
+    return flat.views(weights.float())  # the θ of a weights-only checkpoint may have 16 bits
 
 
 def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:
@@ -65,7 +65,7 @@ def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:
 def assemble(
     manifest: Manifest, folder: Path, store: BlobStore, *, round: int | None = None
 ) -> tuple[dict[str, Tensor], Approved]:
-    """Assemble the trained weights of the whole model.
+    """Assemble the trained weights of the full model.
 
     Args:
         folder: the run's folder in the home of the bootstrap node.

@@ -44,7 +44,7 @@ def export_model(
     """
     manifest = trained.manifest
     if options.adapter and not manifest.inner.lora_rank:
-        raise UserError(f"{manifest.name} trains the whole model, not adapters; export without --adapter")
+        raise UserError(f"{manifest.name} trains the full model, not adapters; export without --adapter")
     if options.base and not manifest.is_fine_tuning:
         raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
     base = _base_for_adapters(trained, options) if options.adapter else ""

@@ -9,7 +9,7 @@ from protocol.run.manifest import Dtype
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportOptions:
-    """What `llm-node export` writes. By default, this is the whole model for `transformers`.
+    """What `llm-node export` writes. By default, this is the full model for `transformers`.
 
     Attributes:
         dtype: None for that of the published model. Models that began with random weights and adapters get float32.
@@ -34,4 +34,4 @@ class ExportOptions:
         if self.quantize and self.dtype:
             raise UserError("--quantize and --dtype both set the precision; leave out one of them")
         if self.adapter and self.format == "gguf":
-            raise UserError("a GGUF file has the whole model with the adapters merged in; leave out --adapter")
+            raise UserError("a GGUF file has the full model with the adapters merged in; leave out --adapter")

@@ -76,7 +76,7 @@ class ModelSection(Section):
     """Mean time of one micro-batch's forward pass through one stage. Peers differ as described in [training]."""
 
 
-class LineClass(Section):
+class ConnectionClass(Section):
     """A kind of internet connection. The sender's uplink or the receiver's downlink limits a transfer, whichever is
     slower."""
 
@@ -87,11 +87,11 @@ class LineClass(Section):
     down_bytes_per_s: float = Field(gt=0.0, le=1e12)
     """Bandwidth for receiving, from each other peer."""
     latency_s: float = Field(default=0.0, ge=0.0, le=60.0)
-    """Additional one-way latency of all links of the peer."""
+    """Additional one-way latency of all network links of the peer."""
 
 
 class LinksSection(Section):
-    """The links between peers."""
+    """The network links between peers."""
 
     latency_s: float = Field(default=0.05, ge=0.0, le=60.0)
     """Mean one-way latency."""
@@ -105,10 +105,10 @@ class LinksSection(Section):
     bytes_per_s_ratio: float = Field(default=0.0, ge=0.0, le=10.0)
     """How much the bandwidth differs between pairs and directions, in the same way."""
     matrix: str | None = None
-    """CSV file with measured links between sites, in the folder of the scenario. Its columns are
+    """CSV file with measured network links between sites, in the folder of the scenario. Its columns are
     from,to,latency_ms,mbit_per_s. The peers are distributed evenly over the sites. The file replaces all fields above
     except latency_message_ratio."""
-    classes: list[LineClass] = Field(default_factory=list)
+    classes: list[ConnectionClass] = Field(default_factory=list)
     """Kinds of internet connections, of which each peer gets a random one. They replace bytes_per_s."""
     exchange_loss: float = Field(default=0.0, ge=0.0, le=1.0)
     """Share of exchanges whose connection breaks after the partners have agreed on them, so that neither averages."""
@@ -221,7 +221,7 @@ def load_scenario(path: Path, overrides: Mapping[str, Any] | None = None) -> Sce
 
 
 def read_matrix(path: Path) -> Sites:
-    """Read the measured links between sites.
+    """Read the measured network links between sites.
 
     If one direction of a link is missing, it gets the values of the other direction. If the link of a site to itself is
     missing, it gets the best latency and bandwidth of the site's other links.
@@ -250,7 +250,7 @@ def read_matrix(path: Path) -> Sites:
         known[source, target] = latency_ms / 1e3, mbit_per_s * 125_000.0
     names = sorted({name for pair in known for name in pair})
     if not names:
-        raise UserError(f"{path} contains no links; add a line for each pair of sites")
+        raise UserError(f"{path} contains no network links; add a line for each pair of sites")
     sites: Sites = {}
     for source in names:
         own = [link for pair, link in known.items() if source in pair]
@@ -259,6 +259,8 @@ def read_matrix(path: Path) -> Sites:
             if link is None and source == target:
                 link = min(latency_s for latency_s, _ in own), max(bytes_per_s for _, bytes_per_s in own)
             if link is None:
-                raise UserError(f"{path}: the link between {source!a} and {target!a} is missing; add a line for it")
+                raise UserError(
+                    f"{path}: the network link between {source!a} and {target!a} is missing; add a line for it"
+                )
             sites[source, target] = link
     return sites

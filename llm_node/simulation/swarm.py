@@ -1,7 +1,7 @@
 """`llm-node simulate`: runs thousands of peers in one process, with a simulated network and virtual time.
 
 Rounds, averaging, exchanges, directory and pipelines use the node's real code. A toy problem replaces the model
-(llm_node/simulation/toy.py). A scenario file defines the speeds, the links, and how often peers join and leave.
+(llm_node/simulation/toy.py). A scenario file defines the speeds, the network links, and how often peers join and leave.
 
 Data, checkpoints, snapshots and the final averaging are not simulated. Instead of downloading a snapshot, a new peer
 copies the weights of a live peer after the scenario's `join_s`. At the start, every peer already has the right
@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from llm_node.simulation.scenario import LineClass, Scenario, read_matrix
+from llm_node.simulation.scenario import ConnectionClass, Scenario, read_matrix
 from llm_node.simulation.tally import Tally
 from llm_node.simulation.toy import (
     LEARNING_RATE,
@@ -186,7 +186,7 @@ class SimulatedSwarm:
     # ---- links
 
     def _make_network(self, folder: Path) -> MemoryNetwork:
-        """Create the network. The link between two peers depends only on the seed and on these peers."""
+        """Create the network. The network link between two peers depends only on the seed and on these peers."""
         links = self.scenario.links
         chance = self.chance
         sites = read_matrix(folder / links.matrix) if links.matrix else {}
@@ -211,7 +211,7 @@ class SimulatedSwarm:
             )
             bytes_per_s = links.bytes_per_s
             if links.classes:
-                sender, receiver = self._line_of(source), self._line_of(target)
+                sender, receiver = self._connection_of(source), self._connection_of(target)
                 bytes_per_s = min(sender.up_bytes_per_s, receiver.down_bytes_per_s)
                 latency_s += sender.latency_s + receiver.latency_s
             return link(latency_s, chance.log_normal(bytes_per_s, links.bytes_per_s_ratio, "bandwidth", source, target))
@@ -219,7 +219,7 @@ class SimulatedSwarm:
         mean_s = float(np.mean([latency_s for latency_s, _ in sites.values()])) if sites else links.latency_s
         return MemoryNetwork(seed=self.scenario.swarm.seed, link=link(mean_s, links.bytes_per_s), links=between)
 
-    def _line_of(self, peer: PeerId) -> LineClass:
+    def _connection_of(self, peer: PeerId) -> ConnectionClass:
         classes = self.scenario.links.classes
         drawn = self.chance.uniform("line", peer)
         ends = itertools.accumulate(each.share for each in classes)

@@ -30,7 +30,7 @@ from protocol.simulated.network import MemoryTransport
 
 
 @dataclass(slots=True)
-class _Moments:
+class _ReplicaSums:
     """Sums over all replicas of a stage after a round."""
 
     total: Tensor
@@ -66,7 +66,7 @@ class Tally:
         self._outcomes: Counter[str] = Counter()
         self._exchange_s: list[float] = []
         self._network: Counter[str] = Counter()
-        self._moments: dict[int, dict[int | None, _Moments]] = defaultdict(dict)
+        self._moments: dict[int, dict[int | None, _ReplicaSums]] = defaultdict(dict)
         stages = scenario.pipeline.stages
         self._peers = [0] * stages
         self._busy_s = [0.0] * stages
@@ -96,7 +96,7 @@ class Tally:
         """Add a peer's weights [P] after the averaging of `round`."""
         stages = self._moments[round]
         exact = weights.double()
-        moments = stages.setdefault(stage, _Moments(torch.zeros_like(exact)))
+        moments = stages.setdefault(stage, _ReplicaSums(torch.zeros_like(exact)))
         moments.total += exact
         moments.squares += float(exact.square().mean())
         moments.losses += self._problem.loss(weights)

@@ -28,7 +28,7 @@ from model.training.flat_parameters import FlatWeights
 from model.training.optimizer import InnerOptimizer
 from model.training.trainer import StepStats
 from node.data.batches import LocalSource
-from node.data.work_unit_choice import LotChoice
+from node.data.work_unit_choice import WorkUnitChoice
 from node.learners.pipeline.codec import ActivationCodec, ActivationFormat, PayloadFormat
 from node.learners.pipeline.stage_learner import StageLearner
 from node.learners.pipeline.stage_trainer import StageTrainer
@@ -151,7 +151,7 @@ class _ToyStageTrainer(StageTrainer):
 def toy_stage_learner(session: Session, problem: Problem, model: ToyStage) -> StageLearner:
     """The learner of a stage of the toy model. Its sequences contain only token 0, and its payloads have no content."""
     zeros = np.zeros(8 * session.manifest.inner.sequence_tokens + 1, dtype=np.uint16)
-    choice = LotChoice(session.run, heartbeat_s=session.service.heartbeat_s)
+    choice = WorkUnitChoice(session.run, heartbeat_s=session.service.heartbeat_s)
     real = ActivationCodec.of_run(session.manifest)
     return StageLearner(
         _ToyStageTrainer(session.manifest, model, problem),

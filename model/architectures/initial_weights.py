@@ -28,7 +28,7 @@ def initialise(model: ModelPart, seed: int) -> None:
     """Set all parameters that are trained to the initial weights of a run.
 
     Args:
-        model: the whole model or one stage, on any device.
+        model: the full model or one stage, on any device.
         seed: the run's seed, 0 ≤ seed < 2⁶³.
     """
     with torch.no_grad():
@@ -37,7 +37,7 @@ def initialise(model: ModelPart, seed: int) -> None:
 
 
 def initial_sha256(config: ModelSpec, seed: int) -> str:
-    """`weights_sha256` of a model's initial weights. They are generated one at a time, so the whole model need not fit
+    """`weights_sha256` of a model's initial weights. They are generated one at a time, so the full model need not fit
     into memory."""
     with torch.device("meta"):
         shapes = {name: parameter.shape for name, parameter in Transformer(config).named_parameters()}

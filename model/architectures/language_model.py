@@ -8,4 +8,4 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 
 LanguageModel = Transformer | WrappedModel
 ModelPart = Stage | WrappedModel
-"""What one peer trains: a whole model, or a stage."""
+"""What one peer trains: a full model, or a stage."""

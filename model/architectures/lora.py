@@ -99,7 +99,7 @@ def add_adapters(part: nn.Module, rank: int, *, frozen_bits: int = 16) -> None:
     The new matrices are zero until `model.initial_weights.initialise` or a snapshot gives them values.
 
     Args:
-        part: the whole model, or a part of it.
+        part: the full model, or a part of it.
         frozen_bits: see `AdaptedLinear`.
     """
     part.requires_grad_(requires_grad=False)
@@ -117,7 +117,7 @@ def adapters_of(model: nn.Module) -> dict[str, AdaptedLinear]:
 class MergedWeights(Mapping[str, Tensor]):
     """The weights of a model by name in fp32, with the adapters added to the weights that they adapt.
 
-    Each weight is computed when it is read, because a copy of the whole model may not fit into memory.
+    Each weight is computed when it is read, because a copy of the full model may not fit into memory.
     """
 
     def __init__(self, model: nn.Module) -> None:

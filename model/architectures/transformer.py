@@ -2,7 +2,7 @@
 
 All have RMSNorm, rotary positions, grouped-query attention, SwiGLU, and a tied or untied head. Parameter names and
 shapes are exactly those of Hugging Face's classes, so checkpoints need no conversion. The results agree with these
-classes to fp32 rounding. A model can be split into stages, whose parameters have the same names as in the whole model.
+classes to fp32 rounding. A model can be split into stages, whose parameters have the same names as in the full model.
 
 The parts of a layer are in model/architectures/layers/.
 
@@ -126,7 +126,7 @@ class Stage(nn.Module):
     Call `model.initial_weights.initialise` or load weights before the first use.
 
     Args:
-        config: shape of the whole model.
+        config: shape of the full model.
         number: number of this stage, from 0.
         num_stages: number of all stages.
 

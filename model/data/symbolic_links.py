@@ -29,7 +29,7 @@ def leads_outside(path: Path, folder: Path) -> bool:
 
 
 def is_home(path: Path) -> bool:
-    """Whether this is the folder of a node, which has its key and the secrets of links."""
+    """Whether this is the folder of a node, which has its key and the secrets of invitation links."""
     return os.path.exists(path / "identity.key")
 
 

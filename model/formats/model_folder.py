@@ -20,7 +20,7 @@ _LFS_POINTER = b"version https://git-lfs."
 
 def check_folder(folder: Path, *, with_weights: bool) -> None:
     """Raise DataError if the folder has an adapter, weights in another format, Git LFS pointers instead of files, or
-    links that lead out of it."""
+    symbolic links that lead out of it."""
     try:
         _check_is_inside([folder / name for name in (*FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX)], folder)
         _check_is_inside(weight_files(folder), folder)
@@ -44,7 +44,7 @@ def check_file_names(names: Collection[str], *, model: str, folder: Path, with_w
         base = optional_json(folder / ADAPTER_SETTINGS).get("base_model_name_or_path")
         base = base if isinstance(base, str) and base.isprintable() and base else "its base model"
         raise DataError(
-            f"{model} is an adapter, not a whole model; merge it into {base} first, with peft's merge_and_unload or "
+            f"{model} is an adapter, not a full model; merge it into {base} first, with peft's merge_and_unload or "
             "with `llm-node export FOLDER` without --adapter"
         )
     if matching(names, "pytorch_model*.bin") and with_weights:
@@ -63,7 +63,7 @@ def _check_is_inside(paths: list[Path], folder: Path) -> None:
     for path in paths:
         if path.exists() and leads_outside(path, folder):
             raise DataError(
-                f"{path} is a link to {printable(os.path.realpath(path))}, which is hidden or outside the model's folder; "
+                f"{path} is a symbolic link to {printable(os.path.realpath(path))}, which is hidden or outside the model's folder; "
                 "if all volunteers may get that file, replace the link by a copy of it"
             )
 

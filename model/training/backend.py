@@ -30,7 +30,7 @@ class Backend(Protocol):
         """The most sequences that a batch for `loss` may have."""
 
     def new_optimizer(self) -> InnerOptimizer:
-        """An optimizer without state. It replaces the previous one."""
+        """A new optimizer with an empty state. It replaces the previous one."""
 
     def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
         """Compute the gradient of the mean loss, and return that loss. Yield soon after `must_pause()` has become true."""

@@ -1,6 +1,6 @@
 """Chooses a peer's batch size.
 
-A swarm gains little if its peers take hundreds of small steps between two averages: their weights drift apart in the
+A swarm gains little if its peers train on hundreds of small batches between two averages: their weights drift apart in the
 noise. So a peer takes about STEPS_PER_PERIOD steps in a period, and a faster peer takes larger batches. They grow from
 `inner.step_sequences` up to what suits the model, but only as far as the peer keeps AMPLE_STEPS steps in the run.
 Smaller batches spend much of their time in the optimizer. So a peer takes them only if it would otherwise have fewer
@@ -62,8 +62,8 @@ def batch_for_enough_steps(usual: int, *, run_sequences: float) -> int:
     return usual if fitting >= usual else 1 << int(math.log2(max(fitting, 1.0)))
 
 
-def largest_step_sequences(manifest: Manifest) -> int:
-    """The most sequences that a step of this run can have."""
+def largest_batch_size(manifest: Manifest) -> int:
+    """The most sequences that a batch of this run can have."""
     return _suitable_sequences(manifest) if manifest.inner.steps_grow else manifest.inner.step_sequences
 
 

@@ -1,7 +1,7 @@
 """The model at the start of a run: with random weights, or with those of a published model.
 
 Random weights are computed by each peer. Those of a published model are distributed as blobs, at first by the
-organiser's node, later also by peers that have them.
+bootstrap node, later also by peers that have them.
 """
 
 from typing import overload
@@ -31,7 +31,7 @@ def model_shapes(manifest: Manifest, stage: int | None) -> ModelPart: ...
 
 
 def model_shapes(manifest: Manifest, stage: int | None) -> ModelPart:
-    """The whole model (`stage` None) or one stage, without memory for its weights."""
+    """The full model (`stage` None) or one stage, without memory for its weights."""
     model = on_meta_device(manifest, stage)
     if manifest.inner.lora_rank:
         add_adapters(model, manifest.inner.lora_rank)
@@ -52,7 +52,7 @@ def _new_decoder(manifest: Manifest, stage: int | None) -> Stage:
 
 
 def untrained_parts(manifest: Manifest, store: BlobStore) -> LanguageModel:
-    """The whole model with its frozen weights and its buffers. Load the trained weights into it with `assign=True`."""
+    """The full model with its frozen weights and its buffers. Load the trained weights into it with `assign=True`."""
     if manifest.inner.lora_rank:
         return initial_model(manifest, None, store)
     model = model_shapes(manifest, None)
@@ -76,7 +76,7 @@ def initial_model(
 def initial_model(
     manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
 ) -> ModelPart:
-    """The whole model (`stage` None) or one stage, with the weights and adapters with which the run starts.
+    """The full model (`stage` None) or one stage, with the weights and adapters with which the run starts.
 
     Args:
         store: has the files that node/data/initial_files.py downloads; not needed for random weights.

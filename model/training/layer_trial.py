@@ -170,13 +170,13 @@ class LayerTrial:
         return _gradients(self._model.to(self.device), mode, tokens)
 
     def _fastest_s(self, computations: Sequence[Callable[[], object]]) -> list[float]:
-        """The shortest time of each computation. They take turns, because the speed of a busy machine changes. A CPU is
+        """The shortest time of each computation. They alternate, because the speed of a busy machine changes. A CPU is
         timed with one thread and that thread's own clock."""
         clock = time.thread_time if is_cpu(self.device) else time.perf_counter
         found = [math.inf] * len(computations)
         with _one_thread():
-            for turn, (number, compute) in itertools.product(range(_NUM_TIMINGS), enumerate(computations)):
-                if turn >= 2 and turn * sum(found) > _ENOUGH_S:
+            for repeat, (number, compute) in itertools.product(range(_NUM_TIMINGS), enumerate(computations)):
+                if repeat >= 2 and repeat * sum(found) > _ENOUGH_S:
                     break
                 synchronize(self.device)
                 started_s = clock()

@@ -16,7 +16,7 @@ MAX_BATCH_FACTOR = 4.0
 MAX_SMOOTHING = 5.0
 """With this, β₁ is 0.98. Higher values were not measured."""
 LEARNT_LOSS = 0.1
-"""Below this loss in nats per token, the rate falls with the loss. Muon normalises its steps, so they would keep their size
+"""Below this loss in nats per token, the rate decays with the loss. Muon normalises its steps, so they would keep their size
 when the gradient vanishes, and destroy what a published model knew."""
 
 
@@ -61,7 +61,7 @@ def step_settings(
     slow_peer_factor = factors.slow_peer if is_muon else 1.0
     batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * slow_peer_factor, MAX_BATCH_FACTOR)
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
-    # The larger steps of a swarm would otherwise shrink the weights faster.
+    # The higher learning rate of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (swarm_factor * (1.0 + 2.0 * factors.momentum_step))
     return StepSettings(
         learning_rate=inner.lr * factors.schedule * batch_factor * swarm_factor * loss_factor,

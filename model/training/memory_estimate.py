@@ -20,7 +20,7 @@ from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.memory import free_on
-from model.training.batch_size import largest_step_sequences
+from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
 from model.training.moments import PIECE_VALUES
 from model.training.muon import in_batches
@@ -69,7 +69,7 @@ class Shortage(NamedTuple):
 
 @dataclass(frozen=True)
 class MemoryEstimate:
-    """The memory for one run on one machine. In all methods, `stage` None means the whole model.
+    """The memory for one run on one machine. In all methods, `stage` None means the full model.
 
     Args:
         free_bytes: main memory that training may use.
@@ -126,8 +126,8 @@ class MemoryEstimate:
 
     def _step_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
-        is_whole = isinstance(part, LanguageModel)
-        num_parts = min(micro_batch_size, self._num_threads) if is_whole or not savings.checkpointing else 1
+        is_full_model = isinstance(part, LanguageModel)
+        num_parts = min(micro_batch_size, self._num_threads) if is_full_model or not savings.checkpointing else 1
         layers = self._activation_bytes(part, micro_batch_size, savings) + num_parts * self._copy_bytes(part, savings)
         head = self._head_bytes(micro_batch_size * self.manifest.inner.sequence_tokens // num_parts, savings)
         gradient = layers + num_parts * head
@@ -219,7 +219,7 @@ class MemoryEstimate:
         return _num_trained(model_shapes(self.manifest, stage)) * (self._averaging_bytes + 2 * _COPY_BYTES)
 
     def possible_savings(self, stage: int | None) -> list[Savings]:
-        """All combinations, the cheapest first. Only a whole model in bf16 can have 16-bit weights, and only on a GPU.
+        """All combinations, the cheapest first. Only a full model in bf16 can have 16-bit weights, and only on a GPU.
         In main memory that would save nothing, because averaging needs 32 bits."""
         is_bf16_gpu = has_own_memory(self.device) and self.precision.dtype == torch.bfloat16
         can_shrink = bool(self.manifest.inner.lora_rank) or (is_bf16_gpu and stage is None)
@@ -260,7 +260,7 @@ class MemoryEstimate:
         return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
 
     def problem(self) -> UserError | None:
-        """The error for the owner, if this machine can train neither the whole model nor any of its stages."""
+        """The error for the owner, if this machine can train neither the full model nor any of its stages."""
         num_stages = self.manifest.pipeline.stages
         name = self.manifest.name
         found = [self.shortage(stage) for stage in (range(num_stages) if num_stages > 1 else [None])]
@@ -299,7 +299,7 @@ class MemoryEstimate:
 
         inner = self.manifest.inner
         most = min(
-            largest_step_sequences(self.manifest),
+            largest_batch_size(self.manifest),
             max(inner.step_sequences, GPU_MICRO_BATCH_TOKENS // inner.sequence_tokens),
         )
         free_bytes = float(self.bytes_for_steps())

@@ -27,7 +27,7 @@ MAX_NORM = 1.0
 
 
 class NoisyGradient:
-    """The sum of limited gradients of single sequences, with noise.
+    """The sum of clipped gradients of single sequences, with noise.
 
     Args:
         parameters: the trained parameters.

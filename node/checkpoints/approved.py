@@ -1,4 +1,4 @@
-"""The list of the checkpoints that the organiser's node has approved, and which of them are kept.
+"""The list of the checkpoints that the bootstrap node has approved, and which of them are kept.
 
 The list is the file `approved.json` in the run's folder; the weights are blobs. Change it only while the control file is
 locked. Older checkpoints are kept ever more sparsely, so that the organiser can go back a little or a long way.

@@ -62,7 +62,7 @@ class Offers:
         """The nodes that offer this snapshot, trusted ones first."""
         listing = {peer: record for peer, record in self.view.trainers.items() if ref in record.snapshots}
         if ref == self.approved:
-            listing |= self.run.leader_record
+            listing |= self.run.bootstrap_record
         return sorted(listing, key=lambda peer: not listing[peer].is_trusted)
 
     @property

@@ -2,9 +2,9 @@
 
 Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
 memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
-once an hour. If a full checkpoint per hour would exceed a budget, it saves *light* ones, which have only the weights. It also
-does so for an hour after a full one has failed, since a light one may still fit. When a peer pauses or leaves, it
-tries a full one, and saves a light one if that fails.
+once an hour. If a full checkpoint per hour would exceed a budget, it saves *weights-only* ones. It also
+does so for an hour after a full one has failed, since a weights-only one may still fit. When a peer pauses or leaves, it
+tries a full one, and saves a weights-only one if that fails.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SAVING_SHARE = 0.03
 """Saving may take this share of the time."""
 BYTES_PER_S = 3e6
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
-MAX_LIGHT_S = 86_400.0
+MAX_WEIGHTS_ONLY_S = 86_400.0
 """After a slow full save, the next one is tried within this time. The disk may only have been busy."""
 FULL_BYTES_PER_WEIGHT = 18
 """The usual size of a full checkpoint. It is assumed until one has been saved."""
@@ -50,8 +50,8 @@ class Checkpoints:
         """Loop time at which a checkpoint is saved even within a round."""
         self._full_bytes: int | None = None
         """The size of the last full checkpoint; None until one has been saved."""
-        self._light_until_s = float("-inf")
-        """Loop time before which only light checkpoints are saved, because a full one has failed or was slow."""
+        self._weights_only_until_s = float("-inf")
+        """Loop time until which checkpoints are weights-only, because a full one has failed or was slow."""
 
     async def load(self) -> LoadedCheckpoint | None:
         """The newest checkpoint that is not damaged; None if there is none.
@@ -91,7 +91,7 @@ class Checkpoints:
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
         """Save the learner's state, unless the last save was too short a time ago.
 
-        A `final` save is never skipped. It is full, or light if that fails.
+        A `final` save is never skipped. It is full, or weights-only if that fails.
 
         Returns:
             False if saving failed.
@@ -103,7 +103,7 @@ class Checkpoints:
             return await self._write(state, folder, is_full=True) or await self._write(state, folder, is_full=False)
         full_bytes = self._full_bytes or FULL_BYTES_PER_WEIGHT * len(state.flat.theta)
         is_small_enough = full_bytes / BYTES_PER_S <= MAX_UNSAVED_S
-        return await self._write(state, folder, is_full=is_small_enough and loop.time() >= self._light_until_s)
+        return await self._write(state, folder, is_full=is_small_enough and loop.time() >= self._weights_only_until_s)
 
     async def _write(self, state: TrainingState, folder: Path, *, is_full: bool) -> bool:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
@@ -112,7 +112,7 @@ class Checkpoints:
 
         def write() -> tuple[float, int]:
             started_s = time.perf_counter()
-            tensors, meta = state.checkpoint() if is_full else state.light_checkpoint()
+            tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
             save_checkpoint(folder, tensors, meta, generation=generation)
             return time.perf_counter() - started_s, sum(tensor.nbytes for tensor in tensors.values())
 
@@ -124,13 +124,13 @@ class Checkpoints:
         except CheckpointError as error:
             self._events.emit(CheckpointFailed(reason=str(error)))
             if is_full:
-                self._light_until_s, overdue_in_s = loop.time() + MAX_UNSAVED_S, 0.0
+                self._weights_only_until_s, overdue_in_s = loop.time() + MAX_UNSAVED_S, 0.0
             return False
         finally:
             self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
             self._overdue_at_s = loop.time() + overdue_in_s
         if is_full:
             self._full_bytes = num_bytes
-            self._light_until_s = loop.time() + min(pause_s, MAX_LIGHT_S)
+            self._weights_only_until_s = loop.time() + min(pause_s, MAX_WEIGHTS_ONLY_S)
         self._events.emit(CheckpointSaved(seconds=round(seconds, 3)))
         return True

@@ -3,7 +3,7 @@
 The weights of the replicas always differ a little, so new peers cannot download parts from different replicas. Instead,
 every few rounds one random trusted peer publishes its weights. A few other peers download this snapshot, compare its loss
 with their own, and also offer it if it is as good. If no trusted peer trains, a public one publishes, and its snapshot is
-copied only after the organiser's node has approved it.
+copied only after the bootstrap node has approved it.
 """
 
 import functools
@@ -32,7 +32,7 @@ def drawn_order(run: RunId, round: int, peers: Iterable[PeerId]) -> list[PeerId]
 
 
 class Sharing:
-    """Publishes and stores snapshots when it is this peer's turn."""
+    """Publishes and stores snapshots when this peer is chosen."""
 
     def __init__(
         self, snapshots: Snapshots, *, progress: Progress, announcement: Announcement, events: EventLog
@@ -46,14 +46,14 @@ class Sharing:
         self._peer = self._run.peer
 
     async def after_round(self, round: int) -> None:
-        """Publish a snapshot if one is due and it is this peer's turn."""
+        """Publish a snapshot if one is due and this peer is chosen."""
         # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
         self._snapshots.withdraw(lambda ref: ref.round > round + 1)
         if self._is_due(round) and self._order(round)[0] == self._peer:
             await self._snapshots.publish(round)
 
     async def keep_copies(self) -> None:
-        """Download and check the newest snapshot of another peer, if it is this peer's turn to store a copy."""
+        """Download and check the newest snapshot of another peer, if this peer is chosen to store a copy."""
         snapshots = self._snapshots
         newest_held = max((ref.round for ref in snapshots.held), default=-1)
         snapshots.delete_replaced()

@@ -1,8 +1,8 @@
 """Provides the sequences that a peer trains on.
 
-A peer reads one lot after the other (node/data/work_unit_choice.py). In runs with data of kind `files` or `stdlib`, a lot is
+A peer reads one work unit at a time (node/data/work_unit_choice.py). In runs with data of kind `files` or `stdlib`, a unit is
 a part of a shard (node/data/shard_supply.py). In runs of kind `local`, each volunteer trains on local data, which
-never leaves the machine. Lots then only count the tokens.
+never leaves the machine. Work units then only count the tokens.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
-from node.data.work_unit_choice import Lot, LotChoice
+from node.data.work_unit_choice import WorkUnit, WorkUnitChoice
 from node.events.data import LocalDataRead
 from node.swarm.progress import Progress
 from node.swarm.run_state import RunState
@@ -44,16 +44,16 @@ class BatchSource(ABC):
     num_local_sequences = 0
     """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
 
-    def __init__(self, choice: LotChoice, progress: Progress) -> None:
+    def __init__(self, choice: WorkUnitChoice, progress: Progress) -> None:
         self.windows: Windows | None = None
         """The text from which the last sequences came."""
         self._run = choice.run
         self._progress = progress
         self._sequence_tokens = self._run.manifest.inner.sequence_tokens
         self._choice = choice
-        self._lot: Lot | None = None
+        self._unit: WorkUnit | None = None
         self._num_read = 0
-        """Sequences of the current lot that have been used."""
+        """Sequences of the current work unit that have been used."""
 
     async def next(self, num_sequences: int) -> Tensor:
         """The next sequences, int64 [num_sequences, T + 1]. This may wait for the network.
@@ -63,22 +63,22 @@ class BatchSource(ABC):
         """
         parts = [torch.empty(0, self._sequence_tokens + 1, dtype=torch.int64)]
         num_missing = num_sequences
-        if self._lot is None:
+        if self._unit is None:
             self._prefetch(num_sequences)
         while num_missing:
-            if self._lot is None and (stored := await self._instead_of_next_lot()) is not None:
+            if self._unit is None and (stored := await self._instead_of_next_unit()) is not None:
                 self.windows = stored
                 parts.append(stored.sample(num_missing, seed=_seed(f"{self._run.peer}/{self._progress.tokens}")))
                 num_missing = 0
                 break
-            if (lot := self._current_lot()) is None:
+            if (unit := self._current_unit()) is None:
                 break
-            self.windows, places = await self._open(lot)
+            self.windows, places = await self._open(unit)
             places = places[self._num_read :]
             parts.append(self._read(self.windows, places[:num_missing]))
             self._num_read += len(parts[-1])
             if len(places) <= num_missing:
-                self._lot = None
+                self._unit = None
             num_missing -= len(parts[-1])
         if 0 < num_missing == num_sequences:
             self._choice.propose_end()
@@ -86,38 +86,38 @@ class BatchSource(ABC):
         return torch.cat(parts)
 
     def state_dict(self) -> dict[str, Any]:
-        """The ledger and the place in the current lot, for a checkpoint."""
-        return self._choice.state_dict() | {"lot": self._lot, "num_read": self._num_read}
+        """The ledger and the place in the current work unit, for a checkpoint. The unit keeps its key of 1.0, "lot"."""
+        return self._choice.state_dict() | {"lot": self._unit, "num_read": self._num_read}
 
     def resume(self, saved: dict[str, Any] | None) -> None:
-        """Continue from the result of `state_dict`; with None, from a new lot."""
-        self._lot = None
+        """Continue from the result of `state_dict`; with None, from a new work unit."""
+        self._unit = None
         if saved is not None:
             self._choice.load_state_dict(saved)
-            self._lot = None if saved["lot"] is None else Lot(*saved["lot"])
+            self._unit = None if saved["lot"] is None else WorkUnit(*saved["lot"])
             self._num_read = saved["num_read"]
 
     def stop_downloads(self) -> None:  # noqa: B027  # most sources download nothing
         """Cancel what `next` has started in the background."""
 
-    def _current_lot(self) -> Lot | None:
-        if self._lot is None:
-            self._lot = self._choice.take()
+    def _current_unit(self) -> WorkUnit | None:
+        if self._unit is None:
+            self._unit = self._choice.take()
             self._num_read = 0
-        return self._lot
+        return self._unit
 
-    def _places(self, lot: Lot, num_sequences: int) -> range:
-        """The share of a lot in a shard with this many sequences."""
-        num_parts = self._choice.lots.num_parts
-        return range(lot.part * num_sequences // num_parts, (lot.part + 1) * num_sequences // num_parts)
+    def _places(self, unit: WorkUnit, num_sequences: int) -> range:
+        """The share of a work unit in a shard with this many sequences."""
+        num_parts = self._choice.units.num_parts
+        return range(unit.part * num_sequences // num_parts, (unit.part + 1) * num_sequences // num_parts)
 
-    async def _instead_of_next_lot(self) -> Windows | None:
-        """Wait for the data of the next lot. If it does not arrive in time, return other text."""
+    async def _instead_of_next_unit(self) -> Windows | None:
+        """Wait for the data of the next work unit. If it does not arrive in time, return other text."""
         return None
 
     @abstractmethod
-    async def _open(self, lot: Lot) -> tuple[Windows, range]:
-        """The text of a lot, and the places of the lot's sequences in it."""
+    async def _open(self, unit: WorkUnit) -> tuple[Windows, range]:
+        """The text of a work unit, and the places of its sequences in it."""
 
     @abstractmethod
     def _read(self, windows: Windows, places: range) -> Tensor:
@@ -130,7 +130,7 @@ class BatchSource(ABC):
 class LocalSource(BatchSource):
     """Sequences from the volunteer's local data, in one epoch after the other."""
 
-    def __init__(self, tokens: Tokens, *, choice: LotChoice, progress: Progress) -> None:
+    def __init__(self, tokens: Tokens, *, choice: WorkUnitChoice, progress: Progress) -> None:
         super().__init__(choice, progress)
         seed = _seed(f"{self._choice.seed}/{self._run.peer}")
         self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
@@ -144,9 +144,11 @@ class LocalSource(BatchSource):
         if saved is not None:
             self._local.cursor = saved["cursor"]
 
-    async def _open(self, lot: Lot) -> tuple[Windows, range]:
-        lots = self._choice.lots
-        return self._local, self._places(lot, max(1, round(lots.num_parts * lots.lot_tokens / self._sequence_tokens)))
+    async def _open(self, unit: WorkUnit) -> tuple[Windows, range]:
+        units = self._choice.units
+        return self._local, self._places(
+            unit, max(1, round(units.num_parts * units.mean_tokens / self._sequence_tokens))
+        )
 
     def _read(self, windows: Windows, places: range) -> Tensor:
         return windows.next(len(places))
@@ -155,11 +157,11 @@ class LocalSource(BatchSource):
 class ShardSource(BatchSource):
     """Sequences from the shards of the run.
 
-    While the shard of the next lot is missing, the peer trains on a stored one, and the lot stays free. So the run does not
-    skip data while the organiser's node, which has all shards, is offline.
+    While the shard of the next work unit is missing, the peer trains on a stored one, and the unit stays free. So the run does not
+    skip data while the bootstrap node, which has all shards, is offline.
     """
 
-    def __init__(self, supply: ShardSupply, *, choice: LotChoice, progress: Progress) -> None:
+    def __init__(self, supply: ShardSupply, *, choice: WorkUnitChoice, progress: Progress) -> None:
         super().__init__(choice, progress)
         self._supply = supply
         self._opened: dict[tuple[BlobId, int], Windows] = {}
@@ -168,20 +170,20 @@ class ShardSource(BatchSource):
     def stop_downloads(self) -> None:
         self._supply.stop_downloads()
 
-    async def _instead_of_next_lot(self) -> Windows | None:
-        for lot in self._choice.upcoming(1):
-            if (blob := await self._supply.choose(lot.shard)) != self._supply.blob_of(lot.shard):
-                return await self._windows_of(lot, blob)
+    async def _instead_of_next_unit(self) -> Windows | None:
+        for unit in self._choice.upcoming(1):
+            if (blob := await self._supply.choose(unit.shard)) != self._supply.blob_of(unit.shard):
+                return await self._windows_of(unit, blob)
         return None
 
-    async def _open(self, lot: Lot) -> tuple[Windows, range]:
-        windows = await self._windows_of(lot, await self._supply.choose(lot.shard))
-        return windows, self._places(lot, windows.num_sequences)
+    async def _open(self, unit: WorkUnit) -> tuple[Windows, range]:
+        windows = await self._windows_of(unit, await self._supply.choose(unit.shard))
+        return windows, self._places(unit, windows.num_sequences)
 
-    async def _windows_of(self, lot: Lot, blob: BlobId) -> Windows:
-        while (windows := self._opened.pop((blob, lot.epoch), None) or await self._load(blob, lot.epoch)) is None:
-            blob = await self._supply.choose(lot.shard)
-        self._opened[blob, lot.epoch] = windows
+    async def _windows_of(self, unit: WorkUnit, blob: BlobId) -> Windows:
+        while (windows := self._opened.pop((blob, unit.epoch), None) or await self._load(blob, unit.epoch)) is None:
+            blob = await self._supply.choose(unit.shard)
+        self._opened[blob, unit.epoch] = windows
         if len(self._opened) > NUM_OPEN_SHARDS:
             del self._opened[next(iter(self._opened))]
         return windows
@@ -198,15 +200,15 @@ class ShardSource(BatchSource):
         return windows.next(len(places))
 
     def _prefetch(self, num_sequences: int) -> None:
-        # Only lots that are needed soon. Faster peers would take the others meanwhile.
-        lot_tokens = self._choice.lots.lot_tokens
+        # Only work units that are needed soon. Faster peers would take the others meanwhile.
+        unit_tokens = self._choice.units.mean_tokens
         needed_tokens = num_sequences * self._sequence_tokens + PREFETCH_S * self._run.tokens_per_s
-        if self._lot is not None:
+        if self._unit is not None:
             needed_tokens -= (
-                lot_tokens - (self._num_read + 2) * self._sequence_tokens
-            )  # a lot may be two sequences short
+                unit_tokens - (self._num_read + 2) * self._sequence_tokens
+            )  # a work unit may be two sequences short
         if needed_tokens > 0:
-            self._supply.prefetch(lot.shard for lot in self._choice.upcoming(math.ceil(needed_tokens / lot_tokens)))
+            self._supply.prefetch(unit.shard for unit in self._choice.upcoming(math.ceil(needed_tokens / unit_tokens)))
 
 
 async def open_source(
@@ -234,7 +236,7 @@ async def open_source(
     manifest = run.manifest
     events = service.events
     store = service.store
-    choice = LotChoice(run, heartbeat_s=service.heartbeat_s)
+    choice = WorkUnitChoice(run, heartbeat_s=service.heartbeat_s)
 
     async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
         await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)

@@ -23,7 +23,7 @@ MAX_STORED_BYTES = 2 * 10**9
 MAX_DOWNLOADS = 8
 """Shards that are downloaded at the same time. They are stored in addition to MAX_STORED_BYTES."""
 MAX_QUEUED = 64
-"""Downloads that run or wait for their turn."""
+"""Downloads that run or are queued."""
 PREFETCH_S = 10.0
 """A shard is requested this long before it is needed. Training waits for it until this long after the request."""
 RETRY_S = 2.0

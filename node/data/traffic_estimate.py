@@ -28,7 +28,7 @@ def daily_traffic(manifest: Manifest, *, tokens_per_s: float | None = None) -> D
     """
     rounds_per_day = 86_400 / manifest.sync.round_s
     per_partner = manifest.payload_bytes * rounds_per_day
-    # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers take turns to send it.
+    # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers share the work of sending it.
     snapshots = 4 * manifest.num_trained / manifest.pipeline.stages * rounds_per_day / manifest.sync.snapshot_rounds
     if tokens_per_s is None:
         tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.num_parameters)

@@ -1,8 +1,8 @@
-"""Chooses the lots that a peer reads (protocol/run/work_units.py).
+"""Chooses the work units that a peer reads (protocol/run/work_units.py).
 
-Other peers see a mark in the ledger only after a few seconds. So each trusted peer first takes the lots of its own share
+Other peers see a mark in the ledger only after a few seconds. So each trusted peer first takes the work units of its own share
 of the block, and then helps with the rest. It takes both in a random order of its own, so that two peers rarely choose
-the same lot in these seconds.
+the same work unit in these seconds.
 
 The marks of a public peer do not count. It has a private ledger without end, and its own order of the shards.
 """
@@ -25,7 +25,7 @@ END_NOTICE_HEARTBEATS = 3
 """A proposed end is at least this far away, so that all peers learn of it in time."""
 
 
-class Lot(NamedTuple):
+class WorkUnit(NamedTuple):
     """One part of one shard in one epoch."""
 
     epoch: int
@@ -33,44 +33,44 @@ class Lot(NamedTuple):
     part: int
 
 
-class LotChoice:
-    """One peer's choice of lots."""
+class WorkUnitChoice:
+    """One peer's choice of work units."""
 
     def __init__(self, run: RunState, *, heartbeat_s: float) -> None:
         self.run = run
         self._heartbeat_s = heartbeat_s
-        self.lots = self.run.ledger.lots
+        self.units = self.run.ledger.units
         self._peer = self.run.peer
         self._is_trusted = self.run.member.is_trusted
         run_id = run.manifest.run_id
         self.seed = run_id if self._is_trusted else f"{run_id}/{self._peer}"
         """Determines the order of the data. It is the same on all trusted peers."""
-        self._private = Ledger(dataclasses.replace(self.lots, total=0))
+        self._private = Ledger(dataclasses.replace(self.units, total=0))
 
     @property
     def _ledger(self) -> Ledger:
         return self.run.ledger if self._is_trusted else self._private
 
-    def take(self) -> Lot | None:
-        """Mark the next free lot and return it; None if all lots of the run are marked."""
+    def take(self) -> WorkUnit | None:
+        """Mark the next free work unit and return it; None if all work units of the run are marked."""
         if self.run.ledger.is_used_up:
             return None
         ledger = self._ledger
         place = next(self._free_places())
-        lot = self._lot(ledger.lots.block(ledger.block)[place])
+        unit = self._unit(ledger.units.block(ledger.block)[place])
         ledger.mark(place)
-        return lot
+        return unit
 
-    def upcoming(self, num_lots: int) -> list[Lot]:
-        """The lots that `take` will return, unless other peers take them first. They reach into the next block at most."""
+    def upcoming(self, num_units: int) -> list[WorkUnit]:
+        """The work units that `take` will return, unless other peers take them first. They reach into the next block at most."""
         ledger = self._ledger
-        current = ledger.lots.block(ledger.block)
-        following = ledger.lots.block(ledger.block + 1)
+        current = ledger.units.block(ledger.block)
+        following = ledger.units.block(ledger.block + 1)
         numbers = itertools.chain(
             (current[place] for place in self._free_places()),
             (following[place] for place in self._preferred(ledger.block + 1)),
         )
-        return [self._lot(number) for number in itertools.islice(numbers, num_lots)]
+        return [self._unit(number) for number in itertools.islice(numbers, num_units)]
 
     def propose_end(self) -> None:
         """Call this when there is nothing left to train on. The run then ends with this round, or with one of the next."""
@@ -98,15 +98,15 @@ class LotChoice:
     def _preferred(self, block: int) -> list[int]:
         trainers = self.run.directory.trusted_trainers if self._is_trusted else {}
         readers = sorted([self._peer, *(peer for peer, record in trainers.items() if reads_data(record.stage))])
-        size = len(self._ledger.lots.block(block))
+        size = len(self._ledger.units.block(block))
         number = readers.index(self._peer)
         own_share = range(number * size // len(readers), (number + 1) * size // len(readers))
         return _own_share_first(f"{self._peer}/{block}", size, own_share)
 
-    def _lot(self, number: int) -> Lot:
-        epoch, place = divmod(number, self.lots.num_per_epoch)
-        position, part = divmod(place, self.lots.num_parts)
-        return Lot(epoch, int(_shard_order(f"{self.seed}/{epoch}", self.lots.num_shards)[position]), part)
+    def _unit(self, number: int) -> WorkUnit:
+        epoch, place = divmod(number, self.units.num_per_epoch)
+        position, part = divmod(place, self.units.num_parts)
+        return WorkUnit(epoch, int(_shard_order(f"{self.seed}/{epoch}", self.units.num_shards)[position]), part)
 
 
 def _permutation(seed: str, size: int) -> npt.NDArray[np.int64]:

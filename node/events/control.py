@@ -1,4 +1,4 @@
-"""Events about the organiser's controls, on the organiser's node and on the peers."""
+"""Events about the organiser's controls, on the bootstrap node and on the peers."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ class KeyNeedsBackup(NodeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointApproved(NodeEvent):
-    """The organiser's node has checked and stored the whole model."""
+    """The bootstrap node has checked and stored the full model."""
 
     NAME = "approved"
 
@@ -77,7 +77,7 @@ class TrustedPeerNeeded(NodeEvent):
     def sentence(self) -> str:
         return (
             "No checkpoint is kept, because only public peers have trained, and one of them could supply the whole model. Join "
-            "with a trusted link, or start `llm-node bootstrap` again with --allow-public-start"
+            "with a trusted invitation link, or start `llm-node bootstrap` again with --allow-public-start"
         )
 
 
@@ -115,7 +115,7 @@ class EndAnnounced(NodeEvent):
     total_rounds: int
 
     def sentence(self) -> str:
-        return f"The organiser ends the run after {self.total_rounds} rounds; the learning rate falls until then"
+        return f"The organiser ends the run after {self.total_rounds} rounds; the learning rate decays until then"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,5 +143,5 @@ class NewRunNotJoined(NodeEvent):
     def sentence(self) -> str:
         return (
             f"The organiser has started a new run: {self.name}. This peer stays in the old one. To change, join with "
-            "the new run's link, or with --follow if you do not use --data"
+            "the new run's invitation link, or with --follow if you do not use --data"
         )

@@ -168,7 +168,7 @@ class IdentityShared(NodeEvent):
     def sentence(self) -> str:
         return (
             f"Another machine uses a copy of this peer's key, so the two cannot average. The key is {self.path}. On "
-            "the machine that is not the bootstrap node, join again with the link and a new --home"
+            "the machine that is not the bootstrap node, join again with the invitation link and a new --home"
         )
 
 
@@ -185,5 +185,5 @@ class ConnectionSlow(NodeEvent):
         return (
             f"The last exchanges took too long. This run needs an upload speed of {self.mbit_per_s} Mbit/s here and at "
             "the other peers. End other uploads, or join a run with a smaller model. If peers are behind routers, the "
-            "organiser's node may be too slow to connect them"
+            "bootstrap node may be too slow to connect them"
         )

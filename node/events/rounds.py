@@ -203,7 +203,7 @@ class RunFinished(NodeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class HandingOver(NodeEvent):
-    """The peer waits at most `seconds` until the organiser's node has the final model."""
+    """The peer waits at most `seconds` until the bootstrap node has the final model."""
 
     NAME = "handing_over"
 
@@ -211,7 +211,7 @@ class HandingOver(NodeEvent):
 
     def sentence(self) -> str:
         return (
-            f"The run is over; staying up to {self.seconds:.0f} s, until the organiser's node has downloaded and checked "
+            f"The run is over; staying up to {self.seconds:.0f} s, until the bootstrap node has downloaded and checked "
             "the final weights"
         )
 

@@ -136,10 +136,10 @@ class SnapshotRefused(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SnapshotArchived(NodeEvent):
+class StageBackedUp(NodeEvent):
     """The peer has a new copy of the next stage."""
 
-    NAME = "stage_archived"
+    NAME = "stage_archived"  # the name of version 1.0
     LEVEL = "detail"
 
     stage: int

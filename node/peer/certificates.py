@@ -31,4 +31,4 @@ def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certi
 
 def not_invited(problem: str) -> UserError:
     """The error for a result of `Membership.problem`."""
-    return UserError(f"{problem}; ask the organiser for a link, and join with --peer LINK")
+    return UserError(f"{problem}; ask the organiser for an invitation link, and join with --peer LINK")

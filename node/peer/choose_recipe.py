@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 
 from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, select_device
-from model.training.batch_size import largest_step_sequences
+from model.training.batch_size import largest_batch_size
 from model.training.choose_precision import choose_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.moments import has_bitsandbytes
@@ -25,7 +25,7 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
     Call this on the compute thread, because some of torch's settings hold per thread.
 
     Args:
-        stage: the stage to train; None for the whole model.
+        stage: the stage to train; None for the full model.
 
     Raises:
         UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
@@ -83,7 +83,7 @@ def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, stage: 
         return estimate.manifest.pipeline.microbatch_sequences
     if not options.micro_batch_size:
         return estimate.micro_batch_size(savings)
-    size = min(options.micro_batch_size, largest_step_sequences(estimate.manifest))
+    size = min(options.micro_batch_size, largest_batch_size(estimate.manifest))
     needed_bytes = estimate.needed_bytes(micro_batch_size=size, savings=savings)
     if needed_bytes > (free_bytes := estimate.bytes_for_steps()):
         raise UserError(

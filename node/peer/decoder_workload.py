@@ -27,10 +27,10 @@ from node.peer.choose_recipe import choose_recipe
 from node.peer.lifecycle import Lifecycle, Trigger
 from node.peer.memory_budget import FORGET_FAILURE_S, MemoryBudget
 from node.peer.options import PeerOptions
-from node.peer.stage_duties import stage_watchers
+from node.peer.stage_duties import stage_callbacks
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
-from node.swarm.service import Watcher
+from node.swarm.service import HeartbeatCallback
 from node.swarm.session import Session
 from protocol.errors import TransportError
 
@@ -113,10 +113,10 @@ class DecoderWorkload(Workload):
             run=session.run,
         )
 
-    def watchers(self) -> list[Watcher]:
+    def heartbeat_callbacks(self) -> list[HeartbeatCallback]:
         learner = self._learner
         assert learner is not None
-        found = stage_watchers(learner, self._assignment, self._lifecycle) if isinstance(learner, StageLearner) else []
+        found = stage_callbacks(learner, self._assignment, self._lifecycle) if isinstance(learner, StageLearner) else []
         is_slowed = learner.recipe.savings != NO_SAVINGS and not self._options.saves_memory
         return [*found, self._use_freed_memory] if is_slowed else found
 

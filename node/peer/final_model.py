@@ -1,14 +1,14 @@
-"""The end of a run: all peers and the organiser's node agree on the best model.
+"""The end of a run: all peers and the bootstrap node agree on the best model.
 
 1. The replicas average without training until they are close to each other, trusted ones only with trusted ones. Each
    then keeps these weights or its EMA, whichever has the lower held-out loss.
 2. The trusted peer that reports the lowest loss publishes its weights. If it does not, the next one does.
 3. All others check and adopt these weights. If there are several, the approved ones win, then those that most trusted
    invitations list.
-4. The peers stay until the organiser's node has approved a final model. That is an earlier checkpoint if it is better,
+4. The peers stay until the bootstrap node has approved a final model. That is an earlier checkpoint if it is better,
    for example after overfitting (bootstrap/checkpoints/approval.py). The peers then adopt that one.
 
-If no trusted peer trains, a public one publishes. The others adopt its weights when the organiser's node has approved them.
+If no trusted peer trains, a public one publishes. The others adopt its weights when the bootstrap node has approved them.
 If that node is offline, they adopt only weights that are as near to their own as those of a usual partner.
 """
 
@@ -93,19 +93,19 @@ class FinalModel:
     async def hand_over(self) -> bool:
         """Step 4; returns whether this peer's weights have changed.
 
-        If the organiser's node is offline, a peer of a stage waits for HANDOVER_S, because peers of other stages may still
+        If the bootstrap node is offline, a peer of a stage waits for HANDOVER_S, because peers of other stages may still
         measure the model's loss.
         """
         session, stage = self._session, self._session.announcement.stage
-        if stage is None and not (session.manifest.sync.partners and session.run.leader_record):
+        if stage is None and not (session.manifest.sync.partners and session.run.bootstrap_record):
             return False  # there is no common model, or no node that wants it
         if stage is None and session.progress.has_diverged and self._offers.approved is None:
             return False  # that node will refuse these weights, and has no earlier ones
-        limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.run.leader_record else 0.0)
+        limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.run.bootstrap_record else 0.0)
         session.events.emit(HandingOver(seconds=round(limit_s, 1)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
-                while not session.run.has_ended and (stage is not None or session.run.leader_record):
+                while not session.run.has_ended and (stage is not None or session.run.bootstrap_record):
                     await session.service.beat()
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
         approved = self._offers.approved
@@ -181,7 +181,7 @@ class FinalModel:
             await self._view.refresh()
             own, best = self._own(), self._best()
             is_late = loop.time() >= deadline_s
-            # Once the organiser's node has the model, public peers can get it there, and cannot hold up this peer.
+            # Once the bootstrap node has the model, public peers can get it there, and cannot hold up this peer.
             awaited = self._view.trusted_trainers if self._session.run.has_ended else self._view.trainers
             have_all = all(own in record.snapshots for record in awaited.values())
             if best is not None and best == own and (have_all or loop.time() >= deadline_s + self._sending_s):
@@ -225,7 +225,7 @@ class FinalModel:
         lists.append((self._session.run.member, self._snapshots.held))
         if any(member.is_trusted for member, _ in lists):
             lists = [(member, refs) for member, refs in lists if member.is_trusted]
-        elif self._session.run.leader_record:
+        elif self._session.run.bootstrap_record:
             return None  # wait for its approval
         refused = self._snapshots.refused
         listed = [

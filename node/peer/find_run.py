@@ -1,4 +1,4 @@
-"""Finds the run that the owner wants to join, through a link or the address of any of its nodes.
+"""Finds the run that the owner wants to join, through an invitation link or the address of any of its nodes.
 
 That node sends the signed manifest, which describes everything else. The addresses of all peers of the run are cached, so
 that joining again works even if the first address does not. The same command always leads into the same run, whatever the
@@ -23,7 +23,7 @@ from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserErr
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import split_address
 from protocol.libp2p.proxy import proxy_problem
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate
 from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.membership import Membership
@@ -31,7 +31,7 @@ from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
 
 ORGANISER_S = 3.0
-"""How long to wait for the organiser's node, which may be offline, to ask whether there is a new run."""
+"""How long to wait for the bootstrap node, which may be offline, to ask whether there is a new run."""
 
 
 class Wanted:
@@ -41,7 +41,7 @@ class Wanted:
         given: the addresses on the command line, including those in `link`.
     """
 
-    def __init__(self, home: Home, given: tuple[str, ...], link: Link | None, options: PeerOptions) -> None:
+    def __init__(self, home: Home, given: tuple[str, ...], link: InvitationLink | None, options: PeerOptions) -> None:
         self.home = home
         self.given = given
         self.link = link
@@ -72,7 +72,7 @@ class Wanted:
         return tuple(address for address in self.addresses if address not in (*self.given, *earlier))
 
     def certificates(self, peer: PeerId) -> list[Certificate]:
-        """The certificate from the link, then the stored one."""
+        """The certificate from the invitation link, then the stored one."""
         from_link = None if self.link is None else self.link.ticket.certify(peer)
         stored = None if self.folder is None else read_certificate(self.folder)
         return [certificate for certificate in (from_link, stored) if certificate is not None]
@@ -84,11 +84,11 @@ class Wanted:
         return self.link is not None and self.link.ticket.invitation.is_signed_by(organiser)
 
     def is_replaced_by(self, sender: PeerId, *, organiser: str) -> bool:
-        """Whether another run's manifest, which `organiser` has signed, shows that the run of a new link is over."""
+        """Whether another run's manifest, which `organiser` has signed, shows that the run of a new invitation link is over."""
         return self.remembered is None and sender == organiser and self.has_organiser(sender)
 
     def _find_folder(self) -> Path | None:
-        """The run of the link. Without one, the latest run that was joined through a given address, or the latest of all."""
+        """The run of the invitation link. Without one, the latest run joined through a given address, or the latest of all."""
         folders = self.home.runs()[::-1]
         if self.link is None:
             return next(
@@ -178,7 +178,9 @@ async def find_manifest(
             if wanted.is_replaced_by(peer, organiser=signed.manifest.organiser):
                 if wanted.options.may_follow(signed.manifest):
                     return signed, peer
-                raise UserError("the organiser has replaced the run of this link by a new one; ask for a new link")
+                raise UserError(
+                    "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
+                )
             failures += [f"{address} (it is in another run)"] * (address in wanted.given)
     if wrong_clock is not None:
         raise wrong_clock

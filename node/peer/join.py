@@ -32,7 +32,7 @@ from protocol.identity import Identity, hold_identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.signed_manifest import SignedManifest
 
 
@@ -41,7 +41,7 @@ async def join(
     config: DaemonConfig,
     peer_options: PeerOptions,
     *,
-    link: Link | None = None,
+    link: InvitationLink | None = None,
     events: EventLog,
     monitor: LimitsMonitor,
     on_start: Callable[[Peer], Awaitable[None]],
@@ -50,7 +50,7 @@ async def join(
 
     Args:
         config: `initial_peers` are tried in order. If there are none, the latest run of this home is continued.
-        link: the owner's link. Its addresses must be among the `initial_peers`.
+        link: the owner's invitation link. Its addresses must be among the `initial_peers`.
         monitor: the owner's limits, which must be `running`.
         on_start: called with the peer before it runs, so that the caller can display and stop it.
 

@@ -1,8 +1,8 @@
-"""Decides with how much memory each stint of a peer plans, and when the peer waits for memory.
+"""Decides with how much memory each training phase of a peer plans, and when the peer waits for memory.
 
-Other programs, such as games, take and free memory at any time. So it is measured before each stint. If not even
+Other programs, such as games, take and free memory at any time. So it is measured before each training phase. If not even
 the most frugal settings fit, the peer pauses. If memory runs out all the same, the estimate was too low or another
-program has grown. Then the next stint plans with a smaller share of what is free.
+program has grown. Then the next training phase plans with a smaller share of what is free.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ class MemoryBudget:
         self._options = options
         self._compute = compute
         self.estimate = options.estimate_memory(manifest)
-        """The latest measurement, for the next stint."""
+        """The latest measurement, for the next training phase."""
         if not fits_when_idle(self.estimate) and (problem := self.estimate.problem()):
             raise problem
         self._first_free_bytes = self.estimate.free_bytes
@@ -136,7 +136,7 @@ class MemoryBudget:
             self._num_failures = 0
 
     def options(self, *, has_trained: bool) -> PeerOptions:
-        """The options for the next stint. The owner's micro-batch size must fit only at the start."""
+        """The options for the next training phase. The owner's micro-batch size must fit only at the start."""
         options = self._options
         size = options.micro_batch_size
         if not size or not (has_trained or self._num_failures):

@@ -19,7 +19,7 @@ NUM_OTHER_RUNS = 2
 def remove_old_runs(home: Home, *, current: RunId, own: PeerId, events: EventLog) -> None:
     """Delete all runs except the current one and the two others that were used last. Errors are only logged.
 
-    Runs that `own` organises or leads are never deleted. Neither is a link, which shows that the user has moved the
+    Runs that `own` organises or leads are never deleted. Neither is a symbolic link, which shows that the user has moved the
     folder to keep it.
 
     Call this while holding the home's identity, and after `keep_manifest` for the current run.
@@ -56,7 +56,7 @@ def remove_run(home: Home, wanted: str, *, force: bool) -> OldRunRemoved:
         if is_running and run is runs[-1]:
             raise UserError(f"a node is using the run {run.folder.name[:12]}; stop it first")
         if run.folder.is_symlink():
-            raise UserError(f"{run.folder} is a link to another folder; move that folder back first")
+            raise UserError(f"{run.folder} is a symbolic link to another folder; move that folder back first")
         if not force:
             _check_nothing_is_lost(run, own_id(home))
         return OldRunRemoved(run=run.folder.name, name=run.name, freed_bytes=run.remove())

@@ -4,7 +4,7 @@
                              ▲                                       │
                              └── move to a stage that needs peers ◄──┘   (only if the model is split into stages)
 
-lifecycle.py has the states, and stint.py the last three steps. A peer that is stopped saves a checkpoint and announces
+lifecycle.py has the states, and training_phase.py the last three steps. A peer that is stopped saves a checkpoint and announces
 in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
 If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
 """
@@ -29,7 +29,7 @@ from node.peer.owner_view import OwnerView
 from node.peer.pausing import Pausing
 from node.peer.script_workload import ScriptWorkload
 from node.peer.summary import Summary
-from node.peer.training_phase import Stint
+from node.peer.training_phase import TrainingPhase
 from node.peer.verdict import little_change_warning
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
@@ -47,9 +47,9 @@ from protocol.wire.transport import Transport
 logger = logging.getLogger(__name__)
 
 NEW_RUN_S = 600.0
-"""How often a peer asks the organiser's node whether there is a new run."""
+"""How often a peer asks the bootstrap node whether there is a new run."""
 _ENDING_S = 0.1
-"""Time for the cancelled tasks of a stint to end. Until then, they keep its model in memory."""
+"""Time for the cancelled tasks of a training phase to end. Until then, they keep its model in memory."""
 
 
 class Peer:
@@ -93,7 +93,7 @@ class Peer:
         check_free_disk(signed.manifest, resources.store, resources.folder)
         self.monitor = monitor
         self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
-        self._stint: Stint | None = None
+        self._phase: TrainingPhase | None = None
         self._last_round = self._data_end_round = 0
         self._offered_run = ""
         """The last rounds and the new run of which the owner has been told."""
@@ -105,7 +105,7 @@ class Peer:
     @property
     def learner(self) -> Learner | None:
         """The current learner; None before its weights are loaded."""
-        return None if self._stint is None else self._stint.learner
+        return None if self._phase is None else self._phase.learner
 
     def stop(self) -> None:
         """Save a checkpoint and leave. The step in progress is dropped. While the peer is JOINING, cancel `run` instead."""
@@ -123,7 +123,7 @@ class Peer:
         async with self.service.running():
             self._check_membership()
             if await self._prepare():
-                await self._train_in_stints()
+                await self._train_in_phases()
         if self._is_excluded:
             self._check_membership()
         if self.lifecycle.has_done_work or self._pausing.has_missed_end:
@@ -139,7 +139,7 @@ class Peer:
                 return True
         return False
 
-    async def _train_in_stints(self) -> None:
+    async def _train_in_phases(self) -> None:
         """Train the chosen part of the model, and after each move, pause or lack of memory the next one."""
         assignment = self._assignment
         previous: int | None = None
@@ -147,7 +147,7 @@ class Peer:
         while True:
             memory_problem = ""
             try:
-                memory_problem = await self._run_stint()
+                memory_problem = await self._run_phase()
             except (TransportError, UserError):
                 if previous is None or not self.lifecycle.advance(Trigger.MOVE_FAILED):
                     raise
@@ -170,11 +170,11 @@ class Peer:
                 return
             await (assignment.take(target) if target in (None, *assignment.fitting) else assignment.choose())
 
-    async def _run_stint(self) -> str:
-        """Run one stint. If memory runs out, this returns the cause, and else an empty string."""
+    async def _run_phase(self) -> str:
+        """Run one training phase. If memory runs out, this returns the cause, and else an empty string."""
         if (stage := self._assignment.stage) is not None:
             self.session.events.emit(StageTaken(stage=stage, stages=self.manifest.pipeline.stages))
-        self._stint = Stint(
+        self._phase = TrainingPhase(
             self.session,
             assignment=self._assignment,
             lifecycle=self.lifecycle,
@@ -183,7 +183,7 @@ class Peer:
         )
         try:
             async with self._pausing.interruptible():
-                await self._stint.run(self._workload)
+                await self._phase.run(self._workload)
         except Exception as error:  # raised again unless memory ran out
             if not is_out_of_memory(error):
                 raise
@@ -192,7 +192,7 @@ class Peer:
 
     async def _delete_model(self) -> None:
         """There may not be enough memory for two models, and in a pause the owner may need the GPU."""
-        self._stint = None
+        self._phase = None
         await self._workload.release()
         await asyncio.sleep(_ENDING_S)
         await self.session.compute.run(release_freed_memory)
@@ -219,7 +219,7 @@ class Peer:
             time_to_first_step_s=progress.time_to_first_step_s,
             finished=is_finished,
             stage=self._assignment.stage,
-            agreed=None if self._stint is None else self._stint.agreed,
+            agreed=None if self._phase is None else self._phase.agreed,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
             divergence=divergence_remedy(is_custom=bool(self.manifest.custom)) if progress.has_diverged else "",
@@ -278,7 +278,7 @@ class Peer:
 async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest | None:
     """The organiser's new run, if the organiser has replaced this one to change its settings, text or model.
 
-    None if there is none, or if the organiser's node is offline. Only that node is asked, because any other could send an
+    None if there is none, or if the bootstrap node is offline. Only that node is asked, because any other could send an
     older run of the same organiser.
 
     Raises:

@@ -1,6 +1,6 @@
 """A peer whose model is trained by a user's script."""
 
-from node.data.work_unit_choice import LotChoice
+from node.data.work_unit_choice import WorkUnitChoice
 from node.learners.script.channel import ScriptChannel
 from node.learners.script.custom_weights import fetch_custom_weights, initial_weights
 from node.learners.script.script_learner import ScriptLearner
@@ -30,9 +30,9 @@ class ScriptWorkload(Workload):
         session = self._session
         await fetch_custom_weights(session.manifest, session.service)
         flat = await session.compute.run(initial_weights, session.manifest, session.service.store)
-        lots = LotChoice(session.run, heartbeat_s=session.service.heartbeat_s)
+        choice = WorkUnitChoice(session.run, heartbeat_s=session.service.heartbeat_s)
         self._learner = await session.compute.run(
-            ScriptLearner, flat, channel=self._channel, lots=lots, compute=session.compute
+            ScriptLearner, flat, channel=self._channel, choice=choice, compute=session.compute
         )
         return self._learner
 

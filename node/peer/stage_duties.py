@@ -1,27 +1,27 @@
 """What a peer of a split model does besides training: it keeps a copy of the next stage, and moves where it is needed."""
 
-from node.checkpoints.archive import Archive
+from node.checkpoints.stage_backup import StageBackup
 from node.events.pipeline import MovingToStage
 from node.learners.pipeline.assignment import Assignment
 from node.learners.pipeline.balance import Balance
 from node.learners.pipeline.stage_learner import StageLearner
 from node.peer.lifecycle import Lifecycle, Trigger
-from node.swarm.service import Watcher
+from node.swarm.service import HeartbeatCallback
 
 
-def stage_watchers(learner: StageLearner, assignment: Assignment, lifecycle: Lifecycle) -> list[Watcher]:
+def stage_callbacks(learner: StageLearner, assignment: Assignment, lifecycle: Lifecycle) -> list[HeartbeatCallback]:
     """The functions to run after every heartbeat."""
     session, stage = learner.session, learner.stage
     manifest, service = session.manifest, session.service
     balance = Balance(manifest, peer=session.identity.peer_id, stage=stage, fitting=assignment.fitting)
     next_stage = (stage + 1) % manifest.pipeline.stages
-    archive = Archive(
+    backup = StageBackup(
         manifest, service.resources, service.directory, stage=next_stage, control=lambda: session.run.control
     )
 
     async def keep_copy() -> None:
         """In case the next stage loses all its peers."""
-        await archive.poll(in_use=[ref.root for ref in session.announcement.snapshots])
+        await backup.poll(in_use=[ref.root for ref in session.announcement.snapshots])
 
     async def move_if_needed() -> None:
         target = balance.poll(service.directory.neighbourhood, total_rounds=session.run.total_rounds)

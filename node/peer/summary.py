@@ -24,7 +24,7 @@ class Summary(NodeEvent):
     time_to_first_step_s: float | None
     finished: bool
     stage: int | None = None
-    """The last pipeline stage that this peer trained; None if it trained the whole model."""
+    """The last pipeline stage that this peer trained; None if it trained the full model."""
     agreed: bool | None = None
     """Whether this peer has the same final model as the others; None if it left before the run ended."""
     unit: str = "tokens"

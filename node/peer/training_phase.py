@@ -1,6 +1,6 @@
-"""One stint of training, with one learner: load its weights, run the rounds, and make the final model.
+"""One training phase, with one learner: load its weights, run the rounds, and make the final model.
 
-A peer begins a new stint after each pause, rollback, lack of memory, or move to another stage.
+A peer begins a new training phase after each pause, rollback, lack of memory, or move to another stage.
 """
 
 import asyncio
@@ -30,8 +30,8 @@ SAVE_AGAIN_S = 10.0
 """Pause between two attempts to save the final model."""
 
 
-class Stint:
-    """The training of the whole model or of one stage.
+class TrainingPhase:
+    """The training of the full model or of one stage.
 
     Args:
         assignment: which part to train.
@@ -79,7 +79,7 @@ class Stint:
             )
         learner = await workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
-        learner.state.tokens = session.progress.tokens  # counted over all stints
+        learner.state.tokens = session.progress.tokens  # counted over all training phases
         offers = Offers(session.run, self._assignment.view)
         snapshots = Snapshots(learner, offers=offers, service=session.service, announcement=session.announcement)
         joining = Joining(snapshots, self._checkpoints, announcement=session.announcement, events=session.events)
@@ -117,7 +117,9 @@ class Stint:
                 self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
         rounds = RoundLoop(session, learner=learner, view=self._assignment.view, after_round=after_round)
-        with session.service.watching([sharing.keep_copies, save_if_overdue, pause_if_asked, *workload.watchers()]):
+        with session.service.on_heartbeats(
+            [sharing.keep_copies, save_if_overdue, pause_if_asked, *workload.heartbeat_callbacks()]
+        ):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.events.emit(learner.started())
             await self._lifecycle.work(lambda: self._train(rounds, snapshots))

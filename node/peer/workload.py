@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 
 from node.limits.monitor import Pause
 from node.rounds.learner import Learner
-from node.swarm.service import Watcher
+from node.swarm.service import HeartbeatCallback
 from protocol.errors import OutOfMemoryError
 
 
@@ -27,7 +27,7 @@ class Workload(ABC):
             TransportError: no other peer provides these weights.
         """
 
-    def watchers(self) -> list[Watcher]:
+    def heartbeat_callbacks(self) -> list[HeartbeatCallback]:
         """Functions to run after every heartbeat, while the newest learner trains."""
         return []
 

@@ -1,4 +1,4 @@
-"""Notices that training has diverged, from a peer's own measurements. So it also works without the organiser's node.
+"""Notices that training has diverged, from a peer's own measurements. So it also works without the bootstrap node.
 
     language model   the held-out loss is far above its best, or has risen above that of random guessing
     custom model     it is far above the first one, in relation to its size and its fall so far

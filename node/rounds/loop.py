@@ -4,7 +4,7 @@
                            └─ exchange the slice with partners ─► average between two steps
 
 The exchanges run in the background while training continues, and each update is averaged when it arrives. One that is not
-finished after a few rounds, or when its slice has its next turn, is given up. A step that is in progress at the end of a round
+finished after a few rounds, or when its slice is due again, is given up. A step that is in progress at the end of a round
 continues in the next one. So peers whose steps take longer than a round also exchange on time. When the data is used up,
 the last round ends early.
 """
@@ -134,7 +134,7 @@ class RoundLoop:
         session = self._session
         round = max(round, 0 if self._run.control.approved is None else self._run.control.approved.round)
         is_online = bool(session.service.directory.peers)
-        self._run.clock.start(round, self._view.trainers | self._run.leader_record, is_online=is_online)
+        self._run.clock.start(round, self._view.trainers | self._run.bootstrap_record, is_online=is_online)
 
     def _is_over(self, max_rounds: int) -> bool:
         total = self._run.total_rounds
@@ -148,7 +148,7 @@ class RoundLoop:
         progress = self._session.progress
         while True:
             # If the swarm is rounds behind, because other peers have started the run again, go back to their round.
-            clock.follow(self._view.trainers | self._run.leader_record)
+            clock.follow(self._view.trainers | self._run.bootstrap_record)
             self._session.announcement.run_started_at_s = clock.started_at_s
             state.round = min(state.round, int(clock.position) + 1)
             if (left_s := clock.left_s(state.round)) <= 0.0 or self._run.is_end_agreed:
@@ -222,14 +222,14 @@ class RoundLoop:
         session.progress.partners.count_round(
             notes, {**directory.departed, **directory.all_records, **session.service.speed_groups.trainers}
         )
-        self._warn_of_slow_link(update)
+        self._warn_of_slow_uplink(update)
         if earlier:
             await asyncio.wait(earlier)
         await self._evaluate(update.round + 1)
         await self._after_round(update.round)
 
-    def _warn_of_slow_link(self, update: Update) -> None:
-        manifest, is_too_slow = self._session.manifest, self.partners.averager.is_link_too_slow
+    def _warn_of_slow_uplink(self, update: Update) -> None:
+        manifest, is_too_slow = self._session.manifest, self.partners.averager.is_uplink_too_slow
         if is_too_slow and not self._has_warned:
             busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
             bytes_per_s = update.payload.nbytes / (busy_share * manifest.exchange_rounds * manifest.sync.round_s)

@@ -1,11 +1,11 @@
 """Finds a peer's place in the learning-rate schedule (model/training/lr_schedule.py).
 
-The fall follows the progress of the whole swarm: the used share of the lots, or that of the rounds. The rise follows
+The decay follows the progress of the whole swarm: the used share of the work units, or that of the rounds. The warmup follows
 steps, because a round may hold one step or hundreds. The ledger counts the longest chain of steps that trusted peers have
 taken one after another. So a slow or new peer does not warm up alone.
 """
 
-from model.training.lr_schedule import falling_share, lr_share
+from model.training.lr_schedule import decay_share, lr_share
 from node.swarm.run_state import RunState
 
 
@@ -28,8 +28,8 @@ class Schedule:
         share = lr_share(self._run.planned_share_done, num_steps=self._num_steps, warmup_steps=self._warmup_steps)
         if not control.last_round:
             return share
-        fall_rounds = max(control.last_round - control.fall_from_round, 1)
-        return min(share, falling_share((control.last_round - position) / fall_rounds))
+        decay_rounds = max(control.last_round - control.fall_from_round, 1)
+        return min(share, decay_share((control.last_round - position) / decay_rounds))
 
     def count_step(self) -> None:
         """Note that the step has changed the weights."""

@@ -47,7 +47,7 @@ class TrainingState:
 
     Args:
         keeps_ema: whether to keep an EMA of the weights, for users and new peers. In a run without end the learning
-            rate never falls, so the weights of a single round are noisy, and their EMA has a much lower loss.
+            rate never decays, so the weights of a single round are noisy, and their EMA has a much lower loss.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class TrainingState:
         return self.replica.base if self._ema is None else self._ema
 
     def end_training(self) -> None:
-        """Add the training since each slice's last turn to `base`. Call this when the last exchange is over."""
+        """Add the training since each slice's last exchange to `base`. Call this when the last exchange is over."""
         self._learner.read_weights(ALL_WEIGHTS)
         if math.isfinite(float(torch.linalg.vector_norm(self.flat.theta))):
             self.replica.base.copy_(self.flat.theta)
@@ -220,7 +220,7 @@ class TrainingState:
             tensors["mean"] = self._ema
         return tensors | self._learner.state_dict(), self._saved_values() | {"replica": histories}
 
-    def light_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Like `checkpoint`, but the only tensor is θ. A peer continues from it as from another peer's snapshot."""
         self._learner.read_weights(ALL_WEIGHTS)
         theta = self.flat.theta
@@ -242,7 +242,7 @@ class TrainingState:
         self.tokens = max(self.tokens, int(meta["tokens"]))
 
     def restore(self, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        """Load a state that `checkpoint` or `light_checkpoint` returned.
+        """Load a state that `checkpoint` or `weights_only_checkpoint` returned.
 
         Raises:
             KeyError, ValueError, RuntimeError: the checkpoint belongs to another model.

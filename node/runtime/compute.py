@@ -25,7 +25,7 @@ NICENESS = 10
 """Unix niceness of the compute threads and of the processes of `run_in_process`. Higher values mean lower priority."""
 PROCESS_TIMEOUT_S = 120.0
 DUTY_BURST_S = 1.0
-"""With a duty cycle, a long step is interrupted this often, so that the machine does not heat up and cool down in turns."""
+"""With a duty cycle, a long step is interrupted this often, so that the machine does not keep heating up and cooling down."""
 _FOLLOW_UP_S = 0.01
 """If no new call begins within this time, the compute thread counts as idle."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8

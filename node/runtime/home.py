@@ -188,7 +188,7 @@ def kept_manifest(folder: Path) -> SignedManifest:
 
 
 def keep_certificate(folder: Path, certificate: Certificate) -> None:
-    """Store this node's certificate in the folder of a run. It needs no secret of the link.
+    """Store this node's certificate in the folder of a run. It needs no secret of the invitation link.
 
     Raises:
         UserError: the file cannot be written.
@@ -205,7 +205,7 @@ def read_certificate(folder: Path) -> Certificate | None:
         return load_state(
             folder / "certificate.bin",
             lambda data: decode_message(data, Certificate),
-            consequence="this peer needs its link again",
+            consequence="this peer needs its invitation link again",
         )
     except OSError:
         return None

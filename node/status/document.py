@@ -18,7 +18,7 @@ from node.status.store import ValRound
 from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
-from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.records import ExchangeOutcome, Loss, PauseReason
 from protocol.version import VERSION, checked_version, is_older, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
@@ -149,7 +149,7 @@ class PeerStatus(_Strict):
     state: PeerState
     version: Version
     stage: Count | None
-    """The pipeline stage that the peer trains; None if it trains the whole model."""
+    """The pipeline stage that the peer trains; None if it trains the full model."""
     round: Count
     step: Count
     tokens: Count
@@ -266,7 +266,7 @@ class JoinOffer(_Strict):
     """How to join an open run, and what a peer needs for it."""
 
     link: Annotated[str, Field(pattern=f"^{PREFIX}[0-9A-Za-z]+$", max_length=4096)]
-    """The run's public link. Visitors paste it into a shell, so only letters and digits are allowed."""
+    """The run's public invitation link. Visitors paste it into a shell, so only letters and digits are allowed."""
     memory_bytes: Count
     disk_bytes: Count
     download_bytes: Count
@@ -286,7 +286,7 @@ class StatusDocument(_Strict):
     run: RunStatus
     swarm: SwarmStatus
     stages: Annotated[list[StageStatus], Field(max_length=MAX_STAGES)]
-    """In order; empty if every peer trains the whole model."""
+    """In order; empty if every peer trains the full model."""
     peers: Annotated[list[PeerStatus], Field(max_length=MAX_PEERS)]
     exchanges: Annotated[list[ExchangeStatus], Field(max_length=MAX_EXCHANGES)]
     """Newest first."""
@@ -307,14 +307,14 @@ class StatusDocument(_Strict):
 
     @model_validator(mode="after")
     def _check_link(self) -> Self:
-        """Peers show the leader's link on their own pages, so it must not lead to another run or grant trust."""
+        """Peers show the bootstrap node's invitation link on their own pages, so it must not lead to another run or grant trust."""
         if self.join is not None:
             try:
-                link = Link.decode(self.join.link)
+                link = InvitationLink.decode(self.join.link)
             except ProtocolError as error:
                 raise ValueError(str(error)) from None
             if link.run != self.run.id or link.ticket.invitation.kind != "public":
-                raise ValueError("not a public link of this run")
+                raise ValueError("not a public invitation link of this run")
         return self
 
 

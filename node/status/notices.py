@@ -30,7 +30,7 @@ def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Seque
     """
     found = []
     if (best := best_before_rise(losses)) is not None:
-        # The organiser's node cannot measure the loss of a custom model, so it does not know the best checkpoint.
+        # The bootstrap node cannot measure the loss of a custom model, so it does not know the best checkpoint.
         lowest = f"{best.loss:.4g}" if manifest.custom else f"{best.loss:.3f}"
         keeps_best = "" if manifest.custom else ", which keeps the best checkpoint"
         found.append(
@@ -80,8 +80,8 @@ def version_notices(min_version: str, records: Sequence[PeerRecord]) -> list[str
     ]
 
 
-def leader_version_notice(*, is_newer: bool) -> str:
-    """The notice of a node that cannot read the leader's status. It has no paths, because strangers can read it."""
+def bootstrap_version_notice(*, is_newer: bool) -> str:
+    """The notice of a node that cannot read the bootstrap node's status. It has no paths, because strangers can read it."""
     side = "This computer" if is_newer else "The organiser"
     return (
         f"This computer has llm-node {VERSION}, and cannot read the curve and the samples of the organiser's version. "

@@ -17,7 +17,7 @@ MAX_LAG_ROUNDS = 2
 MIN_REFUSED = 12
 """Fewer refusals can be chance."""
 MIN_SILENT = 64
-"""Honest peers on slow links often answer too late, but not this often without a single answer in time."""
+"""Honest peers on slow connections often answer too late, but not this often without a single answer in time."""
 
 
 def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRecord]:
@@ -72,7 +72,7 @@ def _status(invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote
 
 
 def _is_harmful(notes: list[InvitationNote]) -> bool:
-    """Whether most updates are refused, or the peers never answer. A broken transfer may be that of a slow link."""
+    """Whether most updates are refused, or the peers never answer. A broken transfer may be that of a slow connection."""
     num_refused = sum(note.refused for note in notes)
     num_silent = sum(note.silent for note in notes)
     num_others = sum(note.used + note.broken for note in notes)

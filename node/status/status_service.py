@@ -1,7 +1,7 @@
 """The service of a node that also keeps the swarm's history and serves the status document and page.
 
-Only the leader's node has samples, the offer to join, and the curve from the beginning of the run. Another node copies these
-from the leader's document, but only while its own page is open, because that costs traffic.
+Only the bootstrap node has samples, the offer to join, and the curve from the beginning of the run. Another node copies these
+from the bootstrap node's document, but only while its own page is open, because that costs traffic.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from typing import Any
 from node.events.disk import HistoryUnusable
 from node.events.network import WebPageStarted
 from node.status.document import ask_for_status, serve_status
-from node.status.notices import leader_version_notice
+from node.status.notices import bootstrap_version_notice
 from node.status.own_node import OwnNode
 from node.status.store import StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
@@ -28,11 +28,11 @@ from protocol.version import VERSION, is_older
 
 STATUS_AGE_S = 1.0
 """Requests within this time get the same status document."""
-ASK_LEADER_S = 20.0
-ASK_LEADER_S_PER_PEER = 0.5
+ASK_BOOTSTRAP_S = 20.0
+ASK_BOOTSTRAP_S_PER_PEER = 0.5
 """A large swarm has a larger document and more open pages, so each node asks less often."""
-LEADER_LATE_S = 60.0
-"""If the leader's next answer is this late, a node shows its own curve."""
+BOOTSTRAP_LATE_S = 60.0
+"""If the bootstrap node's next answer is this late, a node shows its own curve."""
 
 
 class StatusService(Service):
@@ -59,18 +59,18 @@ class StatusService(Service):
         self._node = node
         self._timeline = Timeline(None if self._folder is None else self._folder / "timeline.json")
         self._shown: dict[str, Any] = {}
-        self._leader_curve: dict[str, Any] = {}
-        self._leader_curve_until_s = -math.inf
-        self._leader_notices: list[str] = []
+        self._bootstrap_curve: dict[str, Any] = {}
+        self._bootstrap_curve_until_s = -math.inf
+        self._bootstrap_notices: list[str] = []
         self._is_page_open = False
         self._status: dict[str, Any] | None = None
         self._closed = False
         self._num_rollbacks = self.membership.control.num_rollbacks
-        if http is not None or self.transport.peer_id == self.membership.leader:
+        if http is not None or self.transport.peer_id == self.membership.bootstrap_node:
             self.on_heartbeat(self._survey)
             self.on_heartbeat(self._extend_timeline)
         if http is not None:
-            self.on_heartbeat(self._ask_leader)
+            self.on_heartbeat(self._ask_bootstrap_node)
 
     def show(self, **fields: Any) -> None:
         """Set `samples` or `join` in the status document, in types that JSON can represent."""
@@ -89,9 +89,9 @@ class StatusService(Service):
                 ledger=self.membership.ledger,
                 control=self.membership.control,
             )
-            is_leaders = now_s <= self._leader_curve_until_s
-            self._status |= self._shown | {"curve": self._leader_curve if is_leaders else self._timeline.curve()}
-            self._status["notices"] += self._leader_notices
+            is_copied = now_s <= self._bootstrap_curve_until_s
+            self._status |= self._shown | {"curve": self._bootstrap_curve if is_copied else self._timeline.curve()}
+            self._status["notices"] += self._bootstrap_notices
             if not self.membership.control.admits_strangers:  # the organiser may have revoked the open invitation
                 self._status["run"]["is_open"] = False
                 self._status["join"] = None
@@ -134,24 +134,30 @@ class StatusService(Service):
         self._timeline.note_peers(self._history.latest, now_s=time.time())
         self._timeline.add_point(self.status()["swarm"], now_s=time.time())
 
-    async def _ask_leader(self) -> None:
-        leader = self.membership.leader
-        if not self._is_page_open or leader == self.transport.peer_id or leader not in self.directory.peers:
+    async def _ask_bootstrap_node(self) -> None:
+        bootstrap_node = self.membership.bootstrap_node
+        if (
+            not self._is_page_open
+            or bootstrap_node == self.transport.peer_id
+            or bootstrap_node not in self.directory.peers
+        ):
             return
         self._is_page_open = False
-        wait_s = ASK_LEADER_S
-        is_newer = is_older(VERSION, self.directory.peers[leader].version)
+        wait_s = ASK_BOOTSTRAP_S
+        is_newer = is_older(VERSION, self.directory.peers[bootstrap_node].version)
         try:
-            document = await ask_for_status(self.transport, leader)
+            document = await ask_for_status(self.transport, bootstrap_node)
         except LlmNodeError as error:
-            self._leader_notices = [leader_version_notice(is_newer=is_newer)] if isinstance(error, VersionError) else []
+            self._bootstrap_notices = (
+                [bootstrap_version_notice(is_newer=is_newer)] if isinstance(error, VersionError) else []
+            )
         else:
-            self._leader_notices = []
-            wait_s = max(wait_s, ASK_LEADER_S_PER_PEER * len(document["peers"]))
+            self._bootstrap_notices = []
+            wait_s = max(wait_s, ASK_BOOTSTRAP_S_PER_PEER * len(document["peers"]))
             if document["run"]["id"] == self.membership.run:
                 self.show(samples=document["samples"], join=document["join"])
-                self._leader_curve = document["curve"]
-                self._leader_curve_until_s = time.time() + wait_s + LEADER_LATE_S
+                self._bootstrap_curve = document["curve"]
+                self._bootstrap_curve_until_s = time.time() + wait_s + BOOTSTRAP_LATE_S
         await asyncio.sleep(wait_s)
 
     def _open_history(self) -> StatusStore:

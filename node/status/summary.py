@@ -39,7 +39,7 @@ from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord, reads_data
-from protocol.run.work_units import Lots
+from protocol.run.work_units import WorkUnits
 from protocol.version import VERSION
 
 _NAMED_STAGES = 10
@@ -100,7 +100,7 @@ def swarm_status(
     credible = store.val_rounds(max_round=swarm_round + 2, max_loss=_credible_loss(manifest))
     run = _run(manifest, total_rounds or manifest.sync.total_rounds)
     clock = _clock(run, swarm_round, _round_left_s(training, manifest, now_s))
-    clock = _with_tokens(clock, ledger or Ledger(Lots.of_run(manifest)), manifest, training)
+    clock = _with_tokens(clock, ledger or Ledger(WorkUnits.of_run(manifest)), manifest, training)
     losses = store.trusted_losses(max_round=swarm_round + 2)
     reports = trusted_reports(members.values(), control)
     diverged = diverged_majority(reports)

@@ -17,11 +17,11 @@ AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]
 MAX_LOSS = 1e6
 """Largest loss that a record may contain."""
 LINK_BYTES = 56
-"""Size of a link in a record."""
+"""Size of a network link in a record."""
 INVITATION_NOTE_BYTES = 66
 """Size of an `InvitationNote` with counts below 65,536."""
 LISTS_BYTES = 2200
-"""Size limit of the addresses, links and invitation notes in a record. The rest of a record takes at most 2.3 KiB."""
+"""Size limit of the addresses, network links and invitation notes in a record. The rest of a record takes at most 2.3 KiB."""
 
 
 @dataclass(kw_only=True)

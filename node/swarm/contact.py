@@ -18,7 +18,7 @@ class Contact:
     def __init__(self, events: EventLog, *, has_met: bool = False) -> None:
         self._events = events
         self._has_met = has_met
-        self._network, self._peers = _Problem(), _Problem()
+        self._network, self._peers = _LastingProblem(), _LastingProblem()
 
     def note(self, problem: str | None, *, num_peers: int, now_s: float) -> None:
         """Evaluate the result of one heartbeat.
@@ -40,7 +40,7 @@ class Contact:
             self._events.emit(LeftAlone() if is_alone else NoLongerAlone())
 
 
-class _Problem:
+class _LastingProblem:
     """A problem that is reported after it has lasted PATIENCE_S."""
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """The newest control record of a run (protocol/run/control.py) in this node's folder.
 
-The organiser's commands run beside the organiser's node. Both change the record through this file, under a lock, and the
+The organiser's commands run beside the bootstrap node. Both change the record through this file, under a lock, and the
 node notices the changes at its next heartbeat.
 """
 
@@ -58,7 +58,7 @@ class ControlFile:
             if unpack_control(signed, self._manifest).version > stored.version:
                 write_state(self.path, signed)
 
-    def sign(self, changed: Control, leader: Identity) -> None:
+    def sign(self, changed: Control, signer: Identity) -> None:
         """Give a changed record the next number, sign it and store it. Call this inside `locked`.
 
         Raises:
@@ -66,7 +66,7 @@ class ControlFile:
         """
         changed.check_understood()
         signed = pack_control(
-            changed.model_copy(update={"number": changed.number + 1, "leader": leader.peer_id}), leader
+            changed.model_copy(update={"number": changed.number + 1, "leader": signer.peer_id}), signer
         )
         unpack_control(signed, self._manifest)  # a record that peers would refuse must not replace a valid one
         write_state(self.path, signed)

@@ -78,10 +78,10 @@ class ControlGossip:
     async def poll(self) -> None:
         """Exchange records with a few nodes that have another version."""
         membership = self._membership
-        # A successor is not accepted in the directory before the peers have its record. So the leader also sends it.
-        is_leader = membership.leader == self._transport.peer_id
-        offer = membership.signed_control if is_leader else b""
-        peers = dict.fromkeys([*self._choose_peers(is_leader=is_leader), *self._newly_vanished()])
+        # A successor is not accepted in the directory before the peers have its record. So the bootstrap node also sends it.
+        is_bootstrap_node = membership.bootstrap_node == self._transport.peer_id
+        offer = membership.signed_control if is_bootstrap_node else b""
+        peers = dict.fromkeys([*self._choose_peers(is_bootstrap_node=is_bootstrap_node), *self._newly_vanished()])
         await asyncio.gather(*(exchange_control(self._transport, peer, membership, offer=offer) for peer in peers))
         self._transport.incoming.close_former_members()
         self.read_file()
@@ -93,17 +93,20 @@ class ControlGossip:
             else:
                 self._events.note_disk(self._file.path, None)
 
-    def _choose_peers(self, *, is_leader: bool) -> list[PeerId]:
+    def _choose_peers(self, *, is_bootstrap_node: bool) -> list[PeerId]:
         version, now_s = self._membership.control.version, asyncio.get_running_loop().time()
         records = {peer: r for peer, r in self._directory.all_records.items() if peer != self._transport.peer_id}
         if not records and now_s >= self._asked_alone_at_s + ASK_WHEN_ALONE_S:
             self._asked_alone_at_s = now_s
-            return [*list(self._directory.departed)[:NUM_ASKED], *([] if is_leader else [self._membership.leader])]
+            return [
+                *list(self._directory.departed)[:NUM_ASKED],
+                *([] if is_bootstrap_node else [self._membership.bootstrap_node]),
+            ]
         peers = [
             peer
             for peer, record in records.items()
             if record.state != "leaving"
-            and (record.control_version > version or (is_leader and record.control_version < version))
+            and (record.control_version > version or (is_bootstrap_node and record.control_version < version))
         ]
         self._random.shuffle(peers)
         return sorted(peers, key=lambda peer: not records[peer].is_trusted)[:NUM_ASKED]  # public peers may lie

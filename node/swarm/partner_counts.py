@@ -2,7 +2,7 @@
 
 A trusted peer publishes the counts in its record, and node/status/reports.py adds them up.
 
-An honest peer on a slow link can miss every proposal for a long time, for example while it downloads a snapshot. So a
+An honest peer on a slow connection can miss every proposal for a long time, for example while it downloads a snapshot. So a
 missing answer counts as `silent` only if all our exchanges with that invitation have ended this way. Otherwise it is `broken`.
 """
 
@@ -33,7 +33,7 @@ def _result(note: ExchangeNote) -> Result | None:
     return "silent" if note.is_silent else _RESULTS.get(note.outcome)
 
 
-class _Exchange(NamedTuple):
+class _CountedExchange(NamedTuple):
     invitation: str
     is_trusted: bool
     result: Result
@@ -43,7 +43,7 @@ class PartnerCounts:
     """The exchanges of the last NUM_ROUNDS rounds."""
 
     def __init__(self) -> None:
-        self._rounds: deque[list[_Exchange]] = deque(maxlen=NUM_ROUNDS)
+        self._rounds: deque[list[_CountedExchange]] = deque(maxlen=NUM_ROUNDS)
         self._responsive: set[str] = set()
         """The invitations that have had another result than `silent`. Only the organiser can make this set grow large."""
         self.notes: list[InvitationNote] = []
@@ -55,16 +55,16 @@ class PartnerCounts:
         for note in notes:
             record = partners.get(PeerId(note.partner or ""))
             if record is not None and (result := _result(note)) is not None:
-                exchanges.append(_Exchange(record.invitation, record.is_trusted, result))
+                exchanges.append(_CountedExchange(record.invitation, record.is_trusted, result))
         self._rounds.append(exchanges)
         self._responsive |= {each.invitation for each in exchanges if each.result != "silent"}
-        groups: dict[str, list[_Exchange]] = {}
+        groups: dict[str, list[_CountedExchange]] = {}
         for exchange in (each for round in self._rounds for each in round):
             groups.setdefault(exchange.invitation, []).append(exchange)
         ranked = sorted(groups.values(), key=lambda group: (group[0].is_trusted, -len(group)))
         self.notes = [self._note(group) for group in ranked[:MAX_INVITATION_NOTES]]
 
-    def _note(self, exchanges: list[_Exchange]) -> InvitationNote:
+    def _note(self, exchanges: list[_CountedExchange]) -> InvitationNote:
         invitation = exchanges[0].invitation
         results = Counter(each.result for each in exchanges)
         if invitation in self._responsive:

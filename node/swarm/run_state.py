@@ -111,15 +111,15 @@ class RunState:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the organiser's node has approved the weights of the last round."""
+        """Whether the bootstrap node has approved the weights of the last round."""
         return self._membership.has_ended
 
     @property
-    def leader_record(self) -> dict[PeerId, PeerRecord]:
-        """The record of the leader's bootstrap node by its peer id; empty if that node is offline."""
-        leader = self._membership.leader
-        record = self.directory.peers.get(leader)
-        return {leader: record} if record is not None and record.role == "bootstrap" else {}
+    def bootstrap_record(self) -> dict[PeerId, PeerRecord]:
+        """The record of the bootstrap node by its peer id; empty if that node is offline."""
+        bootstrap_node = self._membership.bootstrap_node
+        record = self.directory.peers.get(bootstrap_node)
+        return {bootstrap_node: record} if record is not None and record.role == "bootstrap" else {}
 
     @property
     def planned_share_done(self) -> float:

@@ -42,7 +42,7 @@ from protocol.wire.transport import Transport
 
 logger = logging.getLogger(__name__)
 
-Watcher = Callable[[], Coroutine[Any, Any, None]]
+HeartbeatCallback = Callable[[], Coroutine[Any, Any, None]]
 """A function that runs after every heartbeat."""
 
 HEARTBEAT_S = 3.0
@@ -56,7 +56,7 @@ class Resources:
 
     Args:
         identity: the node's key.
-        certificate: the proof that it was invited; None on the organiser's node.
+        certificate: the proof that it was invited; None on the bootstrap node.
         transport: the connection to other nodes.
         store: the node's blobs.
         events: the node's event log.
@@ -99,7 +99,7 @@ class Service:
             membership, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
         )
         self.speed_groups = SpeedGroups(self.directory, dht=self.transport.dht, identity=resources.identity)
-        self._watchers: dict[Watcher, asyncio.Task[None] | None] = dict.fromkeys(
+        self._callbacks: dict[HeartbeatCallback, asyncio.Task[None] | None] = dict.fromkeys(
             [self.control_gossip.poll, self._update_speed_groups]
         )
         self._cached: list[str] = []
@@ -108,30 +108,30 @@ class Service:
         self._beating = asyncio.Lock()
         self._has_warned = False
 
-    def on_heartbeat(self, watcher: Watcher) -> None:
-        """Run `watcher` after every heartbeat, unless its last run is still in progress. A slow watcher does not delay
+    def on_heartbeat(self, callback: HeartbeatCallback) -> None:
+        """Run `callback` after every heartbeat, unless its last run is still in progress. A slow callback does not delay
         the heartbeats."""
-        self._watchers[watcher] = None
+        self._callbacks[callback] = None
 
     @contextlib.contextmanager
-    def watching(self, watchers: Iterable[Watcher]) -> Iterator[None]:
-        """Run these watchers after every heartbeat until the block is left."""
-        added = list(watchers)
-        for watcher in added:
-            self.on_heartbeat(watcher)
+    def on_heartbeats(self, callbacks: Iterable[HeartbeatCallback]) -> Iterator[None]:
+        """Run these callbacks after every heartbeat until the block is left."""
+        added = list(callbacks)
+        for callback in added:
+            self.on_heartbeat(callback)
         try:
             yield
         finally:
-            for watcher in added:
-                task = self._watchers.pop(watcher)
+            for callback in added:
+                task = self._callbacks.pop(callback)
                 if task is not None:
                     task.cancel()
 
     def donors(self) -> list[PeerId]:
         """Peers to download blobs from. Trusted peers come first, then the bootstrap node, then public peers. Each peer has its
-        own order, so that the load is distributed. The organiser's node is always listed, because some blobs may only be there."""
+        own order, so that the load is distributed. The bootstrap node is always listed, because some blobs may only be there."""
         records, own = self.directory.peers, self.transport.peer_id
-        organiser = self.membership.leader
+        organiser = self.membership.bootstrap_node
         order = {peer: hashlib.sha256(f"{own}/{peer}".encode()).digest() for peer in records}
         donors = sorted(
             records, key=lambda peer: (not records[peer].is_trusted, records[peer].role == "bootstrap", order[peer])
@@ -154,7 +154,7 @@ class Service:
             try:
                 yield
             finally:
-                for task in [heart, *self._watchers.values()]:
+                for task in [heart, *self._callbacks.values()]:
                     if task is not None:
                         task.cancel()
                 with contextlib.suppress(LlmNodeError, TimeoutError):
@@ -201,20 +201,20 @@ class Service:
         while True:
             await asyncio.sleep(self.heartbeat_s)
             await self.beat()
-            self._start_watchers(tasks)
+            self._start_callbacks(tasks)
 
-    def _start_watchers(self, tasks: asyncio.TaskGroup) -> None:
-        """Start all watchers that are not running. This is a separate method, because local variables of `_heartbeat`,
-        which runs all the time, would keep removed watchers in memory."""
-        for watcher, task in list(self._watchers.items()):
+    def _start_callbacks(self, tasks: asyncio.TaskGroup) -> None:
+        """Start all callbacks that are not running. This is a separate method, because local variables of `_heartbeat`,
+        which runs all the time, would keep removed callbacks in memory."""
+        for callback, task in list(self._callbacks.items()):
             if task is None or task.done():
-                self._watchers[watcher] = tasks.create_task(self._watch(watcher))
+                self._callbacks[callback] = tasks.create_task(self._run_callback(callback))
 
-    async def _watch(self, watcher: Watcher) -> None:
-        """Run a watcher once. Errors are only reported, because an invalid record in the directory must not end this
+    async def _run_callback(self, callback: HeartbeatCallback) -> None:
+        """Run a heartbeat callback once. Errors are only reported, because an invalid record in the directory must not end this
         node."""
         try:
-            await watcher()
+            await callback()
         except Exception:  # a task root
             logger.exception("a background task failed and will run again:")
 

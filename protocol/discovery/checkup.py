@@ -76,14 +76,14 @@ class Checkups:
         is_signed = verify(member, "checkup", _statement(stream.peer, self._transport.peer_id), request.signature)
         if not is_signed or self._membership.problem(member, request.certificate):
             await write_message(stream, CheckupReply(status="refused"))
-        elif not self._take_turn(member, request.certificate):
+        elif not self._admit(member, request.certificate):
             await write_message(stream, CheckupReply(status="busy"))
         else:
             reach = await self._transport.dial_back(stream, request.ports)
             await write_message(stream, CheckupReply(status="ok", reach=reach))
             await _serve_speed_tests(stream)
 
-    def _take_turn(self, member: PeerId, certificate: Certificate | None) -> bool:
+    def _admit(self, member: PeerId, certificate: Certificate | None) -> bool:
         now_s = asyncio.get_running_loop().time()
         invitation = member_of(member, certificate).invitation
         times = self._started_at_s.setdefault(invitation, deque(maxlen=MAX_CHECKUPS))
@@ -122,7 +122,7 @@ async def begin_checkup(
 
 
 async def measure_bytes_per_s(stream: Stream, direction: Literal["upload", "download"]) -> float:
-    """The speed of the link in one direction."""
+    """The bandwidth in one direction."""
     round_trip_s = min([await _seconds_for(stream, SpeedTest()) for _ in range(_NUM_PINGS)])
     num_bytes = FIRST_TEST_BYTES
     while True:

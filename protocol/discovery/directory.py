@@ -316,8 +316,8 @@ class Directory(SwarmView):
         record = unpack_record(value, run=self._run)
         if self.membership is not None:
             self.membership.admit(PeerId(record.peer), record.certificate)
-            if record.role == "bootstrap" and record.peer != self.membership.leader:
-                raise ProtocolError("only the leader of a run has a bootstrap node")
+            if record.role == "bootstrap" and record.peer != self.membership.bootstrap_node:
+                raise ProtocolError("only the signer of the control record has a bootstrap node")
         return record
 
     def _needed_trusted_keys(self) -> list[str]:

@@ -2,7 +2,7 @@
 
 A peer can write any address into its record. Without a check, it could make all other peers connect to programs on their own
 machines and in their home networks. So each address has a scope: public, private or loopback. A node dials the outermost
-scope among the addresses that its user gave, and all scopes outside it. So a loopback address that is added to a link
+scope among the addresses that its user gave, and all scopes outside it. So a loopback address that is added to an invitation link
 opens no further scope. A node that was given no address, such as the organiser's, goes by its own outermost address
 instead. A relayed address has the scope of the relay.
 

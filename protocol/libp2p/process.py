@@ -84,10 +84,10 @@ class DaemonProcess:
             raise UserError(f"{directory} is too long a path for a socket; set TMPDIR to a folder with a shorter path")
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # Its name is predictable, so in /tmp another user could have made it first, or a link to one of our folders.
+            # Its name is predictable, so in /tmp another user could have made it first, or a symbolic link to one of our folders.
             if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
                 raise UserError(
-                    f"{directory} is a link or belongs to another user; remove it, or choose another --home"
+                    f"{directory} is a symbolic link or belongs to another user; remove it, or choose another --home"
                 )
             directory.chmod(0o700)
             lock_file = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -20,7 +20,7 @@ def proxy_problem(addresses: Iterable[str]) -> str:
             return (
                 f"no node answers at {host} port {port}: either it is offline, or this network allows only its HTTP proxy, "
                 "which llm-node cannot use; ask your administrator to allow direct TCP connections to that port, "
-                + "ask the organiser for a link with port 443, " * (port != "443")
+                + "ask the organiser for an invitation link with port 443, " * (port != "443")
                 + "or use another network"
             )
     return ""

@@ -49,12 +49,12 @@ class Succession(Message):
 
 
 class Approved(Message):
-    """Weights of the whole model that the leader's node has read and checked."""
+    """Weights of the full model that the bootstrap node has read and checked."""
 
     parts: Annotated[list[SnapshotRef], Field(min_length=1, max_length=64)]
     """One snapshot for each stage; a single one if the model is not split."""
     loss: Loss | None
-    """On the leader's private text, in nats per token; None if its machine has too little memory to measure it."""
+    """On the bootstrap node's private text, in nats per token; None if its machine has too little memory to measure it."""
     ledger: LedgerState = LedgerState()
     """The data that was used until about the time of these weights."""
 
@@ -71,16 +71,16 @@ class Control(Message):
     number: Annotated[int, Field(ge=0, lt=1 << _NUMBER_BITS)] = 0
     """Grows with every change, and restarts with each new `succession`. It is 0 until a node has received a record."""
     leader: PeerIdText
-    """The signer: the organiser or its successor."""
+    """The bootstrap node, which signs the record: the organiser's or the successor's. The field keeps its name of 1.0."""
     succession: Succession | None = None
     started_at_s: UnixTime | None = None
     """When round 0 began. Pauses move this later, so no peer may count from an earlier time (averaging/clock.py)."""
     is_paused: bool = False
-    """Whether the leader's node sees no training peer."""
+    """Whether the bootstrap node sees no training peer."""
     last_round: Round = 0
     """After `llm-node finish`, the number of rounds after which the run ends; otherwise 0."""
     fall_from_round: Round = 0
-    """After `llm-node finish`, the round in which the learning rate begins to fall."""
+    """After `llm-node finish`, the round in which the learning rate begins to decay. The field keeps its name of 1.0."""
     data_end_round: Round = 0
     """`LedgerState.last_round`, for nodes that see no trusted trainer."""
     revoked: list[PeerIdText] = Field(default=[], max_length=MAX_REVOKED)
@@ -124,11 +124,11 @@ class Control(Message):
         return rank << _NUMBER_BITS | self.number
 
 
-def pack_control(control: Control, leader: Identity) -> bytes:
+def pack_control(control: Control, signer: Identity) -> bytes:
     """The signed record: 64 bytes of signature, then the record as a msgpack map."""
-    assert control.leader == leader.peer_id
+    assert control.leader == signer.peer_id
     body = encode_message(control)
-    return leader.sign(_DOMAIN, body) + body
+    return signer.sign(_DOMAIN, body) + body
 
 
 def unpack_control(data: bytes, manifest: Manifest) -> Control:

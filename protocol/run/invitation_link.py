@@ -1,4 +1,4 @@
-"""Links: everything that a volunteer needs to join a run, as one word.
+"""Invitation links: everything that a volunteer needs to join a run, as one word.
 
 A link is `llmnode1` followed by base58 of its content and a checksum. It has only letters and digits, so shells and chat
 programs leave it alone, and a double click selects it.
@@ -25,12 +25,12 @@ _MAX_CHARS = 4096
 """Also protects the decoder of base58, whose time is quadratic in the length."""
 _CHECKSUM_BYTES = 4
 _BASE58 = re.compile(r"[1-9A-HJ-NP-Za-km-z]+")
-_DAMAGED = "this link is incomplete or has a typing error; copy all of it again"
+_DAMAGED = "this invitation link is incomplete or has a typing error; copy all of it again"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Link:
-    """The content of a link.
+class InvitationLink:
+    """The content of an invitation link.
 
     Args:
         addresses: full addresses of at most MAX_ADDRESSES nodes of the run. The transport checks their form.
@@ -41,7 +41,7 @@ class Link:
     ticket: Ticket
 
     def encode(self) -> str:
-        """The link as text. Fields that can be computed from others are left out, to keep it short."""
+        """The invitation link as text. Fields that can be computed from others are left out, to keep it short."""
         invitation = self.ticket.invitation
         places: list[Value] = [
             [path, base58.b58decode(peer)] for path, _, peer in (each.rpartition("/p2p/") for each in self.addresses)
@@ -53,7 +53,7 @@ class Link:
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """Read a link. Spaces and line ends are ignored, also inside it.
+        """Read an invitation link. Spaces and line ends are ignored, also inside it.
 
         Raises:
             ProtocolError: `text` is not a complete and correct link.
@@ -67,7 +67,7 @@ class Link:
         if checksum != _checksum(content):
             raise ProtocolError(_DAMAGED)
         if prefix != PREFIX:
-            raise ProtocolError(upgrade_here("this link is of a newer version"))
+            raise ProtocolError(upgrade_here("this invitation link is of a newer version"))
         try:
             return cls._from_content(content)
         except (ValueError, TypeError):

@@ -48,7 +48,7 @@ UPLINK_SHARE = 0.5
 """Slices are so small that sending one to the partners takes at most this share of a round."""
 MAX_SLICES = 4096
 MAX_EXCHANGE_ROUNDS = 4
-"""On a slow link, an exchange may last this many rounds, but it ends before its slice's next turn."""
+"""On a slow uplink, an exchange may last this many rounds, but it ends before its slice is due again."""
 MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
 """Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
 OPTIONAL_PARTNERS_SHARE = 0.25
@@ -237,8 +237,8 @@ class InnerSpec(Section):
     """Peak learning rate of a peer that trains alone, with steps of step_sequences. Peers raise it by themselves for larger
     steps, and when others join."""
     warmup_steps: int = Field(default=16, ge=0, le=1_000_000)
-    """Steps over which the learning rate rises to lr, but at most a tenth of the run. In the last two fifths of a run with
-    an end, it falls to a tenth of lr."""
+    """Steps over which the learning rate warms up to lr, but at most a tenth of the run. In the last two fifths of a run with
+    an end, it decays to a tenth of lr."""
     weight_decay: float = Field(default=0.1, ge=0.0, le=1.0)
     """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
@@ -259,7 +259,7 @@ class SyncSpec(Section):
     partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"
     """Number of peers that each peer averages with in a round. With more, the model learns faster, but peers send more.
     "auto": 2, and up to 4 if the uplink can serve them in a quarter of a round; "all": every other peer, as in
-    DiLoCo, for runs of up to 16 peers; 0: no averaging. A peer on a slow link takes fewer."""
+    DiLoCo, for runs of up to 16 peers; 0: no averaging. A peer on a slow uplink takes fewer."""
     round_s: float = Field(default=60.0, ge=1.0, le=86_400.0)
     """Seconds per round. At its end all peers exchange one slice of their weights, however many steps they have taken."""
     uplink_mbit: float = Field(default=8e-6 * UPLINK_BYTES_PER_S, ge=0.001, le=1e6)
@@ -282,11 +282,11 @@ class PipelineSpec(Section):
     """How a model that is too large for one peer is split (docs/pipeline.md)."""
 
     stages: int = Field(default=1, ge=1, le=64)
-    """Number of pipeline stages; with 1 every peer trains the whole model."""
+    """Number of pipeline stages; with 1 every peer trains the full model."""
     skip_ratio: float = Field(default=0.25, ge=0.0, le=0.5)
     """Share of the stages that a micro-batch skips."""
     codec: Literal["q4", "bf16"] = "q4"
-    """Format of the data sent between stages. q4: about 4 bits per value; bf16: 16 bits, for links that are not the limit."""
+    """Format of the data sent between stages. q4: about 4 bits per value; bf16: 16 bits, if bandwidth is not the limit."""
     microbatch_sequences: int = Field(default=4, ge=1, le=1024)
     """Sequences per micro-batch."""
     microbatches: int = Field(default=6, ge=1, le=1024)
@@ -477,7 +477,7 @@ class Manifest(Section):
 
     @property
     def num_slices(self) -> int:
-        """The number of slices that take turns in the exchanges (averaging/rule/replica.py)."""
+        """The number of slices that are exchanged one after another (averaging/rule/replica.py)."""
         sync = self.sync
         num_partners = MIN_AUTO_PARTNERS if sync.partners == "auto" else self.num_partners
         all_bytes = num_partners * PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer

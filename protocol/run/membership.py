@@ -10,7 +10,7 @@ from protocol.run.invitations import Certificate, is_genuine, member_of
 from protocol.run.ledger import Ledger, earliest_end
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord
-from protocol.run.work_units import Lots
+from protocol.run.work_units import WorkUnits
 from protocol.wire.slots import Member
 
 MAX_REMEMBERED = 2048
@@ -30,7 +30,7 @@ class Membership:
         self.control = Control.initial(manifest)
         self.signed_control = b""
         """`control` as it was received; empty until then."""
-        self.ledger = Ledger(Lots.of_run(manifest))
+        self.ledger = Ledger(WorkUnits.of_run(manifest))
         """The progress of the run according to its trusted members. A rollback replaces this object."""
         self.has_public_peers = False
         """Whether a peer with a public invitation has been admitted."""
@@ -46,13 +46,13 @@ class Membership:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the organiser's node has approved the weights of the last round."""
+        """Whether the bootstrap node has approved the weights of the last round."""
         approved = self.control.approved
         return approved is not None and 0 < self.total_rounds <= approved.round
 
     @property
-    def leader(self) -> PeerId:
-        """The organiser, or the successor after it has taken over."""
+    def bootstrap_node(self) -> PeerId:
+        """The id of the bootstrap node: the organiser's, or the successor's after it has taken over."""
         return PeerId(self.control.leader)
 
     def update(self, signed_control: bytes) -> bool:
@@ -69,7 +69,7 @@ class Membership:
             self._certificates.clear()
             self._num_peers.clear()
         if control.num_rollbacks != self.control.num_rollbacks:
-            self.ledger = Ledger(self.ledger.lots)
+            self.ledger = Ledger(self.ledger.units)
         if control.approved is not None:
             self.ledger.merge(control.approved.ledger)
         self.ledger.end_after(control.data_end_round)
@@ -120,9 +120,9 @@ class Membership:
         return None if certificate is None or self._lapse(peer, certificate) else member_of(peer, certificate)
 
     def trusted_peers(self) -> list[PeerId]:
-        """The leader, and all remembered peers with a trusted invitation that is still valid."""
+        """The bootstrap node, and all remembered peers with a trusted invitation that is still valid."""
         members = ((peer, self.member(peer)) for peer in self._certificates)
-        return [self.leader, *(peer for peer, member in members if member is not None and member.is_trusted)]
+        return [self.bootstrap_node, *(peer for peer, member in members if member is not None and member.is_trusted)]
 
     def _needs_no_certificate(self, peer: PeerId) -> bool:
         return peer == self.control.leader or (peer == self.manifest.organiser and peer not in self._revoked)

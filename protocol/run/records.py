@@ -12,7 +12,7 @@ from pydantic import Field
 from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
 from protocol.run.invitations import Certificate
-from protocol.run.work_units import BLOCK_LOTS
+from protocol.run.work_units import BLOCK_UNITS
 from protocol.wire.messages import Count, Hash, Message, PeerIdText, decode_message, encode_message
 from protocol.wire.transport import MAX_VALUE_BYTES
 
@@ -20,7 +20,7 @@ MAX_ROUND = 10**9
 """More rounds than any run has: 30 years at one per second."""
 MAX_BLOCK = 1 << 48
 MAX_LINKS = 24
-"""Maximum number of links in a record. A record with long addresses has room for fewer."""
+"""Maximum number of network links in a record. A record with long addresses has room for fewer."""
 MAX_INVITATION_NOTES = 16
 """Maximum number of invitations about which a record reports. One with long addresses has room for fewer."""
 _DOMAIN = "record"
@@ -45,13 +45,13 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """Which data the swarm has used, as far as one node knows (protocol/run/ledger.py)."""
 
     block: Annotated[int, Field(ge=0, le=MAX_BLOCK)] = 0
-    """All lots of earlier blocks are used."""
-    marks: Annotated[bytes, Field(max_length=BLOCK_LOTS // 8)] = b""
-    """A little-endian number, in which bit i says that a peer has started lot i of this block."""
+    """All work units of earlier blocks are used."""
+    marks: Annotated[bytes, Field(max_length=BLOCK_UNITS // 8)] = b""
+    """A little-endian number, in which bit i says that a peer has started work unit i of this block."""
     warmup_steps: Round = 0
-    """The longest chain of steps that peers have taken one after another. Version 1.0 counts only those of the warm-up."""
+    """The longest chain of steps that peers have taken one after another. Version 1.0 counts only those of the warmup."""
     last_round: Round = 0
-    """After all lots of the run were used, the number of rounds after which it ends; until then 0."""
+    """After all work units of the run were used, the number of rounds after which it ends; until then 0."""
 
 
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
@@ -78,7 +78,7 @@ class ExchangeNote(Message):
 
 
 class LinkNote(Message):
-    """What a peer has measured of the link from another peer to itself."""
+    """What a peer has measured of the network link from another peer to itself."""
 
     peer: Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
     """The last 8 characters of the other peer's id."""
@@ -96,7 +96,7 @@ class InvitationNote(Message):
     used: Round
     refused: Round
     broken: Round
-    """Updates that did not arrive, which a slow link can explain."""
+    """Updates that did not arrive, which a slow connection can explain."""
     silent: Round
     """Missing answers and Acks, if all exchanges with this invitation have ended that way."""
 
@@ -195,7 +195,7 @@ class PeerRecord(Message):
 
 
 def reads_data(stage: int | None) -> bool:
-    """Whether a peer with this stage reads training data: it has the whole model, or stage 0."""
+    """Whether a peer with this stage reads training data: it has the full model, or stage 0."""
     return not stage
 
 

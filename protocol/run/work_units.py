@@ -1,12 +1,12 @@
-"""Divides the training data of a run into lots, which peers take one at a time (protocol/run/ledger.py).
+"""Divides the training data of a run into work units, which peers take one at a time (protocol/run/ledger.py).
 
     the run     │ epoch 0                       │ epoch 1                       │ …
     blocks      │ block 0       │ block 1       │ block 2       │ block 3       │
-    lots        │0│1│2│ …
+    work units  │0│1│2│ …
 
-A lot is one of the equal parts of a shard. A large dataset has one part per shard. A small dataset has more, so that many
-peers can share it, and so that the progress of a run grows in small steps. A block is as many lots as fit into a record.
-All these numbers follow from the manifest. With local data or a custom model, a lot is only a number of tokens.
+A work unit is one of the equal parts of a shard. A large dataset has one part per shard. A small dataset has more, so that many
+peers can share it, and so that the progress of a run grows in small steps. A block is as many work units as fit into a record.
+All these numbers follow from the manifest. With local data or a custom model, a work unit is only a number of tokens.
 """
 
 import math
@@ -15,50 +15,50 @@ from typing import Self
 
 from protocol.run.manifest import Manifest
 
-BLOCK_LOTS = 1024
-"""The most lots in a block."""
+BLOCK_UNITS = 1024
+"""The most work units in a block."""
 _LOCAL_EPOCH_TOKENS = 1 << 29
 """Replaces the unknown size of local data in a run that has no length in tokens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lots:
-    """The number and size of a run's lots.
+class WorkUnits:
+    """The number and size of a run's work units.
 
     Args:
-        num_parts: lots per shard.
-        lot_tokens: mean size of a lot.
-        total: lots of the whole run; 0 if it has no length in tokens.
+        num_parts: work units per shard.
+        mean_tokens: mean size of a work unit.
+        total: work units of the whole run; 0 if it has no length in tokens.
     """
 
     num_shards: int
     num_parts: int
-    lot_tokens: float
+    mean_tokens: float
     total: int
 
     @classmethod
     def of_run(cls, manifest: Manifest) -> Self:
-        """An epoch has about BLOCK_LOTS lots or more, and so has a shorter run. But a lot has at least one sequence."""
+        """An epoch has about BLOCK_UNITS work units or more, and so has a shorter run. But a unit has at least one sequence."""
         total_tokens = manifest.sync.total_tokens
         num_shards = 1 if manifest.custom else manifest.data.num_shards
         sequence_tokens = 1 if manifest.custom else manifest.inner.sequence_tokens
         epoch_tokens = manifest.train_tokens or total_tokens or _LOCAL_EPOCH_TOKENS
-        num_wanted = BLOCK_LOTS * epoch_tokens // (num_shards * min(epoch_tokens, total_tokens or epoch_tokens))
+        num_wanted = BLOCK_UNITS * epoch_tokens // (num_shards * min(epoch_tokens, total_tokens or epoch_tokens))
         num_sequences = epoch_tokens // (num_shards * sequence_tokens) - 1
         num_parts = max(1, min(num_wanted, num_sequences))
         num_per_epoch = num_shards * num_parts
         total = -(-total_tokens * num_per_epoch // epoch_tokens)  # rounded up
-        return cls(num_shards=num_shards, num_parts=num_parts, lot_tokens=epoch_tokens / num_per_epoch, total=total)
+        return cls(num_shards=num_shards, num_parts=num_parts, mean_tokens=epoch_tokens / num_per_epoch, total=total)
 
     @property
     def num_per_epoch(self) -> int:
-        """The number of lots in an epoch."""
+        """The number of work units in an epoch."""
         return self.num_shards * self.num_parts
 
     def block(self, number: int) -> range:
-        """The numbers of the lots in a block; empty after the end of the run."""
+        """The numbers of the work units in a block; empty after the end of the run."""
         return range(self._first_of(number), self._first_of(number + 1))
 
     def _first_of(self, block: int) -> int:
-        first = block * self.num_per_epoch // math.ceil(self.num_per_epoch / BLOCK_LOTS)
+        first = block * self.num_per_epoch // math.ceil(self.num_per_epoch / BLOCK_UNITS)
         return min(first, self.total or first)

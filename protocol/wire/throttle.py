@@ -1,7 +1,7 @@
 """Limits the rate of all streams of a node in one direction.
 
-A stream moves a small piece, and then waits until that piece would have passed a line of the allowed rate. So streams
-take turns, and a short message never waits behind a whole transfer.
+A stream moves a small piece, and then waits until that piece would have passed a connection of the allowed rate. So streams
+alternate, and a short message never waits behind a whole transfer.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ _UNLIMITED_PIECE_BYTES = 1 << 22
 
 
 class Throttle:
-    """One direction of a node's link. `bytes_per_s` may be changed at any time."""
+    """One direction of a node's connection. `bytes_per_s` may be changed at any time."""
 
     def __init__(self) -> None:
         self.bytes_per_s = math.inf

@@ -152,7 +152,7 @@ class Traffic:
         sent_bytes, received_bytes: those of our streams.
         dht_bytes: those of the DHT's calls, in both directions.
         num_relayed_peers: the peers whose bytes now pass through a relay.
-        upload, download: simulated transports ignore them, because their links have rates of their own.
+        upload, download: simulated transports ignore them, because their network links have rates of their own.
         quota_left_bytes, quota_renewal_s: what the owner's quota still allows, and the time until it is renewed.
     """
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from node.checkpoints.archive import decode_stage
+from node.checkpoints.stage_backup import decode_stage
 from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId

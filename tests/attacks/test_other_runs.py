@@ -45,7 +45,7 @@ async def served_store(home: Home, path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 @virtual
-async def test_the_organisers_node_serves_only_the_blobs_of_its_run(
+async def test_the_bootstrap_node_serves_only_the_blobs_of_its_run(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home, path = home_and_manifest(tmp_path, run)

@@ -55,8 +55,8 @@ class OneSlice(Slice):
 
     def average(self, partners: Sequence[RemoteUpdate]) -> Outcome:
         """`apply` for the update that was packed last."""
-        assert self._turn is not None
-        return self.apply(self._turn.own, partners)
+        assert self._pending is not None
+        return self.apply(self._pending.own, partners)
 
 
 def new_replica(theta: Tensor | None = None, *, trusts_all: bool = True) -> OneSlice:

@@ -179,10 +179,12 @@ class Actor:
     @property
     def contribution(self) -> Contribution:
         digest = payload_hash(self.update.payload).digest()
-        return Contribution(turn=self.update.round, tokens=self.update.tokens, num_bytes=PAYLOAD_BYTES, digest=digest)
+        return Contribution(
+            attempt=self.update.round, tokens=self.update.tokens, num_bytes=PAYLOAD_BYTES, digest=digest
+        )
 
     def exchange_with(self, partner: PeerId) -> Exchange:
-        terms = Terms(run=RUN, turns_per_round=1)
+        terms = Terms(run=RUN, attempts_per_round=1)
         return Exchange(terms=terms, identity=self.identity, partner=partner)
 
     async def propose(self, to: PeerId) -> None:

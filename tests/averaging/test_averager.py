@@ -206,7 +206,7 @@ class TestSeveralPartners:
             assert pairs >= {frozenset(pair) for pair in itertools.combinations(range(4), 2)}
 
 
-class TestSlowLinks:
+class TestSlowUplinks:
     """Peer 0 has a slow uplink. A round has 60 s, and a payload 1 MB."""
 
     @staticmethod
@@ -226,7 +226,7 @@ class TestSlowLinks:
         async with open_swarm(
             9, network=self.network(payload_s), partners=4, num_optional=num_optional, num_bytes=10**6
         ) as swarm:
-            await swarm.all_meet(round=1)  # measures the links
+            await swarm.all_meet(round=1)  # measures the uplinks
             most = 0
             for round in range(2, 6):
                 results = await swarm.all_meet(round=round)
@@ -242,10 +242,10 @@ class TestSlowLinks:
         ("others_s", "rounds"), [(0.5, 2), (12.0, DEFAULT_CONFIG.matchmaking.uplink.probe_interval_rounds + 3)]
     )
     @virtual
-    async def test_a_peer_takes_more_partners_again_when_its_link_has_recovered(
+    async def test_a_peer_takes_more_partners_again_when_its_uplink_has_recovered(
         self, others_s: float, rounds: int
     ) -> None:
-        """Also if its partners' links are so busy that a single exchange cannot show the recovery."""
+        """Also if its partners' uplinks are so busy that a single exchange cannot show the recovery."""
         network = self.network(100.0, others_s=others_s)
         async with open_swarm(7, network=network, partners=3, num_bytes=10**6) as swarm:
             assert "averaged" not in outcomes((await swarm.all_meet(round=1))[:1])

@@ -61,7 +61,7 @@ class TestPartners:
         "lie",
         [
             "answer",
-            "offer turn",
+            "offer attempt",
             "offer signature",
             "offer replay",
             "offer bytes",
@@ -84,7 +84,7 @@ class TestPartners:
                     return message.model_copy(update={"turn": 2**40})
                 case "answer", Propose():
                     return message.model_copy(update={"turn": 2**40, "expected_turn": 2**40})
-                case "offer turn", Offer():
+                case "offer attempt", Offer():
                     return message.model_copy(update={"turn": message.turn + 1})
                 case "offer signature", Offer():
                     return message.model_copy(update={"signature": bytes(64)})
@@ -115,5 +115,5 @@ class TestPartners:
             assert result.outcome in ("alone", "lost")
             assert result.remote is None
             assert ended_s < 5.0
-            if (role, lie) != ("proposer", "answer"):  # a proposal from a distant turn breaks no rule
+            if (role, lie) != ("proposer", "answer"):  # a proposal from a distant attempt breaks no rule
                 assert actor.identity.peer_id in offenders(caplog)

@@ -25,13 +25,13 @@ from protocol.errors import ProtocolError
 from protocol.identity import Identity, RunId
 from protocol.wire.messages import Message
 
-TERMS = Terms(run=RunId("ab" * 32), turns_per_round=1)
+TERMS = Terms(run=RunId("ab" * 32), attempts_per_round=1)
 ALICE, BOB, MALLORY = (Identity.generate(seed * 32) for seed in (b"a", b"b", b"m"))
 PAYLOAD_A, PAYLOAD_B = b"alice's1", b"bob's 22"
 
 
-def contribution(payload: bytes, *, turn: int = 5) -> Contribution:
-    return Contribution(turn=turn, tokens=100, num_bytes=8, digest=payload_hash(payload).digest())
+def contribution(payload: bytes, *, attempt: int = 5) -> Contribution:
+    return Contribution(attempt=attempt, tokens=100, num_bytes=8, digest=payload_hash(payload).digest())
 
 
 def feed(exchange: Exchange, payload: bytes) -> None:
@@ -90,7 +90,7 @@ def act(exchange: Exchange, event: Event, pair: ExchangingPair) -> object:
     calls: dict[Event, Callable[[], object]] = {
         Event.SEND_PROPOSE: lambda: exchange.propose(contribution(PAYLOAD_A), 5),
         Event.RECEIVE_PROPOSE: lambda: exchange.receive_propose(pair.propose),
-        Event.SEND_ACCEPT: lambda: exchange.accept(contribution(PAYLOAD_A, turn=exchange.partner_turn)),
+        Event.SEND_ACCEPT: lambda: exchange.accept(contribution(PAYLOAD_A, attempt=exchange.partner_attempt)),
         Event.RECEIVE_ACCEPT: lambda: exchange.receive_answer(pair.answer),
         Event.SEND_REJECT: lambda: exchange.reject("busy", 6),
         Event.RECEIVE_REJECT: lambda: exchange.receive_answer(rejection),
@@ -132,7 +132,7 @@ class TestTable:
         pair.bob.receive_ack(pair.ack_a)
         assert pair.alice.state is State.COMMITTED
         assert pair.bob.state is State.COMMITTED
-        assert (pair.alice.partner_turn, pair.alice.partner_tokens) == (5, 100)
+        assert (pair.alice.partner_attempt, pair.alice.partner_tokens) == (5, 100)
 
 
 OTHER_VALUES: dict[str, object] = {
@@ -226,13 +226,13 @@ class HostileNetwork(RuleBasedStateMachine):
         self.averaged_with: dict[int, bytes] = {}
         self.has_verified: set[int] = set()
 
-    @initialize(turn=st.integers(4, 6))
-    def begin(self, turn: int) -> None:
+    @initialize(attempt=st.integers(4, 6))
+    def begin(self, attempt: int) -> None:
         self.sides = [
             Exchange(terms=TERMS, identity=ALICE, partner=BOB.peer_id),
             Exchange(terms=TERMS, identity=BOB, partner=ALICE.peer_id),
         ]
-        self.send(1, self.sides[0].propose(contribution(PAYLOAD_A, turn=turn), 5))
+        self.send(1, self.sides[0].propose(contribution(PAYLOAD_A, attempt=attempt), 5))
 
     def send(self, to: int, message: Message | bytes) -> None:
         self.wires[to].append(message)

@@ -16,8 +16,8 @@ from tests.protocol.uplinks import SharedUplinks
 NUM_BYTES = 14_000
 
 
-def home_links() -> SharedUplinks:
-    return SharedUplinks(lambda peer: 1000.0, latency_s=0.01, turn_s=0.5)
+def home_uplinks() -> SharedUplinks:
+    return SharedUplinks(lambda peer: 1000.0, latency_s=0.01, burst_s=0.5)
 
 
 def invite(swarm: Averagers, *, num_trusted: int) -> None:
@@ -32,7 +32,7 @@ def averaged(results: Iterable[ExchangeResult], among: list[PeerId]) -> dict[Pee
 
 
 @pytest.fixture(autouse=True)
-def scaled_links(monkeypatch: pytest.MonkeyPatch) -> None:
+def scaled_uplinks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.wire.messages.MIN_BYTES_PER_S", 10.0)
 
 
@@ -40,7 +40,7 @@ async def play(*, num_trusted: int, num_public: int, are_silent: bool) -> tuple[
     """The trusted peers' exchanges with each other in 12 rounds, and the number of those with public peers."""
     num_silent = num_public if are_silent else 0
     async with open_swarm(
-        num_trusted + num_public, network=home_links(), partners=2, num_bytes=NUM_BYTES, num_silent=num_silent
+        num_trusted + num_public, network=home_uplinks(), partners=2, num_bytes=NUM_BYTES, num_silent=num_silent
     ) as swarm:
         invite(swarm, num_trusted=num_trusted)
         for transport in swarm.transports[len(swarm.averagers) :]:
@@ -81,7 +81,7 @@ async def test_silent_public_peers_do_not_make_a_trusted_peer_sit_out_rounds() -
         swarm.transports[1].handle(MIXED_PROTOCOL, stall)
         for round in range(12):
             assert await swarm.meet(0, round=round)
-        assert not swarm.averagers[0].is_link_too_slow
+        assert not swarm.averagers[0].is_uplink_too_slow
 
 
 @pytest.mark.parametrize(("round_s", "chunk_bytes"), [(170.0, 640), (60.0, 100)])
@@ -92,7 +92,7 @@ async def test_a_public_peer_waits_while_its_payload_is_paused_for_the_next_trus
     """Without a pause, a whole chunk may take 74 s, and a short one 20 s."""
     for module in ("protocol.wire.messages", "averaging.transfer"):
         monkeypatch.setattr(f"{module}.CHUNK_BYTES", chunk_bytes)
-    network = SharedUplinks(lambda peer: NUM_BYTES / (0.55 * round_s), latency_s=0.01, turn_s=0.5)
+    network = SharedUplinks(lambda peer: NUM_BYTES / (0.55 * round_s), latency_s=0.01, burst_s=0.5)
     async with open_swarm(3, network=network, partners=2, num_bytes=NUM_BYTES, num_slices=4) as swarm:
         invite(swarm, num_trusted=2)
         first, _ = await asyncio.gather(

@@ -1,4 +1,4 @@
-"""Is a run with a public link ever slower than its trusted peers alone? Real peers train the small model of `speedup`.
+"""Is a run with a public invitation link ever slower than its trusted peers alone? Real peers train the small model of `speedup`.
 
     python -m tests.benchmarks.attack [--json] [--rows NAME …] [--jobs 2]
 

@@ -1,11 +1,11 @@
-"""What does the codec q4 cost in loss, and how much faster is a pipeline with it on a slow link? Both compared with bf16.
+"""What does the codec q4 cost in loss, and how much faster is a pipeline with it on a slow connection? Both compared with bf16.
 
     python -m tests.benchmarks.compression [--json] [--seeds 3] [--only scratch pretrained speed]
 
     scratch      a model of 0.9 million parameters is trained in 4 stages, of which a micro-batch visits 3
     pretrained   all weights of SmolLM2-135M are fine-tuned briefly in 8 stages, without skipping; it is downloaded
-    speed        three real processes in network namespaces (which needs root), each on a line of 20 Mbit/s without
-                 added latency. The model is wide but computes little, so that the link is the limit
+    speed        three real processes in network namespaces (which needs root), each on a connection of 20 Mbit/s without
+                 added latency. The model is wide but computes little, so that the connection is the limit
 
 The first two train on Python's standard library as in the benchmark `partial`, without a network. Both codecs get the
 same initial weights, batches and paths. The results:

@@ -1,7 +1,7 @@
 """How often does a swarm use each shard and each sequence in a run of `--epochs 2`?
 
 Six real peers train a tiny model in virtual time. The fastest is 16 times as fast as the slowest. Four of them leave and come
-back, one leaves for good, and the organiser's node is offline for a while. Each peer begins without any shard. Only
+back, one leaves for good, and the bootstrap node is offline for a while. Each peer begins without any shard. Only
 sequences in completed steps count. Each epoch cuts a shard at other places, so a sequence is counted by a fixed token in it.
 """
 

@@ -6,7 +6,7 @@ Both train one epoch on the conversations of python_chats.py, with the same toke
 steps, AdamW and constant learning rate. Each forms its own batches and initial adapters, and measures its own held-out
 loss. Ours is the learner of `join` with the settings that it chooses, without a network. The rival first tries several
 ways of batching, and uses the fastest. It has no activation checkpointing, and uses bf16 if that is faster on this CPU.
-Neither compiles. They take their steps in turns, because the speed of a shared machine changes.
+Neither compiles. They alternate their steps, because the speed of a shared machine changes.
 
 The last line is one JSON object with
 
@@ -241,7 +241,7 @@ def fastest_variant(task: Task) -> str:
 
 
 def measure(task: Task, *, num_threads: int, variant: str | None) -> Json:
-    """Train both in turns."""
+    """Train both alternately."""
     options = PeerOptions(device="cpu", threads=num_threads)
     recipe = choose_recipe(options, options.estimate_memory(task.manifest), stage=None)
     variant = variant or fastest_variant(task)

@@ -1,17 +1,17 @@
-"""What does one step cost on a GPU? It is counted on the stand-in (tests/gpu), which here computes no values.
+"""What does one step cost on a GPU? It is counted on the emulated GPU (tests/gpu), which here computes no values.
 
     python -m tests.benchmarks.gpu_step [--json] [--only 100m 1b ...]
 
-Each row takes the smallest step of a preset, with the settings that a peer chooses for the card's memory, and without
-compiling. No real GPU is involved. The stand-in knows neither fragmentation nor the workspaces of libraries, and the
-time is priced with a simple model of the card, which may be off by a third.
+Each row takes a step with a preset's smallest batch, with the settings that a peer chooses for the GPU's memory, and without
+compiling. No real GPU is involved. The emulated GPU knows neither fragmentation nor the workspaces of libraries, and the
+time is priced with a simple model of the GPU, which may be off by a third.
 
 The last line is one JSON object with `rows`. Each has
 
     launches, syncs              kernel launches and waits for the GPU, per step
     peak_bytes, forecast_bytes   the largest memory of all tensors, and the peer's estimate without its margin
     micro_batch_size, savings    what the peer has chosen
-    share_of_peak                the priced operations per second, as `estimate` counts them, over the card's peak in 16 bits
+    share_of_peak                the priced operations per second, as `estimate` counts them, over the GPU's peak in 16 bits
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from model.training.savings import Savings
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
-from tests.gpu.emulated.card import KIND, Card
 from tests.gpu.emulated.install import install
 from tests.gpu.emulated.meter import Activity, Recorder
+from tests.gpu.emulated.spec import KIND, GpuSpec
 
 ALL_BYTES = 1 << 50
 HOST_S, GAP_S = 10e-6, 2e-6
 """What a launch costs the CPU, and the least time between two kernels."""
 PRODUCT_SHARE, ATTENTION_SHARE, BANDWIDTH_SHARE = 0.9, 0.7, 0.85
-"""The assumed shares of the card's peaks."""
+"""The assumed shares of the GPU's peaks."""
 
 
 @dataclass(frozen=True)
-class CardModel:
+class GpuModel:
     """NVIDIA's figures: TFLOPS in 16 bits, and GB/s. `free_gib` leaves room for the driver and a desktop."""
 
     tflops: float
@@ -59,14 +59,14 @@ class CardModel:
     free_gib: float
 
 
-RTX_4090, RTX_3060, T4 = CardModel(165, 1008, 22.5), CardModel(25.5, 360, 11), CardModel(65, 320, 14.5)
+RTX_4090, RTX_3060, T4 = GpuModel(165, 1008, 22.5), GpuModel(25.5, 360, 11), GpuModel(65, 320, 14.5)
 BF16 = Precision(torch.bfloat16)
 
 
 @dataclass(frozen=True)
 class StepSetting:
     preset: str
-    card: CardModel = RTX_4090
+    gpu: GpuModel = RTX_4090
     precision: Precision = BF16
     settings: dict[str, Any] = field(default_factory=dict)
     has_conversations: bool = False
@@ -90,8 +90,8 @@ ROWS = {
 class Clock:
     """Prices each launch by its operations or its bytes, whichever take longer. The CPU may run ahead of the GPU."""
 
-    def __init__(self, card: CardModel) -> None:
-        self._card = card
+    def __init__(self, gpu: GpuModel) -> None:
+        self._gpu = gpu
         self._host_s = self.seconds = 0.0
 
     def observe(self, activity: Activity) -> None:
@@ -99,8 +99,8 @@ class Clock:
             self._host_s = max(self._host_s, self.seconds)
         elif activity.kind == "launch":
             self._host_s += HOST_S
-            moving_s = _moved_bytes(activity) / (BANDWIDTH_SHARE * 1e9 * self._card.gb_per_s)
-            computing_s = _weighted_operations(activity) / (1e12 * self._card.tflops)
+            moving_s = _moved_bytes(activity) / (BANDWIDTH_SHARE * 1e9 * self._gpu.gb_per_s)
+            computing_s = _weighted_operations(activity) / (1e12 * self._gpu.tflops)
             self.seconds = max(self.seconds, self._host_s) + GAP_S + max(moving_s, computing_s)
 
 
@@ -123,7 +123,7 @@ def _moved_bytes(activity: Activity) -> float:
 
 
 def _weighted_operations(activity: Activity) -> float:
-    """The operations of a launch, in units of the card's peak in 16 bits."""
+    """The operations of a launch, in units of the GPU's peak in 16 bits."""
     tensors = [*_tensors(activity.arguments)]
     if "attention" in activity.name:
         sequences, heads, length, width = tensors[0].shape
@@ -158,7 +158,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
         tokenizer = manifest.tokenizer.model_copy(update={"chat_template": "{{ messages }}"})
         manifest = manifest.model_copy(update={"optional_tokenizer": tokenizer})
         sequences[:, ::500] = ~START
-    recorder.meter.foreign_bytes = ALL_BYTES - int(row.card.free_gib * 2**30)
+    recorder.meter.foreign_bytes = ALL_BYTES - int(row.gpu.free_gib * 2**30)
     is_fused = has_fused_attention(device, row.precision.dtype)
     estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
     savings = estimate.cheapest_savings(None)
@@ -171,7 +171,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
         model, inner.optimizer, weight_decay=0.1, muon_dtype=row.precision.dtype, state_bits=savings.state_bits
     )
     optimizer.step()
-    clock = Clock(row.card)
+    clock = Clock(row.gpu)
     recorder.observers[:] = [clock.observe]
     meter = recorder.meter
     meter.num_launches = meter.num_syncs = meter.peak_bytes = 0
@@ -186,7 +186,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
         "forecast_bytes": round(estimate.needed_bytes(micro_batch_size=size, savings=savings)),
         "micro_batch_size": size,
         "savings": savings.names(has_adapters=False),
-        "share_of_peak": round(operations / clock.seconds / (1e12 * row.card.tflops), 3),
+        "share_of_peak": round(operations / clock.seconds / (1e12 * row.gpu.tflops), 3),
     }
 
 
@@ -195,7 +195,7 @@ def main() -> None:
     parser = arguments_for(__doc__)
     parser.add_argument("--only", nargs="+", default=list(ROWS), choices=list(ROWS))
     arguments = parser.parse_args()
-    recorder = install(Card(memory_bytes=ALL_BYTES, has_values=False))
+    recorder = install(GpuSpec(memory_bytes=ALL_BYTES, has_values=False))
     rows = {}
     for name in arguments.only:
         rows[name] = row = count(ROWS[name], recorder)

@@ -48,10 +48,10 @@ def cpu_percent(node: NodeProcess, seconds: float) -> float:
     return float(psutil.Process(node.process.pid).cpu_percent(seconds))
 
 
-def measure(swarm: RealSwarm, line: Namespaces) -> dict[str, float]:
+def measure(swarm: RealSwarm, network: Namespaces) -> dict[str, float]:
     def start(index: int, name: str, *arguments: str) -> NodeProcess:
-        listen = f"--listen=/ip4/{line.hosts[index]}/tcp/0"
-        return swarm.start(name, *arguments, listen, program=line.program(index, llm_node))
+        listen = f"--listen=/ip4/{network.hosts[index]}/tcp/0"
+        return swarm.start(name, *arguments, listen, program=network.program(index, llm_node))
 
     bootstrap = start(0, "bootstrap", "bootstrap", str(swarm.folder / "run.toml"))
     join = "join", f"--peer={bootstrap.link}", "--threads=1", "--no-compile"
@@ -59,9 +59,9 @@ def measure(swarm: RealSwarm, line: Namespaces) -> dict[str, float]:
     first.wait_for("step", count=5)
     result = {"limit_mbit": LIMIT_MBIT, "duty_percent": DUTY_PERCENT, "cpu_percent": cpu_percent(first, 20)}
     first.wait_for("snapshot_published")
-    result["upload_mbit"] = highest_mbit(lambda: line.sent_bytes(1), 80)
+    result["upload_mbit"] = highest_mbit(lambda: network.sent_bytes(1), 80)
     start(2, "second", *join, f"--download-mbit={LIMIT_MBIT}", f"--duty={DUTY_PERCENT}").wait_for("listening")
-    result["download_mbit"] = highest_mbit(lambda: line.received_bytes(2), 150)
+    result["download_mbit"] = highest_mbit(lambda: network.received_bytes(2), 150)
     result["training_rss_mb"] = round(first.rss_bytes / 1e6)
     swarm.command("pause", f"--home={first.home}")
     first.wait_for("paused")
@@ -69,7 +69,7 @@ def measure(swarm: RealSwarm, line: Namespaces) -> dict[str, float]:
     result["paused_rss_mb"] = round(first.rss_bytes / 1e6)
 
     def passed_bytes() -> int:
-        return line.sent_bytes(1) + line.received_bytes(1)
+        return network.sent_bytes(1) + network.received_bytes(1)
 
     before = passed_bytes()
     result["paused_cpu_percent"] = cpu_percent(first, 30)
@@ -86,10 +86,10 @@ def main() -> None:
         raise SystemExit(reason)
     with (
         tempfile.TemporaryDirectory() as folder,
-        Namespaces([10**8] * 3) as line,
+        Namespaces([10**8] * 3) as network,
         RealSwarm(Path(folder), SETTINGS, model="10m") as swarm,
     ):
-        result = measure(swarm, line)
+        result = measure(swarm, network)
     for name, value in result.items():
         print(f"{name}: {value}")
     finish(result, arguments)

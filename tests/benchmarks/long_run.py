@@ -1,7 +1,7 @@
 """One real run of about two hours, made with the commands that users type, and with default settings.
 
-Four peers and the organiser's node share this machine, each in its own network namespace. `llm-node estimate` chooses
-the preset and the number of tokens. One peer is killed, one is paused, and the organiser's node is restarted
+Four peers and the bootstrap node share this machine, each in its own network namespace. `llm-node estimate` chooses
+the preset and the number of tokens. One peer is killed, one is paused, and the bootstrap node is restarted
 (long_run_parts/story.py). At the end, llama.cpp continues some prompts with the exported model.
 
 It needs root, nftables, Chromium, llama.cpp's `llama-completion`, and pip and apt for the text. Everything is written to

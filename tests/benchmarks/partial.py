@@ -10,7 +10,7 @@ network is left out, and the microbatches of an iteration are computed one after
 Finished runs are stored in the results file; `--stored` only reports them. The last line is one JSON object, with these
 results per method, as means over the seeds:
 
-    loss, loss_std       held-out loss of the whole model, and its standard deviation
+    loss, loss_std       held-out loss of the full model, and its standard deviation
     perplexity_over_full perplexity divided by that of `full`
     compute_saved        share of the computation that training saved
     omitted              the loss if `count` stages are left out after training, as a mean over 11 sets of stages

@@ -1,12 +1,12 @@
 """How much shorter is an iteration if stages are skipped, and does the planner predict it? Real peers, unequal links.
 
-Each peer is a process with the real pipeline, in a network namespace (which needs root). Its line has 10, 25 or 50
+Each peer is a process with the real pipeline, in a network namespace (which needs root). Its connection has 10, 25 or 50
 Mbit/s in each direction, and the latency to other peers is 2 to 60 ms. Activations have a quarter of a megabyte, as
 with a much larger model. The weights are tiny, and each pass has a given duration, for most of which the peer sleeps.
 So a few cores are enough for all peers.
 
 There are two swarms: one with four stages, of which a microbatch visits three, and one with six, of which it visits
-four. Stage 0 has three peers, each other stage two. Each swarm is measured in several *worlds*, in which lines, regions
+four. Stage 0 has three peers, each other stage two. Each swarm is measured in several *worlds*, in which connections, regions
 and speeds are drawn at random. There are four methods:
 
     full      all stages, with the planner's best plan
@@ -113,7 +113,7 @@ class Planned:
 
 
 class RandomPeers:
-    """Running peers whose lines, regions, speeds and stages are drawn at random.
+    """Running peers whose connections, regions, speeds and stages are drawn at random.
 
     Args:
         stage_sizes: number of peers per stage.
@@ -158,7 +158,7 @@ class RandomPeers:
         return {name: factor * self._forward_s[peer] for name, factor in factors.items()}
 
     def _probe(self) -> None:
-        """Measure all links, so that each line carries at most one payload per direction at a time."""
+        """Measure all links, so that each connection carries at most one payload per direction at a time."""
         count = len(self.peers)
         self._link_s, before_bytes = np.zeros((count, count)), self._sent_bytes()
         for shift in range(1, count):
@@ -177,7 +177,7 @@ class RandomPeers:
 
     def case(self, path_length: int) -> Case:
         """The planning problem, with the true speeds and the measured links."""
-        total, line_s = MICROBATCHES * self.stages.count(0), [8 * self._wire_bytes / rate for rate in self._rates]
+        total, transmit_s = MICROBATCHES * self.stages.count(0), [8 * self._wire_bytes / rate for rate in self._rates]
         partition = [[p for p, held in enumerate(self.stages) if held == stage] for stage in range(self.num_stages)]
         fields = {
             "name": f"{path_length} of {self.num_stages} stages",
@@ -192,8 +192,8 @@ class RandomPeers:
             "backward_multiplier": BACKWARD_MULTIPLIER,
             "loss_multiplier": LOSS_MULTIPLIER,
             "link_s": self._link_s.tolist(),
-            "uplink_s": line_s,
-            "downlink_s": line_s,
+            "uplink_s": transmit_s,
+            "downlink_s": transmit_s,
             "closing_s": closing_s(self._latency_s),
             "spread": SPREAD,
             "partition": partition,

@@ -42,7 +42,7 @@ def seconds_of(answers: list[Json], first: int = 0, last: int = -1) -> float:
 
 
 def summary(rounds: list[list[Json]]) -> Json:
-    """Summarise the answers of both peers by round. The first round is a warm-up and does not count."""
+    """Summarise the answers of both peers by round. The first round is a warmup and does not count."""
     return {
         "seconds": spread([seconds_of(answers) for answers in rounds[1:]]),
         "cpu_seconds": spread([answer["cpu_s"] for answers in rounds[1:] for answer in answers]),

@@ -5,7 +5,7 @@
 All train a model of the same size with the same number of tokens per step, on all cores of an otherwise idle machine.
 Only ours has norms for queries and keys. The rival may use fp32 or bfloat16, eager or compiled code, and one or four
 sequences per micro-batch. The speed of a shared machine changes by a third within a minute, so all comparisons are made in short
-turns: first between the rival's variants, then between the fastest of them, our loop and `join`. Compiling is not measured.
+intervals: first between the rival's variants, then between the fastest of them, our loop and `join`. Compiling is not measured.
 
 The last line is one JSON object with `cpu`, which names its instructions, and `rows`. For each preset these have
 
@@ -56,8 +56,8 @@ from tests.node.learners.learners import device_learner
 Json = dict[str, Any]
 HOPELESS = 1.5
 """A variant of the rival that takes this many times as long as the best one is not measured further, and is not compiled."""
-TURN_S, COMPARISON_S = 2.0, 12.0
-"""Two variants of the rival take turns of at least the first length, until the second time has passed."""
+INTERVAL_S, COMPARISON_S = 2.0, 12.0
+"""Two variants of the rival alternate in intervals of at least the first length, until the second time has passed."""
 ROUND_S = 3 * 60.0
 """`join` runs a third of the time. With this length, it has one round per minute of its own time, as it does by default."""
 
@@ -186,7 +186,7 @@ def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
             continue
         until_s, best_s, new_s = time.monotonic() + COMPARISON_S, 0.0, 0.0
         while time.monotonic() < until_s and new_s <= HOPELESS * best_s:
-            best_s, new_s = best_s + best[1].step_s(TURN_S), new_s + new[1].step_s(TURN_S)
+            best_s, new_s = best_s + best[1].step_s(INTERVAL_S), new_s + new[1].step_s(INTERVAL_S)
         print(f"  plain, {new[0]}: {best_s / new_s:.2f} times as fast as {best[0]}", flush=True)
         if new_s > HOPELESS * best_s:
             hopeless.add((precision, micro_batch_size))
@@ -254,7 +254,7 @@ def _wait_for(process: subprocess.Popen[str], name: str) -> Json:
 def measure(preset: str, folder: Path, seconds: float) -> Json:
     """All measurements of one preset."""
     init = ("init", str(folder / "run.toml"), f"--model={preset}", "--data=stdlib", f"--home={folder / 'home'}")
-    # All take the smallest step, as a peer on a CPU does. The longer rounds would make the steps of `join` grow.
+    # All use the smallest batch size, as a peer on a CPU does. The longer rounds would make the batches of `join` grow.
     settings = "--set=sync.partners=0", f"--set=sync.round_s={ROUND_S}", "--set=inner.steps_grow=false"
     # `join` may use 2 % of all time to measure its loss. A short text keeps this near 2 % of its own time.
     heldout = f"--heldout-tokens={min(max(2**36 // PRESETS[preset].num_parameters, 2048), 8192)}"
@@ -268,11 +268,13 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
         loops = {"bare": stack.enter_context(contextlib.closing(Loop(bare, folder, joined.precision))), "plain": rival}
         joined.step_s()  # it catches up with the rounds that it has missed meanwhile
         times: list[dict[str, float]] = []
-        while sum(turn["join"] for turn in times) < seconds:
+        while sum(interval["join"] for interval in times) < seconds:
             join_s = joined.step_s()
             times.append({"join": join_s} | {name: loop.step_s(0.7 * join_s) for name, loop in loops.items()})
-            print("  turn:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True)
-    means = {name: statistics.mean(turn[name] for turn in times) for name in times[0]}
+            print(
+                "  interval:", ", ".join(f"{name} {step_tokens / s:.0f}" for name, s in times[-1].items()), flush=True
+            )
+    means = {name: statistics.mean(interval[name] for interval in times) for name in times[0]}
     estimate = replace(PeerOptions().estimate_memory(manifest), precision=precision_named(joined.precision))
     needed = estimate.needed_bytes(micro_batch_size=estimate.micro_batch_size()) + estimate.ema_bytes()
     return {

@@ -1,18 +1,18 @@
-"""For which share of the time do peers with slow links train? Our peers, compared with hivemind's averager.
+"""For which share of the time do peers with slow connections train? Our peers, compared with hivemind's averager.
 
     python -m tests.benchmarks.utilisation [--json] [--minutes 3] [--only ours_overlap …]
 
-Four peers run in network namespaces, which needs root. Three have lines with 50 Mbit/s in each direction, one with 10
+Four peers run in network namespaces, which needs root. Three have connections with 50 Mbit/s in each direction, one with 10
 Mbit/s. The model has 9.6 million parameters, and a round takes 60 s. Each step has a fixed duration, which is long
 enough for all peers to share the cores. So only the time between steps differs: for packing, applying, evaluation,
 checkpoints, matchmaking and waiting. It is measured while all peers train.
 
 The last line is one JSON object, `utilisation`. For each variant it has
 
-    share, median                       share of the time in steps for each peer (the last has the slow line)
+    share, median                       share of the time in steps for each peer (the last has the slow connection)
     undisturbed_median                  the same without the time in which the training thread waited for a core
     exchanges_ok, exchanges_failed      number of exchanges
-    sent_bytes                          bytes sent on each line
+    sent_bytes                          bytes sent on each connection
     overruns                            share of steps that took longer than the fixed duration; must be small
 """
 
@@ -100,18 +100,18 @@ def shares(logs: list[Path], *, step_s: float, minutes: float) -> Json:
     }
 
 
-def ours(folder: Path, lines: Namespaces, *, step_s: float, minutes: float) -> Json:
+def ours(folder: Path, network: Namespaces, *, step_s: float, minutes: float) -> Json:
     """Measure our peers. The bootstrap node runs in the namespace of the first peer."""
-    logs = [folder / f"{host}.steps" for host in lines.hosts]
+    logs = [folder / f"{host}.steps" for host in network.hosts]
     with RealSwarm(folder, SETTINGS) as swarm:
-        listen = [f"--listen=/ip4/{host}/tcp/0" for host in lines.hosts]
+        listen = [f"--listen=/ip4/{host}/tcp/0" for host in network.hosts]
         manifest = str(folder / "run.toml")
         bootstrap = swarm.start(
-            "bootstrap", "bootstrap", manifest, listen[0], program=lines.program(0, main_with_pauses)
+            "bootstrap", "bootstrap", manifest, listen[0], program=network.program(0, main_with_pauses)
         )
         peers = []
         for index, log in enumerate(logs):
-            padded = lines.program(index, functools.partial(padded_main, step_s, log))
+            padded = network.program(index, functools.partial(padded_main, step_s, log))
             arguments = ("join", f"--peer={bootstrap.link}", listen[index], "--threads=1")
             peers.append(swarm.start(f"peer-{index}", *arguments, program=padded))
         result = shares(logs, step_s=step_s, minutes=minutes)
@@ -119,10 +119,10 @@ def ours(folder: Path, lines: Namespaces, *, step_s: float, minutes: float) -> J
     return result | {"exchanges_ok": sum(ok), "exchanges_failed": len(ok) - sum(ok)}
 
 
-def theirs(folder: Path, lines: Namespaces, *, mode: str, step_s: float, minutes: float) -> Json:
+def theirs(folder: Path, network: Namespaces, *, mode: str, step_s: float, minutes: float) -> Json:
     """Measure peers with hivemind's averager."""
-    logs = [folder / f"{host}.steps" for host in lines.hosts]
-    outputs = [folder / f"{host}.events" for host in lines.hosts]
+    logs = [folder / f"{host}.steps" for host in network.hosts]
+    outputs = [folder / f"{host}.events" for host in network.hosts]
     options = {
         "mode": mode,
         "model": MODEL.model_dump(),
@@ -136,10 +136,10 @@ def theirs(folder: Path, lines: Namespaces, *, mode: str, step_s: float, minutes
     with ExitStack() as stack:
         processes = []
         for index, (log, output) in enumerate(zip(logs, outputs, strict=True)):
-            own = {"host": lines.hosts[index], "bits_per_s": RATES_BITS_PER_S[index], "log": str(log)}
+            own = {"host": network.hosts[index], "bits_per_s": RATES_BITS_PER_S[index], "log": str(log)}
             command = [sys.executable, "-m", "tests.benchmarks.peers.averaging", json.dumps(options | own)]
             process = subprocess.Popen(
-                [*lines.inside(index), *command],
+                [*network.inside(index), *command],
                 cwd=ROOT,
                 env=environment(folder),
                 stdin=subprocess.PIPE,
@@ -194,13 +194,13 @@ def main() -> None:
     step_s = calibrate()
     results: Json = {"step_s": step_s}
     for variant in arguments.only:
-        with tempfile.TemporaryDirectory(prefix="util-") as place, Namespaces(RATES_BITS_PER_S) as lines:
+        with tempfile.TemporaryDirectory(prefix="util-") as place, Namespaces(RATES_BITS_PER_S) as network:
             kind, _, mode = variant.partition("_")
             if kind == "ours":
-                result = ours(Path(place), lines, step_s=step_s, minutes=arguments.minutes)
+                result = ours(Path(place), network, step_s=step_s, minutes=arguments.minutes)
             else:
-                result = theirs(Path(place), lines, mode=mode, step_s=step_s, minutes=arguments.minutes)
-            result["sent_bytes"] = [lines.sent_bytes(index) for index in range(len(lines.hosts))]
+                result = theirs(Path(place), network, mode=mode, step_s=step_s, minutes=arguments.minutes)
+            result["sent_bytes"] = [network.sent_bytes(index) for index in range(len(network.hosts))]
         results[variant] = result
         print(
             f"{variant}: {100 * result['median']:.1f} % of the time in steps, on free cores "

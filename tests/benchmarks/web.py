@@ -54,7 +54,7 @@ async def page_times_ms(browser: BrowserContext, url: str) -> tuple[float, float
     page = await browser.new_page()
     await (await browser.new_cdp_session(page)).send("Network.clearBrowserCache")
     await page.goto(url, wait_until="commit")
-    await page.wait_for_selector('#link[data-state="live"]')
+    await page.wait_for_selector('#connection[data-state="live"]')
     load_ms = await page.evaluate(f"{_PAINTED}.then(() => performance.now())")
     await page.click("#peers-more")
     render_ms = await page.evaluate(_RENDER)

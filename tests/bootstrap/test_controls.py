@@ -190,7 +190,7 @@ async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, 
 
 @pytest.mark.slow
 @virtual
-async def test_a_stage_that_ruins_the_whole_model_is_not_approved(split: Run, tmp_path: Path) -> None:
+async def test_a_stage_that_ruins_the_full_model_is_not_approved(split: Run, tmp_path: Path) -> None:
     swarm = swarm_of(split, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=1.0)
@@ -289,7 +289,7 @@ async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run
         controls.take_over()
         serving = tasks.create_task(serve_as_successor(swarm, controls, home))
         await until(lambda: (approved := swarm.peers["a"].session.run.control.approved) and approved.round >= 5)
-        assert swarm.peers["a"].service.membership.leader == heir.peer_id
+        assert swarm.peers["a"].service.membership.bootstrap_node == heir.peer_id
         error = tasks.create_task(error_of(swarm, "guest", invited=controls.invite(kind="trusted")))
         await until(lambda: key_of("guest").peer_id in seen_by(swarm, "a"))
         swarm.controls().name_successor(None)

@@ -41,7 +41,7 @@ def play(payloads: list[bytes], deliver: Callable[[str, bytes], bytes]) -> None:
     sides = [_side(0), _side(1)]
     digests = [payload_hash(payload).digest() for payload in payloads]
     own = [
-        Contribution(turn=7, tokens=1000, num_bytes=len(payloads[0]), digest=each, distance=DISTANCE)
+        Contribution(attempt=7, tokens=1000, num_bytes=len(payloads[0]), digest=each, distance=DISTANCE)
         for each in digests
     ]
     sides[1].receive_propose(sent("propose", sides[0].propose(own[0], 7)))
@@ -57,6 +57,6 @@ def play(payloads: list[bytes], deliver: Callable[[str, bytes], bytes]) -> None:
 
 
 def _side(number: int) -> Exchange:
-    terms = Terms(run=RunId(RUN), turns_per_round=3)
+    terms = Terms(run=RunId(RUN), attempts_per_round=3)
     with mock.patch("os.urandom", return_value=bytes([number]) * NONCE_BYTES):
         return Exchange(terms=terms, identity=identity(number), partner=identity(1 - number).peer_id)

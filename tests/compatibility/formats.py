@@ -19,13 +19,14 @@ from node.status.document import StatusDocument
 from protocol.discovery.directory import bucket_key, bucket_to_visit, speed_groups_of
 from protocol.identity import RunId
 from protocol.run.manifest import Manifest, PipelineSpec
-from protocol.run.work_units import Lots
+from protocol.run.work_units import WorkUnits
 from protocol.wire.messages import Message
 from tests.protocol import samples
 
 ROOT = Path(__file__).parents[2]
 _PACKAGES = ("averaging", "bootstrap", "llm_node", "node", "protocol")
 _PROSE = ("title", "description")
+_NAMES_OF_1_0 = {"mean_tokens": "lot_tokens"}
 
 Schemas = dict[str, dict[str, Any]]
 """By `Class.field`: the field's JSON schema, with its type, limits and default."""
@@ -105,6 +106,6 @@ def meaning_of(manifest: Manifest) -> Any:
         "num_partners": manifest.num_partners,
         "exchange_rounds": manifest.exchange_rounds,
         "path_length": manifest.pipeline.path_length,
-        "lots": asdict(Lots.of_run(manifest)),
+        "lots": {_NAMES_OF_1_0.get(name, name): each for name, each in asdict(WorkUnits.of_run(manifest)).items()},
     }
     return json.loads(json.dumps(meaning))

@@ -1,4 +1,4 @@
-"""The data that record.py has kept of each release. If one of these tests fails, mend the code and not the data."""
+"""The data that record.py has kept of each release. If one of these tests fails, fix the code and not the data."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ from node.status.store import StatusStore
 from node.swarm.service import Resources
 from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, RunId
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate
 from protocol.run.manifest import Manifest
 from protocol.run.records import unpack_record
@@ -137,7 +137,7 @@ def test_the_organiser_keeps_its_run_its_link_and_its_history(release: Path, hom
     signed = SignedManifest.sign(read_manifest(home.root.parent / "run.toml"), organiser)
     assert signed.pack() == (folder / "manifest.bin").read_bytes()
     ticket = Controls(home, signed.manifest, organiser).publish()
-    link = Link.decode(run["link"])
+    link = InvitationLink.decode(run["link"])
     assert (link.run, link.ticket, link.encode()) == (signed.manifest.run_id, ticket, run["link"])
     with StatusStore(folder / "status.db") as history:
         assert history.latest.keys() == {peer["peer"] for peer in run["status"]["peers"]}
@@ -173,7 +173,7 @@ async def run_node(network: MemoryNetwork, home: Home, recorded: Recorded, certi
 
 
 def keep_only_the_weights(home: Home) -> None:
-    """Add the light checkpoint that version 1.0.0 would have saved if the model were large."""
+    """Add the weights-only checkpoint that version 1.0.0 would have saved if the model were large."""
     (path,) = home.root.rglob("*.checkpoint")
     full = load_newest(path.parent)
     assert full is not None
@@ -181,12 +181,12 @@ def keep_only_the_weights(home: Home) -> None:
     save_checkpoint(path.parent, {"theta": full.tensors["theta"]}, meta, generation=full.generation + 1)
 
 
-@pytest.mark.parametrize("checkpoint", ["full", "light"])
+@pytest.mark.parametrize("checkpoint", ["full", "weights-only"])
 @virtual
 async def test_the_run_goes_on_from_both_homes(
     release: Path, homes: tuple[Home, Home], caplog: pytest.LogCaptureFixture, checkpoint: str
 ) -> None:
-    if checkpoint == "light":
+    if checkpoint == "weights-only":
         keep_only_the_weights(homes[1])
     network, of_organiser, of_peer = MemoryNetwork(), Recorded(), Recorded()
     serving = asyncio.create_task(run_node(network, homes[0], of_organiser, None))

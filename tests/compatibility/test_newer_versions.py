@@ -25,7 +25,7 @@ from protocol.errors import ProtocolError, UserError, VersionError, first_leaf
 from protocol.helpers.install_hints import upgrade_remedy
 from protocol.identity import Identity, RunId
 from protocol.run.control import Control, Succession, pack_control
-from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.manifest import FORMAT, Manifest, canonical_json
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
 from protocol.run.membership import Membership
@@ -128,7 +128,7 @@ async def test_join_asks_to_upgrade_only_for_the_wanted_run(tmp_path: Path) -> N
     newer = signed_with(colour=1)
     async with joining(tmp_path) as scene:
         answer_with(scene.volunteer.transport, MANIFEST_PROTOCOL, newer)
-        for link in (None, Link(run=id_of(newer), addresses=[], ticket=ticket())):
+        for link in (None, InvitationLink(run=id_of(newer), addresses=[], ticket=ticket())):
             with pytest.raises(VersionError) as caught:
                 await scene.join(scene.at_volunteer, link=link)
             assert_asks_to_upgrade(caught.value)
@@ -149,11 +149,14 @@ async def test_a_peer_stays_in_its_run_if_the_next_one_needs_a_newer_version(
 
 
 def test_a_link_may_have_further_values_and_another_prefix_asks_to_upgrade() -> None:
-    link = Link(run=RunId(RUN), addresses=(), ticket=ticket())
+    link = InvitationLink(run=RunId(RUN), addresses=(), ticket=ticket())
     content = pack([*unpack(base58.b58decode(link.encode().removeprefix(PREFIX))[:-4]), "later"])  # type: ignore[misc]
-    assert Link.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode()) == link
+    assert (
+        InvitationLink.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode())
+        == link
+    )
     with pytest.raises(ProtocolError) as caught:
-        Link.decode(link.encode().replace(PREFIX, "llmnode2", 1))
+        InvitationLink.decode(link.encode().replace(PREFIX, "llmnode2", 1))
     assert_asks_to_upgrade(caught.value)
 
 
@@ -290,5 +293,5 @@ async def test_the_page_of_a_peer_says_when_it_cannot_read_the_status_of_the_org
         await asyncio.sleep(10.0)
         answer_with(organiser.transport, STATUS_PROTOCOL, json.dumps({"version": LATER}).encode())
         peer._status_for_page()
-        await peer._ask_leader()
+        await peer._ask_bootstrap_node()
         assert "This computer must upgrade; `llm-node upgrade`" in peer.status()["notices"][-1]

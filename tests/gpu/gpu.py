@@ -1,4 +1,4 @@
-"""The GPU of a test: a stand-in or a real card. Only the processes that the test starts use it."""
+"""The GPU of a test: an emulated or a real one. Only the processes that the test starts use it."""
 
 import functools
 import os
@@ -10,10 +10,10 @@ from pathlib import Path
 
 import torch
 
-from tests.gpu.emulated.card import KIND, Card
 from tests.gpu.emulated.install import install
 from tests.gpu.emulated.meter import Meter, Recorder
-from tests.gpu.real_card import limit_memory, watch
+from tests.gpu.emulated.spec import KIND, GpuSpec
+from tests.gpu.real_gpu import limit_memory, watch
 
 _ROOT = Path(__file__).parents[2]
 _VARIABLE = "LLM_NODE_TEST_GPU"
@@ -25,12 +25,12 @@ class Gpu:
     """A GPU for one node at a time.
 
     Attributes:
-        card: for a real card, only a `memory_bytes` other than the default has an effect.
-        kind: the device type, such as `standin` or `cuda`.
+        spec: for a real GPU, only a `memory_bytes` other than the default has an effect.
+        kind: the device type, such as `emulated` or `cuda`.
         folder: takes the counters.
     """
 
-    card: Card
+    spec: GpuSpec
     kind: str
     folder: Path
 
@@ -40,18 +40,18 @@ class Gpu:
 
     @property
     def device(self) -> torch.device:
-        """Only for a process that has the GPU. pytest's own process does not know the stand-in."""
+        """Only for a process that has the GPU. pytest's own process does not know the emulated GPU."""
         return torch.device(self.kind, 0)
 
     @property
     def meter(self) -> Meter:
-        """The current counters, in any process. See real_card.py for those of a real card."""
+        """The current counters, in any process. See real_gpu.py for those of a real GPU."""
         self.folder.mkdir(parents=True, exist_ok=True)
         return Meter.in_file(self.folder / "meter")
 
     @property
     def recorder(self) -> Recorder:
-        """Takes observers of each launch. Only for a process that has the stand-in."""
+        """Takes observers of each launch. Only for a process that has the emulated GPU."""
         return _RECORDERS[0]
 
     @property
@@ -75,10 +75,10 @@ class Gpu:
         meter = self.meter
         if not self.is_real:
             meter.allocated_bytes = meter.reserved_bytes = 0  # an earlier process may have been killed
-            _RECORDERS.append(install(self.card, meter))
+            _RECORDERS.append(install(self.spec, meter))
             return
-        if self.card.memory_bytes != Card().memory_bytes:
-            limit_memory(self.device, self.card.memory_bytes)
+        if self.spec.memory_bytes != GpuSpec().memory_bytes:
+            limit_memory(self.device, self.spec.memory_bytes)
         watch(self.device, meter)
 
 

@@ -1,11 +1,11 @@
 """Decorators for tests that need a GPU.
 
-    @on(Card(), Card(has_bf16=False))
+    @on(GpuSpec(), GpuSpec(has_bf16=False))
     @in_own_process
     def test_ones_add_up(gpu: Gpu) -> None:
         assert torch.ones(2, device=gpu.device).sum() == 2
 
-Installing the stand-in cannot be undone, so it is never installed in pytest's own process. A test either has
+Installing the emulated GPU cannot be undone, so it is never installed in pytest's own process. A test either has
 `in_own_process`, or it starts `llm-node` with `gpu.program`.
 """
 
@@ -22,25 +22,25 @@ from typing import Any
 import pytest
 from _pytest.assertion.rewrite import rewrite_asserts
 
-from tests.gpu.emulated.card import Card
+from tests.gpu.emulated.spec import GpuSpec
 from tests.net.process import FORKS
 
-_USUAL = Card()
+_USUAL = GpuSpec()
 
 
-def on(*cards: Card, real: bool = True) -> pytest.MarkDecorator:
-    """Run a test with each card as its fixture `gpu`.
+def on(*specs: GpuSpec, real: bool = True) -> pytest.MarkDecorator:
+    """Run a test with each GPU as its fixture `gpu`.
 
-    If a card differs from the default at most in its memory, the test also runs on a real card, with the marker `gpu`.
-    `real=False` prevents that, for tests that need the stand-in's counters or `foreign_bytes`.
+    If a GPU differs from the default at most in its memory, the test also runs on a real GPU, with the marker `gpu`.
+    `real=False` prevents that, for tests that need the emulated GPU's counters or `foreign_bytes`.
     """
     cases = []
-    for card in cards:
-        changes = [f"{name}={value}" for name, value in vars(card).items() if value != getattr(_USUAL, name)]
+    for spec in specs:
+        changes = [f"{name}={value}" for name, value in vars(spec).items() if value != getattr(_USUAL, name)]
         changes = ["several" if change.startswith("others=") else change for change in changes]
-        cases.append(pytest.param((card, False), id=",".join(["standin", *changes])))
-        if real and dataclasses.replace(card, memory_bytes=_USUAL.memory_bytes) == _USUAL:
-            cases.append(pytest.param((card, True), id=",".join(["real", *changes]), marks=pytest.mark.gpu))
+        cases.append(pytest.param((spec, False), id=",".join(["emulated", *changes])))
+        if real and dataclasses.replace(spec, memory_bytes=_USUAL.memory_bytes) == _USUAL:
+            cases.append(pytest.param((spec, True), id=",".join(["real", *changes]), marks=pytest.mark.gpu))
     return pytest.mark.parametrize("gpu", cases, indirect=True)
 
 

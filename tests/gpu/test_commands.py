@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.runtime.home import Home
-from tests.gpu.emulated.card import Card
+from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on
 from tests.llm_node.cli.runner import done
@@ -18,8 +18,8 @@ from tests.net.process import Fork
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
-MODEST = Card(has_bf16=False, has_float64=False)
-TOO_SMALL = Card(memory_bytes=16 << 10)
+MODEST = GpuSpec(has_bf16=False, has_float64=False)
+TOO_SMALL = GpuSpec(memory_bytes=16 << 10)
 
 
 def output_of(gpu: Gpu, *arguments: str) -> str:
@@ -34,23 +34,23 @@ def output_of(gpu: Gpu, *arguments: str) -> str:
 
 
 def assert_used_if_large_enough(gpu: Gpu) -> None:
-    """A few launches only show that the card was tried out."""
-    assert (gpu.meter.num_launches > 30) == (gpu.card != TOO_SMALL)
+    """A few launches only show that the GPU was tried out."""
+    assert (gpu.meter.num_launches > 30) == (gpu.spec != TOO_SMALL)
 
 
-@on(Card())
+@on(GpuSpec())
 def test_doctor_finds_that_the_gpu_works(gpu: Gpu, tmp_path: Path) -> None:
     findings = json.loads(output_of(gpu, "doctor", "--json", f"--home={tmp_path}"))["findings"]
     assert {finding["level"] for finding in findings if finding["check"] == "gpu"} == {"ok"}, findings
     assert_used_if_large_enough(gpu)
 
 
-@on(Card(name="Unusual GPU", has_bf16=False, wrong_in="int8", compiler="fails"))
+@on(GpuSpec(name="Unusual GPU", has_bf16=False, wrong_in="int8", compiler="fails"))
 def test_the_report_has_each_precision_and_no_personal_data(gpu: Gpu, tmp_path: Path) -> None:
     output = output_of(gpu, "doctor", "--report", "--json", f"--home={tmp_path}")
-    card, *lines = (each["text"] for each in json.loads(output)["findings"] if each["check"] == "gpu")
+    heading, *lines = (each["text"] for each in json.loads(output)["findings"] if each["check"] == "gpu")
     results = dict(line.split(": ", 1) for line in lines)
-    assert card.startswith("Unusual GPU, 8.0 GiB; bf16: no")
+    assert heading.startswith("Unusual GPU, 8.0 GiB; bf16: no")
     assert re.fullmatch(r"[\d,]+ tokens/s, error 0\.\d\d %", results["fp16"])
     assert "NOT_SUPPORTED" in results["bf16"]
     assert "compiling failed" in results["fp16, compiled"]
@@ -58,26 +58,26 @@ def test_the_report_has_each_precision_and_no_personal_data(gpu: Gpu, tmp_path: 
     assert not any(private in output for private in (str(tmp_path), str(Path.home()), sys.prefix))
 
 
-@on(Card())
+@on(GpuSpec())
 def test_estimate_measures_the_gpu(gpu: Gpu) -> None:
     assert f"this machine's {gpu.kind}" in output_of(gpu, "estimate", "--kind=this", "--json")
     assert_used_if_large_enough(gpu)
 
 
-@on(Card(), MODEST, TOO_SMALL)
+@on(GpuSpec(), MODEST, TOO_SMALL)
 def test_generate_writes_the_same_text_as_on_a_cpu(gpu: Gpu, chat_home: Home) -> None:
     arguments = "generate", "### User:\nAgain\n\n### Assistant:\n", f"--home={chat_home.root}", "--temperature=0"
     assert output_of(gpu, *arguments) == done(*arguments, "--device=cpu")
     assert_used_if_large_enough(gpu)
 
 
-@on(Card(), MODEST)
+@on(GpuSpec(), MODEST)
 def test_chat_samples_an_answer(gpu: Gpu, chat_home: Home) -> None:
     assert output_of(gpu, "chat", "Zebra c", f"--home={chat_home.root}", "--temperature=0.1") == "Fine.\n"
     assert_used_if_large_enough(gpu)
 
 
-@on(Card(), MODEST, TOO_SMALL)
+@on(GpuSpec(), MODEST, TOO_SMALL)
 def test_evaluate_finds_the_same_loss_as_on_a_cpu(gpu: Gpu, chat_home: Home) -> None:
     arguments = "evaluate", f"--home={chat_home.root}", "--json"
     found = json.loads(output_of(gpu, *arguments))["heldout"]["loss"]

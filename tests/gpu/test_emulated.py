@@ -1,4 +1,4 @@
-"""The stand-in has the rules of a real GPU. Otherwise the other tests would prove nothing."""
+"""The emulated GPU has the rules of a real GPU. Otherwise the other tests would prove nothing."""
 
 import pytest
 import torch
@@ -6,8 +6,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from model.hardware import devices
-from tests.gpu.emulated.card import Card
 from tests.gpu.emulated.meter import Activity
+from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
 
@@ -20,7 +20,7 @@ def int8_matrix(*shape: int) -> Tensor:
     return torch.randint(-128, 128, shape, dtype=torch.int8)
 
 
-@on(Card())
+@on(GpuSpec())
 @in_own_process
 def test_a_gpu_refuses_mixed_devices_and_has_autocast(gpu: Gpu) -> None:
     x = torch.arange(4.0, device=gpu.device).requires_grad_()
@@ -36,7 +36,7 @@ def test_a_gpu_refuses_mixed_devices_and_has_autocast(gpu: Gpu) -> None:
         assert x.half().softmax(0).dtype == torch.float32
 
 
-@on(Card())
+@on(GpuSpec())
 @in_own_process
 def test_norm_and_attention_have_the_gradients_of_the_cpu(gpu: Gpu) -> None:
     def gradients(x: Tensor, weight: Tensor) -> list[Tensor]:
@@ -55,22 +55,26 @@ def test_norm_and_attention_have_the_gradients_of_the_cpu(gpu: Gpu) -> None:
     assert devices.has_fused_attention(gpu.device, torch.float16) or gpu.is_real
 
 
-@on(Card(), Card(wrong_in="int8"), real=False)
+@on(GpuSpec(), GpuSpec(wrong_in="int8"), real=False)
 @in_own_process
 def test_int8_products_are_exact_and_need_the_shapes_of_cuda(gpu: Gpu) -> None:
     left = int8_matrix(17, 2048)
     right = int8_matrix(2048, 8)
     found = torch._int_mm(left.to(gpu.device), right.to(gpu.device))
-    assert torch.equal(found.cpu(), left.int() @ right.int()) == (gpu.card.wrong_in is None)
+    assert torch.equal(found.cpu(), left.int() @ right.int()) == (gpu.spec.wrong_in is None)
     for rows, inner, columns in ((16, 8, 8), (17, 9, 8), (17, 8, 9)):
         with pytest.raises(RuntimeError, match="needs to be greater than"):
             torch._int_mm(int8_matrix(rows, inner).to(gpu.device), int8_matrix(inner, columns).to(gpu.device))
 
 
-@on(Card(has_bf16=False, has_float64=False, has_fused_attention=False, wrong_in="fp16", others=(Card(name="Other"),)))
+@on(
+    GpuSpec(
+        has_bf16=False, has_float64=False, has_fused_attention=False, wrong_in="fp16", others=(GpuSpec(name="Other"),)
+    )
+)
 @in_own_process
-def test_a_card_reports_and_refuses_what_it_lacks(gpu: Gpu) -> None:
-    assert [devices.gpu_model(each) for each in devices.all_gpus()] == ["Stand-in", "Other"]
+def test_a_gpu_reports_and_refuses_what_it_lacks(gpu: Gpu) -> None:
+    assert [devices.gpu_model(each) for each in devices.all_gpus()] == ["Emulated", "Other"]
     assert [devices.has_bf16(each) for each in devices.all_gpus()] == [False, True]
     assert not devices.has_fused_attention(gpu.device, torch.float16)
     x = torch.randn(1, 2, 8, 8)
@@ -84,7 +88,7 @@ def test_a_card_reports_and_refuses_what_it_lacks(gpu: Gpu) -> None:
         heads.double()
 
 
-@on(Card(memory_bytes=8 * MIB), real=False)
+@on(GpuSpec(memory_bytes=8 * MIB), real=False)
 @in_own_process
 def test_memory_is_cached_limited_and_shared_with_another_program(gpu: Gpu) -> None:
     def allocate(size_bytes: int) -> None:
@@ -104,7 +108,7 @@ def test_memory_is_cached_limited_and_shared_with_another_program(gpu: Gpu) -> N
 
 
 @pytest.mark.very_slow
-@on(Card(), Card(has_values=False), real=False)
+@on(GpuSpec(), GpuSpec(has_values=False), real=False)
 @in_own_process
 def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
     from bitsandbytes import functional as bnb  # takes seconds to load
@@ -131,11 +135,11 @@ def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
     num_syncs = gpu.meter.num_syncs
     errors = [float((each - x).abs().mean()) for each in restored]
     assert gpu.meter.num_syncs == num_syncs + 2
-    assert max(errors) < 0.2 if gpu.card.has_values else errors == [1, 1]
+    assert max(errors) < 0.2 if gpu.spec.has_values else errors == [1, 1]
 
 
 @pytest.mark.very_slow
-@on(Card(), Card(compiler="wrong"), Card(compiler="fails"))
+@on(GpuSpec(), GpuSpec(compiler="wrong"), GpuSpec(compiler="fails"))
 @in_own_process
 def test_the_compiler_works_or_is_wrong_or_fails(gpu: Gpu) -> None:
     def layer(x: Tensor) -> Tensor:
@@ -144,11 +148,11 @@ def test_the_compiler_works_or_is_wrong_or_fails(gpu: Gpu) -> None:
 
     x = torch.randn(1, 2, 16, 16, device=gpu.device, requires_grad=True)
     compiled = torch.compile(layer, fullgraph=True)
-    if gpu.card.compiler == "fails":
+    if gpu.spec.compiler == "fails":
         with pytest.raises(RuntimeError, match="triton"):
             compiled(x)
         return
     with torch.autocast(gpu.kind, torch.float16):
         losses = [function(x).float().square().sum() for function in (layer, compiled)]
     plain, found = (torch.autograd.grad(loss, x)[0] for loss in losses)
-    assert bool((found - plain).norm() < 0.05 * plain.norm()) == (gpu.card.compiler == "works")
+    assert bool((found - plain).norm() < 0.05 * plain.norm()) == (gpu.spec.compiler == "works")

@@ -11,8 +11,8 @@ from model.architectures.presets import PRESETS
 from model.training.choose_precision import choose_precision
 from model.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
-from tests.benchmarks.gpu_step import ALL_BYTES, CardModel, StepSetting, count
-from tests.gpu.emulated.card import Card
+from tests.benchmarks.gpu_step import ALL_BYTES, GpuModel, StepSetting, count
+from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
 
@@ -25,7 +25,7 @@ def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tup
     return str(setting), [record.getMessage() for record in handler.buffer]
 
 
-@on(Card())
+@on(GpuSpec())
 @in_own_process
 def test_a_sound_gpu_passes_in_every_precision(gpu: Gpu) -> None:
     for wanted in ("fp32", "bf16", "fp16", "int8"):
@@ -33,16 +33,16 @@ def test_a_sound_gpu_passes_in_every_precision(gpu: Gpu) -> None:
         assert (choice[:4], warnings) == (wanted, [])
 
 
-@on(Card(wrong_in="int8"), Card(wrong_in="bf16"))
+@on(GpuSpec(wrong_in="int8"), GpuSpec(wrong_in="bf16"))
 @in_own_process
 def test_a_precision_with_wrong_results_is_not_used(gpu: Gpu) -> None:
-    assert gpu.card.wrong_in is not None
-    choice, (warning,) = choice_and_warnings(gpu, gpu.card.wrong_in)
-    assert gpu.card.wrong_in not in choice
-    assert f"fails in {gpu.card.wrong_in}" in warning
+    assert gpu.spec.wrong_in is not None
+    choice, (warning,) = choice_and_warnings(gpu, gpu.spec.wrong_in)
+    assert gpu.spec.wrong_in not in choice
+    assert f"fails in {gpu.spec.wrong_in}" in warning
 
 
-@on(Card(compiler="wrong"))
+@on(GpuSpec(compiler="wrong"))
 @in_own_process
 def test_a_compiler_with_wrong_results_is_not_used(gpu: Gpu) -> None:
     choice, (warning,) = choice_and_warnings(gpu, "bf16", compiles=True)
@@ -50,7 +50,7 @@ def test_a_compiler_with_wrong_results_is_not_used(gpu: Gpu) -> None:
     assert "fails in bf16, compiled (its gradient differs from the CPU's by" in warning
 
 
-@on(Card(wrong_in="fp32"))
+@on(GpuSpec(wrong_in="fp32"))
 @in_own_process
 def test_a_gpu_that_is_wrong_in_fp32_does_not_train(gpu: Gpu) -> None:
     with pytest.raises(UserError, match=r"cannot train \(its gradient differs"):
@@ -58,19 +58,19 @@ def test_a_gpu_that_is_wrong_in_fp32_does_not_train(gpu: Gpu) -> None:
 
 
 @on(
-    Card(memory_bytes=ALL_BYTES, has_values=False),
-    Card(memory_bytes=ALL_BYTES, has_values=False, has_fused_attention=False),
+    GpuSpec(memory_bytes=ALL_BYTES, has_values=False),
+    GpuSpec(memory_bytes=ALL_BYTES, has_values=False, has_fused_attention=False),
 )
 @in_own_process
 def test_the_estimate_is_close_to_the_memory_that_a_step_uses(gpu: Gpu) -> None:
-    most = 1.2 if gpu.card.has_fused_attention else 1.4  # the estimate allows for torch's least frugal attention
+    most = 1.2 if gpu.spec.has_fused_attention else 1.4  # the estimate allows for torch's least frugal attention
     settings = {"model.num_layers": 6, "inner.step_sequences": 4}
     for free_gib, precision in ((9.0, Precision(torch.bfloat16, int8=True)), (1.7, Precision(torch.float16))):
-        found = count(StepSetting("100m", CardModel(1, 1, free_gib), precision, settings), gpu.recorder)
+        found = count(StepSetting("100m", GpuModel(1, 1, free_gib), precision, settings), gpu.recorder)
         assert 0.97 < found["forecast_bytes"] / found["peak_bytes"] < most, found
 
 
-@on(Card(memory_bytes=ALL_BYTES, has_values=False))
+@on(GpuSpec(memory_bytes=ALL_BYTES, has_values=False))
 @in_own_process
 def test_a_peer_gives_up_the_cheapest_thing_first(gpu: Gpu) -> None:
     def savings(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.gpu.emulated.card import Card
+from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on
 from tests.net.process import NodeProcess
@@ -16,9 +16,9 @@ from tests.net.swarm import LISTEN, RUN_SETTINGS, RealSwarm
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
-TOO_SMALL = Card(memory_bytes=64 << 10)
+TOO_SMALL = GpuSpec(memory_bytes=64 << 10)
 LIBRARY_BYTES = 128 << 20
-"""On a real card, the libraries for matrix products keep their workspaces."""
+"""On a real GPU, the libraries for matrix products keep their workspaces."""
 NUMBERS = itertools.count()
 
 
@@ -39,7 +39,7 @@ def assert_trains_on(gpu: Gpu, peer: NodeProcess, *, since: int = 0) -> None:
     assert gpu.meter.num_launches > 100
 
 
-@on(Card())
+@on(GpuSpec())
 def test_a_peer_on_a_gpu_averages_with_a_peer_on_a_cpu(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu) as peer:
         assert_trains_on(gpu, peer)
@@ -50,7 +50,7 @@ def test_a_peer_on_a_gpu_averages_with_a_peer_on_a_cpu(swarm: RealSwarm, gpu: Gp
     assert (peer.process.returncode, peer.errors) == (0, "")
 
 
-@on(Card())
+@on(GpuSpec())
 def test_a_paused_peer_frees_all_memory_of_the_gpu(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu) as peer:
         assert_trains_on(gpu, peer)
@@ -62,17 +62,17 @@ def test_a_paused_peer_frees_all_memory_of_the_gpu(swarm: RealSwarm, gpu: Gpu) -
         assert_trains_on(gpu, peer, since=mark)
 
 
-@on(Card(), Card(compiler="fails"))
+@on(GpuSpec(), GpuSpec(compiler="fails"))
 def test_a_peer_trains_with_compiled_layers_or_warns_once(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu, "--compile", "--precision=bf16") as peer:
         assert_trains_on(gpu, peer)
     warnings = [event["text"] for event in peer.events if event["event"] == "log"]
-    does_work = gpu.card.compiler == "works"
+    does_work = gpu.spec.compiler == "works"
     assert peer.wait_for("training")["compiles"] == does_work
     assert [text[:16] for text in warnings] == ([] if does_work else ["compiling failed"])
 
 
-@on(Card(has_bf16=False))
+@on(GpuSpec(has_bf16=False))
 @pytest.mark.parametrize("options", [[], ["--save-memory"]], ids=" ".join)
 def test_a_gpu_without_bf16_trains_in_another_precision(swarm: RealSwarm, gpu: Gpu, options: list[str]) -> None:
     with joined(swarm, gpu, *options) as peer:
@@ -80,7 +80,7 @@ def test_a_gpu_without_bf16_trains_in_another_precision(swarm: RealSwarm, gpu: G
         assert peer.wait_for("training")["precision"] != "bf16"
 
 
-@on(Card(has_float64=False, has_fused_attention=False, is_integrated=True))
+@on(GpuSpec(has_float64=False, has_fused_attention=False, is_integrated=True))
 def test_a_gpu_with_the_limits_of_a_mac_finishes_a_round(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu) as peer:
         assert_trains_on(gpu, peer)
@@ -106,27 +106,27 @@ def test_a_chosen_gpu_that_is_too_small_is_refused_in_one_line(swarm: RealSwarm,
     assert "memory" in line
 
 
-@on(Card(), real=False)
+@on(GpuSpec(), real=False)
 def test_a_peer_waits_for_a_gpu_that_is_full_at_the_start(swarm: RealSwarm, gpu: Gpu) -> None:
-    gpu.meter.foreign_bytes = gpu.card.memory_bytes
+    gpu.meter.foreign_bytes = gpu.spec.memory_bytes
     with joined(swarm, gpu) as peer:
         assert peer.wait_for(("paused", "training"))["event"] == "paused"
         gpu.meter.foreign_bytes = 0
         assert_trains_on(gpu, peer)
 
 
-@on(Card(), real=False)
+@on(GpuSpec(), real=False)
 def test_a_peer_survives_when_another_program_fills_the_gpu(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu) as peer:
         assert_trains_on(gpu, peer)
-        gpu.meter.foreign_bytes = gpu.card.memory_bytes
+        gpu.meter.foreign_bytes = gpu.spec.memory_bytes
         peer.wait_for("paused")
         mark = peer.mark()
         gpu.meter.foreign_bytes = 0
         assert_trains_on(gpu, peer, since=mark)
 
 
-@on(Card())
+@on(GpuSpec())
 def test_two_stages_train_on_gpus(gpu: Gpu, tmp_path: Path) -> None:
     settings = RUN_SETTINGS | {"model.num_layers": 2, "pipeline.stages": 2, "sync.round_s": 8.0}
     gpus = [gpu, dataclasses.replace(gpu, folder=tmp_path / "second-gpu")]

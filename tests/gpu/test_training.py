@@ -12,7 +12,7 @@ from model.formats.checkpoint import load_newest, save_checkpoint
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.compute import release_freed_memory
 from node.runtime.device_choice import copy_to
-from tests.gpu.emulated.card import Card
+from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, stage_learner_on
 from tests.gpu.scenarios import in_own_process, on
@@ -88,7 +88,7 @@ def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision
 
 
 @pytest.mark.slow
-@on(Card())
+@on(GpuSpec())
 @pytest.mark.parametrize(
     ("optimizer", "precision", "saves_memory"),
     [("adamw", "fp32", False), ("muon", "int8", False), ("muon", "bf16", True)],
@@ -102,11 +102,11 @@ def test_a_trainer_has_the_loss_of_the_cpu_and_frees_its_memory(
     live_beside_a_cpu(gpu.device, run, tmp_path, precision=precision, saves_memory=saves_memory)
     release_freed_memory()
     assert torch.accelerator.max_memory_allocated() > 0
-    assert gpu.is_real or torch.accelerator.memory_allocated() == 0  # a real card's libraries keep their workspaces
+    assert gpu.is_real or torch.accelerator.memory_allocated() == 0  # a real GPU's libraries keep their workspaces
 
 
 @pytest.mark.slow
-@on(Card(has_bf16=False, has_float64=False))
+@on(GpuSpec(has_bf16=False, has_float64=False))
 @pytest.mark.parametrize(("precision", "saves_memory"), [("fp16", False), ("fp32", True)])
 @in_own_process
 def test_fp16_and_fp32_need_neither_bf16_nor_float64(
@@ -118,7 +118,7 @@ def test_fp16_and_fp32_need_neither_bf16_nor_float64(
 
 
 @pytest.mark.slow
-@on(Card())
+@on(GpuSpec())
 @pytest.mark.parametrize(
     ("precision", "saves_memory"), [("int8", False), pytest.param("bf16", True, marks=pytest.mark.very_slow)]
 )
@@ -135,7 +135,7 @@ def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: s
 
 
 @pytest.mark.slow
-@on(Card())
+@on(GpuSpec())
 @pytest.mark.parametrize(
     ("family", "rank", "precision", "saves_memory"),
     [("gemma4_text", 0, "bf16", True), ("qwen3_5", 4, "fp16", False), ("qwen3_moe", 4, "int8", False)],
@@ -180,14 +180,14 @@ def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
 
 
 @pytest.mark.slow
-@on(Card())
+@on(GpuSpec())
 @in_own_process
 def test_stages_have_the_loss_of_the_cpu(gpu: Gpu) -> None:
     for precision in ("fp16", "int8"):
         assert loss_of_two_stages(gpu.device, precision) == pytest.approx(loss_of_two_stages(CPU), rel=0.01)
 
 
-@on(Card(), real=False)
+@on(GpuSpec(), real=False)
 @in_own_process
 def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Run) -> None:
     """Once to copy the sequences, and once to read the loss. Conversations and tokens that are not trained change nothing."""
@@ -207,7 +207,7 @@ def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Ru
 
 
 @pytest.mark.slow
-@on(Card())
+@on(GpuSpec())
 @in_own_process
 def test_all_layers_share_one_mask_for_conversations(gpu: Gpu) -> None:
     length = 1001  # not aligned

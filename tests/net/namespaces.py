@@ -1,8 +1,8 @@
-"""Simulated machines: network namespaces that are connected by a switch, each through a line with a limited rate.
+"""Simulated machines: network namespaces that are connected by a switch, each through a connection with a limited rate.
 
-    host 0 ──line──┐
-    host 1 ──line──┤ switch     tc (tbf) limits the rate at both ends of a line, so uploads and downloads are limited
-    host 2 ──line──┘
+    host 0 ──veth──┐
+    host 1 ──veth──┤ switch     tc (tbf) limits the rate at both ends of a connection, so uploads and downloads are limited
+    host 2 ──veth──┘
 
 With latencies, the switch is a router, and a process delays all packets between hosts (tests/net/delay.py). Creating
 namespaces needs root and iproute2; latencies also need /dev/net/tun.
@@ -58,10 +58,10 @@ def main_inside(place: str, program: Callable[[], None]) -> None:
 
 
 class Namespaces:
-    """The hosts and their lines. Leaving the `with` block removes them.
+    """The hosts and their connections. Leaving the `with` block removes them.
 
     Args:
-        rates_bits_per_s: rate of each host's line.
+        rates_bits_per_s: rate of each host's connection.
         latency_s: one-way latency between hosts, from row to column; empty for none.
     """
 
@@ -93,7 +93,7 @@ class Namespaces:
         self._cleanup.close()
 
     def inside(self, index: int) -> tuple[str, ...]:
-        """The beginning of a command line that runs a command on a host."""
+        """The beginning of a command connection that runs a command on a host."""
         return ("ip", "netns", "exec", self._place(index))
 
     def program(self, index: int, program: Callable[[], None]) -> Callable[[], None]:
@@ -101,15 +101,15 @@ class Namespaces:
         return functools.partial(main_inside, self._place(index), program)
 
     def sent_bytes(self, index: int) -> int:
-        """Bytes that the host has sent through its line."""
+        """Bytes that the host has sent through its connection."""
         return self._passed(self._place(index), "line")
 
     def received_bytes(self, index: int) -> int:
-        """Bytes that the host has received through its line."""
+        """Bytes that the host has received through its connection."""
         return self._passed(self._switch, f"port{index}")
 
     def set_up(self, index: int, up: bool) -> None:
-        """Connect or disconnect the line of a host."""
+        """Connect or disconnect the connection of a host."""
         run("ip", "-n", self._switch, "link", "set", f"port{index}", "up" if up else "down")
 
     def allow_only(self, index: int, *, port: int) -> None:
@@ -123,7 +123,7 @@ class Namespaces:
 
     def _make(self, place: str, stack: ExitStack) -> None:
         run("ip", "netns", "add", place)
-        stack.callback(run, "ip", "netns", "delete", place)  # also deletes its ends of the lines
+        stack.callback(run, "ip", "netns", "delete", place)  # also deletes its ends of the connections
         run("ip", "-n", place, "link", "set", "lo", "up")
 
     def _plug_in(self, index: int, stack: ExitStack) -> None:

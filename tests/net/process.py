@@ -1,6 +1,6 @@
 """Real `llm-node` processes for tests, which wait for their JSON events.
 
-Starting Python and importing torch takes five seconds of processor time. Therefore the processes are forks of a process
+Starting Python and importing torch takes five seconds of CPU time. Therefore the processes are forks of a process
 that has already imported everything (the "forkserver" of Python's multiprocessing).
 """
 

@@ -17,7 +17,7 @@ from llm_node.doctor.finding import Finding
 from llm_node.doctor.supervisor import CheckRequest
 from protocol.identity import RunId
 from protocol.libp2p import dht, process
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import ROOT, command_line, environment, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm
@@ -37,7 +37,7 @@ def without_devices(monkeypatch: Patch) -> None:
 
 
 async def examined(home: Path, link: str = "", *, address: str = "", port: int = 0) -> dict[str, Finding]:
-    addresses = list(Link.decode(link).addresses) if link else [address] * bool(address)
+    addresses = list(InvitationLink.decode(link).addresses) if link else [address] * bool(address)
     with tempfile.TemporaryDirectory() as scratch, Patch.context() as patch:
         patch.setattr(tempfile, "tempdir", scratch)
         assignment = CheckRequest(home=str(home), scratch=scratch, link=link, addresses=addresses, port=port)
@@ -74,7 +74,7 @@ async def test_a_home_is_checked_without_a_link_beside_its_peer_and_is_not_chang
     assert [found[check].level for check in NETWORK] == ["ok"] * len(NETWORK)
     peer.wait_for("step", since=peer.mark())
 
-    link = replace(Link.decode(swarm.bootstrap().link), addresses=[peer.address])
+    link = replace(InvitationLink.decode(swarm.bootstrap().link), addresses=[peer.address])
     found = await examined(swarm.folder / "new", link.encode())
     assert [found[check].level for check in NETWORK if check in found] == ["warning", "ok", "ok"]
 
@@ -98,7 +98,7 @@ async def test_a_run_that_does_not_answer_is_a_failure(tmp_path: Path) -> None:
 
 
 async def test_the_link_of_another_run_is_a_failure(swarm: RealSwarm, tmp_path: Path) -> None:
-    link = replace(Link.decode(swarm.bootstrap().link), run=RunId("ab" * 32))
+    link = replace(InvitationLink.decode(swarm.bootstrap().link), run=RunId("ab" * 32))
     assert "another run" in (await examined(tmp_path, link.encode()))["run"].text
 
 

@@ -1,4 +1,4 @@
-"""Two simulated machines that are connected by lines of 2 Mbit/s (tests/net/namespaces.py)."""
+"""Two simulated machines that are connected by connections of 2 Mbit/s (tests/net/namespaces.py)."""
 
 import subprocess
 import sys
@@ -30,33 +30,33 @@ socket.create_connection((sys.argv[1], 5000)).sendall(bytes(i % 251 for i in ran
 """
 
 
-def test_data_arrives_unchanged_over_a_line_with_latency() -> None:
+def test_data_arrives_unchanged_over_a_connection_with_latency() -> None:
     if reason := obstacle(with_latency=True):
         pytest.skip(reason)
-    with Namespaces((RATE_BITS_PER_S,) * 2, latency_s=((0.0, 0.15), (0.15, 0.0))) as line:
-        server = subprocess.Popen([*line.inside(0), sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)
+    with Namespaces((RATE_BITS_PER_S,) * 2, latency_s=((0.0, 0.15), (0.15, 0.0))) as network:
+        server = subprocess.Popen([*network.inside(0), sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)
         assert server.stdout is not None
         assert server.stdout.readline() == "ready\n"
-        subprocess.run([*line.inside(1), sys.executable, "-c", CLIENT, line.hosts[0]], check=True)
+        subprocess.run([*network.inside(1), sys.executable, "-c", CLIENT, network.hosts[0]], check=True)
         received, _ = server.communicate()
     assert received == "True\n"
 
 
 @pytest.fixture
-def line() -> Iterator[Namespaces]:
+def network() -> Iterator[Namespaces]:
     if reason := obstacle():
         pytest.skip(reason)
-    with Namespaces((RATE_BITS_PER_S, RATE_BITS_PER_S)) as line:
-        yield line
+    with Namespaces((RATE_BITS_PER_S, RATE_BITS_PER_S)) as network:
+        yield network
 
 
 @pytest.fixture
-def pair(line: Namespaces, tmp_path: Path) -> Iterator[tuple[NodeProcess, NodeProcess]]:
+def pair(network: Namespaces, tmp_path: Path) -> Iterator[tuple[NodeProcess, NodeProcess]]:
     """A trainer on each machine, and the bootstrap node on the first."""
     settings = RUN_SETTINGS | {"sync.round_s": 4.0}
     with RealSwarm(tmp_path, settings) as swarm:
-        listen = [f"--listen=/ip4/{host}/tcp/0" for host in line.hosts]
-        programs = [line.program(index, main_with_pauses) for index in range(2)]
+        listen = [f"--listen=/ip4/{host}/tcp/0" for host in network.hosts]
+        programs = [network.program(index, main_with_pauses) for index in range(2)]
         manifest = str(tmp_path / "run.toml")
         bootstrap = swarm.start("bootstrap", "bootstrap", manifest, listen[0], program=programs[0])
         via = f"--peer={bootstrap.link}"
@@ -68,8 +68,8 @@ def pair(line: Namespaces, tmp_path: Path) -> Iterator[tuple[NodeProcess, NodePr
 
 
 @pytest.mark.slow
-def test_two_machines_train_and_average_over_a_slow_line(
-    line: Namespaces, pair: tuple[NodeProcess, NodeProcess], tmp_path: Path
+def test_two_machines_train_and_average_over_a_slow_connection(
+    network: Namespaces, pair: tuple[NodeProcess, NodeProcess], tmp_path: Path
 ) -> None:
     num_averages = 2
     for node in pair:
@@ -77,26 +77,26 @@ def test_two_machines_train_and_average_over_a_slow_line(
     near, far = pair
     partners = [event["partner"] for event in near.events if event["event"] == "exchange" and event["partner"]]
     assert set(partners) == {far.peer_id}
-    assert far.address.startswith(f"/ip4/{line.hosts[1]}/tcp/")
+    assert far.address.startswith(f"/ip4/{network.hosts[1]}/tcp/")
     first = far.wait_for("validation")
     far.wait_for("validation", lambda event: event["loss"] < first["loss"] - 0.3)
     num_parameters = Manifest.from_toml((tmp_path / "run.toml").read_text()).model.num_parameters
     for index in range(2):
-        assert line.sent_bytes(index) > num_averages * num_parameters / 2, "each exchange sends 4 bits per weight"
+        assert network.sent_bytes(index) > num_averages * num_parameters / 2, "each exchange sends 4 bits per weight"
 
 
 @pytest.mark.very_slow
 def test_peers_keep_training_while_disconnected_and_average_again_afterwards(
-    line: Namespaces, pair: tuple[NodeProcess, NodeProcess]
+    network: Namespaces, pair: tuple[NodeProcess, NodeProcess]
 ) -> None:
     for node in pair:
         node.wait_for_averaging()
-    line.set_up(1, False)
+    network.set_up(1, False)
     marks = [(node, node.mark()) for node in pair]
     for node, mark in marks:
         node.wait_for("exchange", lambda event: event["outcome"] in ("alone", "timeout", "lost"), since=mark, count=3)
         assert any(event["event"] == "step" for event in node.events[mark:]), "it trains while disconnected"
-    line.set_up(1, True)
+    network.set_up(1, True)
     marks = [(node, node.mark()) for node in pair]
     for node, mark in marks:
         assert node.wait_for_averaging(since=mark)["partner"] in {other.peer_id for other in pair if other is not node}

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import BrowserContext, Page, expect
 
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from tests.net.process import NodeProcess
 from tests.net.swarm import RealSwarm
 from tests.node.status.browser import NEEDS_CHROMIUM, chromium
@@ -32,12 +32,12 @@ async def test_a_visitor_joins_watches_the_model_learn_pauses_and_leaves(tmp_pat
             public = await page_of(browser, organiser)
             await expect(public.locator("#join-command")).to_contain_text("llm-node join")
             arguments = (await public.locator("#join-command").inner_text()).split()[2:]
-            assert Link.decode(arguments[-1]).ticket.invitation.kind == "public"
+            assert InvitationLink.decode(arguments[-1]).ticket.invitation.kind == "public"
             visitor = swarm.join(HOSTILE, *arguments, "--duty=20")
             await check_learning(public)
             own = await page_of(browser, visitor)
             await expect(public.locator("#marks")).to_contain_text(f"{HOSTILE} joined")
-            await expect(public.locator("#contributors li", has_text=HOSTILE)).to_contain_text("public link")
+            await expect(public.locator("#contributors li", has_text=HOSTILE)).to_contain_text("public invitation")
             await expect(own.locator("#sample-now")).to_be_visible()
             await check_other_sites(browser, visitor, pause_file=visitor.home / "pause")
             await check_pause(own, public, pause_file=visitor.home / "pause")
@@ -67,7 +67,7 @@ async def check_other_sites(browser: BrowserContext, node: NodeProcess, *, pause
     """A page of another origin sends the request, and then a page whose name resolves to this machine."""
     page = await browser.new_page()
     await page.goto(node.page.replace("127.0.0.1", "rebound.example"))
-    await expect(page.locator("#link")).to_have_text("live")
+    await expect(page.locator("#connection")).to_have_text("live")
     await expect(page.locator("#own")).to_be_hidden()
     assert await page.evaluate("fetch('api/v1/node/pause', { method: 'POST' }).then((r) => r.status)") == 403
     target = f"{node.page}api/v1/node/pause"

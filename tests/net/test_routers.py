@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from tests.net.internet import HostKind, Internet, obstacle
 from tests.net.namespaces import run
 from tests.net.process import PATIENCE_S, NodeProcess, command_line, has_averaged, main_with_pauses
@@ -82,7 +82,7 @@ def test_peers_with_only_ipv4_and_only_ipv6_meet_through_a_relay(tmp_path: Path)
 @pytest.mark.very_slow
 def test_a_run_works_with_only_ipv6(tmp_path: Path) -> None:
     with hosts_of(tmp_path, "ipv6", "ipv6", "ipv6") as hosts:
-        assert [address[:10] for address in Link.decode(hosts.bootstrap.link).addresses] == ["/ip6/2a00:"]
+        assert [address[:10] for address in InvitationLink.decode(hosts.bootstrap.link).addresses] == ["/ip6/2a00:"]
         average_together(hosts.join(1), hosts.join(2))
 
 

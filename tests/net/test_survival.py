@@ -20,7 +20,7 @@ from protocol.identity import Identity, PeerId, RunId
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.wire.messages import read_frame, write_frame, write_message
 from protocol.wire.transport import Stream
 from tests.net.process import NodeProcess, has_averaged
@@ -161,7 +161,7 @@ async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: R
         config=DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"], runtime_dir=swarm.temporary / "attacker"),
         validator=validate_entry,
     )
-    Gate(attacker).present(Link.decode(bootstrap.link).ticket.certify(attacker.peer_id))
+    Gate(attacker).present(InvitationLink.decode(bootstrap.link).ticket.certify(attacker.peer_id))
     async with attacker:
         peer = await attacker.connect(victim.address)
         before_bytes = victim.rss_bytes

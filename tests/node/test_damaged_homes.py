@@ -24,7 +24,7 @@ from bootstrap.serve import ServeOptions, read_manifest, serve_run
 from llm_node.results.trained_model import load_trained
 from model.data.shards import ShardIndex
 from node.checkpoints.approved import read_approved
-from node.checkpoints.archive import BLOBS_FILE, COPY_FILE
+from node.checkpoints.stage_backup import BLOBS_FILE, COPY_FILE
 from node.events.event import NodeEvent
 from node.events.log import EventLog
 from node.events.logged import LogToEvents
@@ -40,7 +40,7 @@ from protocol.blobs.store import BlobStore
 from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, _encode_key
 from protocol.libp2p.process import DaemonConfig
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
@@ -57,8 +57,8 @@ DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "cut short": lambda data: data[: len(data) // 2].removesuffix(b"\n"),
     "hole": lambda data: data[: len(data) // 3].ljust(2 * len(data) // 3, b"\0") + data[2 * len(data) // 3 :],
 }
-TURNS = [0, pytest.param(1, marks=pytest.mark.very_slow), pytest.param(2, marks=pytest.mark.very_slow)]
-"""Each turn damages every file in one way. All turns together damage it in all ways."""
+VARIANTS = [0, pytest.param(1, marks=pytest.mark.very_slow), pytest.param(2, marks=pytest.mark.very_slow)]
+"""Each variant damages every file in one way. All variants together damage it in all ways."""
 LATER_S = 1000.0
 """When the nodes start again."""
 
@@ -102,18 +102,18 @@ class Machine:
         return Controls(self.home, load_run(self.home, None)[0], Identity.load(self.home.identity))
 
     @contextlib.asynccontextmanager
-    async def bootstrap(self) -> AsyncIterator[Link]:
+    async def bootstrap(self) -> AsyncIterator[InvitationLink]:
         """Run `llm-node bootstrap` inside the block, which begins when the node has printed its link."""
         config = DaemonConfig(runtime_dir=self.home.root, announce=["/any"])
         manifest = self.home.root.parent / "run.toml"
         async with asyncio.TaskGroup() as tasks:
             serving = tasks.create_task(serve_run(self.home, manifest, config, ServeOptions(), events=self.log))
             await until(lambda: self.found("serving"))
-            yield Link.decode(self.found("serving")[-1].link)
+            yield InvitationLink.decode(self.found("serving")[-1].link)
             serving.cancel()
 
     @contextlib.asynccontextmanager
-    async def joined(self, link: Link | None = None) -> AsyncIterator[LimitsMonitor]:
+    async def joined(self, link: InvitationLink | None = None) -> AsyncIterator[LimitsMonitor]:
         """Run `llm-node join` inside the block, which begins when the peer trains."""
         config = DaemonConfig(runtime_dir=self.home.root, initial_peers=link.addresses if link else [])
         options = PeerOptions(threads=1, precision="fp32", device="cpu", compiles=False)
@@ -238,19 +238,19 @@ def damaged(machine: Machine, file: Path, damage: str) -> Iterator[None]:
     assert not [each for each in machine.found("log") if "background task" in each.text], file
 
 
-def files_and_damages(machine: Machine, turn: int) -> list[tuple[Path, str]]:
-    """All files except lock files, which have no content, each with its damage in this turn."""
+def files_and_damages(machine: Machine, variant: int) -> list[tuple[Path, str]]:
+    """All files except lock files, which have no content, each with its damage in this variant."""
     files = sorted(file for file in machine.files() if (machine.home.root / file).stat().st_size)
     assert len(files) > 20
-    return [(file, list(DAMAGES)[(number + turn) % len(DAMAGES)]) for number, file in enumerate(files)]
+    return [(file, list(DAMAGES)[(number + variant) % len(DAMAGES)]) for number, file in enumerate(files)]
 
 
 # ---- each file in turn
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("turn", TURNS)
-def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes, tmp_path: Path, turn: int) -> None:
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes, tmp_path: Path, variant: int) -> None:
     """No other peer is online, so a newcomer depends on the organiser's home alone."""
     before = intact.machine("organiser")
     checkpoints = [each.approved for each in read_approved(before.controls().folder)]
@@ -270,17 +270,17 @@ def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes
                 with controls.book() as after:
                     assert after == book
                 assert link.ticket in book.tickets
-                if turn or file.suffix not in (".copy", ".leaves"):  # starting a peer takes most of the time
+                if variant or file.suffix not in (".copy", ".leaves"):  # starting a peer takes most of the time
                     async with newcomer.joined(link):
                         assert newcomer.first_round == usable[-1].round
 
-    for file, damage in files_and_damages(before, turn):
+    for file, damage in files_and_damages(before, variant):
         run_virtual(story(intact.copy_to(tmp_path / "homes"), file, damage))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("turn", TURNS)
-def test_a_damaged_file_of_a_volunteer_costs_no_more_than_itself(intact: Homes, tmp_path: Path, turn: int) -> None:
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_a_damaged_file_of_a_volunteer_costs_no_more_than_itself(intact: Homes, tmp_path: Path, variant: int) -> None:
     """The volunteer joins again without its link."""
     before = intact.machine("volunteer")
     owner = LimitsMonitor(before.home, EventLog(), sensors=FakeSensors())
@@ -303,17 +303,17 @@ def test_a_damaged_file_of_a_volunteer_costs_no_more_than_itself(intact: Homes, 
                 assert Identity.load(volunteer.home.identity).peer_id == key_of("volunteer").peer_id
 
     usual_round = newest_round(intact, without=None)
-    for file, damage in files_and_damages(before, turn):
+    for file, damage in files_and_damages(before, variant):
         is_checkpoint = file.suffix == ".checkpoint"
         expected = newest_round(intact.copy_to(tmp_path / "homes"), without=file) if is_checkpoint else usual_round
         run_virtual(story(intact.copy_to(tmp_path / "homes"), file, damage, expected))
 
 
 async def train_stages(homes: Homes, machines: list[Machine], *, is_first: bool) -> None:
-    """Run the bootstrap node and a peer for each stage, until the whole model has been approved again."""
+    """Run the bootstrap node and a peer for each stage, until the full model has been approved again."""
     organiser = homes.machine("organiser")
 
-    async def train(machine: Machine, link: Link | None, delay_s: float) -> None:
+    async def train(machine: Machine, link: InvitationLink | None, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         async with machine.joined(link):
             await until(lambda: len(organiser.found("approved")) >= (3 if is_first else 1))
@@ -324,7 +324,7 @@ async def train_stages(homes: Homes, machines: list[Machine], *, is_first: bool)
 
 @pytest.mark.very_slow
 def test_a_damaged_file_of_a_stage_costs_no_more_than_itself(corpus: Path, tmp_path: Path) -> None:
-    """Only the files that other volunteers lack: the checkpoints of a stage, and the archive of the next one."""
+    """Only the files that other volunteers lack: the checkpoints of a stage, and the backup of the next one."""
     intact = Homes(tmp_path / "intact")
     names = ["first", "second"]
     organiser = Machine(intact.folder / "organiser", ORGANISER)
@@ -350,7 +350,7 @@ def test_a_damaged_file_of_a_stage_costs_no_more_than_itself(corpus: Path, tmp_p
     inputs = {path.name for path in organiser.home.prepared.iterdir()}
     chosen = [
         (file, damage)
-        for file, damage in files_and_damages(first, turn=0)
+        for file, damage in files_and_damages(first, variant=0)
         if file.name in (COPY_FILE, BLOBS_FILE)
         or file.suffix == ".checkpoint"
         or (file.parent.name == "blobs" and not file.suffix and file.name not in inputs)

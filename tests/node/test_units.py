@@ -4,7 +4,17 @@ from node.units import count, duration, size
 
 
 def test_numbers_are_shortened_and_have_suitable_units() -> None:
-    big = {0: "0", 9999: "9,999", 9999.6: "10.0k", 12_345: "12.3k", 999_499: "999k", 999_600: "1.00M", 3.2e15: "3,200T"}
+    big = {
+        0: "0",
+        9999: "9,999",
+        9999.6: "10k",
+        12_345: "12.3k",
+        999_499: "999k",
+        999_600: "1M",
+        1.1e9: "1.1B",
+        1e11: "100B",
+        3.2e15: "3,200T",
+    }
     sizes = {0: "0 B", 999: "999 B", 999.7: "1.00 kB", 1000: "1.00 kB", 123_456_789: "123 MB"}
     durations = {-1: "0 s", 0.4: "0 s", 119: "119 s", 120: "2 min", 7199: "120 min", 7200: "2 h", 172_800: "2 days"}
     for written, expected in ((count, big), (size, sizes), (duration, durations)):

@@ -161,7 +161,7 @@ class VirtualSwarm:
 
     @contextlib.asynccontextmanager
     async def organiser(self, **options: Any) -> AsyncIterator[Home]:
-        """Run the organiser's bootstrap node inside the block, with these `ServeOptions`. Yields its home."""
+        """Run the bootstrap node inside the block, with these `ServeOptions`. Yields its home."""
         home = Home.at(self.folder("organiser"))
         folder = home.run(self.signed.manifest.run_id)
         keep_manifest(folder, self.signed)

@@ -12,7 +12,7 @@ from protocol.blobs.transfer import BlobReply, BlobRequest
 from protocol.discovery.directory import bucket_key
 from protocol.identity import Identity, RunId
 from protocol.run.control import MAX_CONTROL_BYTES, Approved, Control, Succession
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate, Invitation, Ticket
 from protocol.run.records import LedgerState
 from protocol.wire.messages import MAX_MESSAGE_BYTES, encode_message, pack
@@ -45,7 +45,7 @@ def test_the_test_vectors_are_correct() -> None:
     run, zero, one = RunId(RUN), Identity.generate(bytes(32)), Identity.generate(b"\1" * 32)
     zeros = bytes(LEAF_BYTES)
     ticket = Ticket.issue(zero, run=run, kind="public", name="x", secret=b"\1" * 32)
-    link = Link(run=run, addresses=[f"/ip4/192.0.2.1/tcp/1/p2p/{zero.peer_id}"], ticket=ticket)
+    link = InvitationLink(run=run, addresses=[f"/ip4/192.0.2.1/tcp/1/p2p/{zero.peer_id}"], ticket=ticket)
     expected = {
         'payload digest of "llm-node"': payload_hash(b"llm-node").hexdigest(),
         "blob id of the empty blob": LeafList.of_leaves([]).blob,
@@ -57,7 +57,7 @@ def test_the_test_vectors_are_correct() -> None:
         "DHT key of abab…ab/peers/0/0": hashlib.sha1(pack(f"{run}/peers/0/0")).hexdigest(),
         "request for the leaf list of blob 00…00": encode_message(BlobRequest(blob="0" * 64, leaf=None)).hex(),
         "answer with size 5": encode_message(BlobReply(status="ok", size_bytes=5)).hex(),
-        "priority of seeds 00…00 and 01…01 in turn 7 of run abab…ab": (
+        "priority of seeds 00…00 and 01…01 in attempt 7 of run abab…ab": (
             f"{priority(run.encode(), 7, zero.peer_id, one.peer_id):064x}"
         ),
         'link to run abab…ab of seed 00…00 at /ip4/192.0.2.1/tcp/1, public, name "x", secret 01…01': link.encode(),

@@ -15,13 +15,13 @@ class SharedUplinks(MemoryNetwork):
 
     Args:
         bytes_per_s: returns the upload speed of a peer.
-        turn_s: a stream sends for this long before the next stream of the same peer has its turn.
+        burst_s: a stream sends for this long before the next stream of the same peer may send.
     """
 
-    def __init__(self, bytes_per_s: Callable[[PeerId], float], *, latency_s: float, turn_s: float = 0.02) -> None:
+    def __init__(self, bytes_per_s: Callable[[PeerId], float], *, latency_s: float, burst_s: float = 0.02) -> None:
         super().__init__(link=LinkSpec(latency_s=latency_s))
         self.bytes_per_s = bytes_per_s
-        self._turn_s = turn_s
+        self._burst_s = burst_s
         self._uplinks: defaultdict[PeerId, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def new_stream(self, caller: MemoryTransport, callee: MemoryTransport) -> tuple[MemoryStream, MemoryStream]:
@@ -35,9 +35,9 @@ class SharedUplinks(MemoryNetwork):
 
         async def write_slowly(data: bytes | memoryview) -> None:
             view, bytes_per_s = memoryview(data).cast("B"), self.bytes_per_s(writer)
-            turn_bytes = max(1, int(self._turn_s * bytes_per_s))
-            for start in range(0, len(view), turn_bytes):
-                piece = view[start : start + turn_bytes]
+            burst_bytes = max(1, int(self._burst_s * bytes_per_s))
+            for start in range(0, len(view), burst_bytes):
+                piece = view[start : start + burst_bytes]
                 async with self._uplinks[writer]:
                     await asyncio.sleep(len(piece) / bytes_per_s)
                 await write(piece)

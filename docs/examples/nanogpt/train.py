@@ -43,7 +43,7 @@ def train(model, link, text, home):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("link", nargs="?", help="join the run of this link")
+    action.add_argument("link", nargs="?", help="join the run of this invitation link")
     action.add_argument("--create", action="store_true", help="write run.toml")
     parser.add_argument("--text", type=Path, default="input.txt")
     parser.add_argument("--home", help="each node on one machine needs its own folder")

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 def invite(
     public: Annotated[
-        bool, typer.Option("--public", help="Make a link that can be posted anywhere. Its peers have fewer rights.")
+        bool,
+        typer.Option(
+            "--public", help="Make an invitation link that can be posted anywhere. Its peers have fewer rights."
+        ),
     ] = False,
     name: Annotated[
         str, typer.Option("--for", metavar="NAME", help="Name by which you can revoke it. All peers can read it.")
@@ -38,7 +41,7 @@ def invite(
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Make a link with which volunteers join. Any number of them can use the same one."""
+    """Make an invitation link with which volunteers join. Any number of them can use the same one."""
     controls = _controls(home, run)
     if as_list:
         _list_invitations(controls)
@@ -46,9 +49,9 @@ def invite(
     if len(name) > MAX_NAME_CHARS or not name.isprintable():
         raise UserError(f"--for needs a name of at most {MAX_NAME_CHARS} printable characters; choose another")
     ticket = controls.invite(kind="public" if public else "trusted", name=name, days=days)
-    use = "Anyone may have this link. Its peers are checked, and vouch for nothing:"
+    use = "Anyone may have this invitation link. Its peers are checked, and vouch for nothing:"
     if not public:
-        use = "Send this link only to people you trust. Its peers can change the model:"
+        use = "Send this invitation link only to people you trust. Its peers can change the model:"
     say(
         use,
         f"  {join_command(controls.link(ticket), is_custom=controls.manifest.custom is not None)}",
@@ -111,7 +114,7 @@ def finish(
     after: Annotated[
         str | None,
         typer.Option(
-            "--in", metavar="2h", help="Time in which the learning rate falls [default: a tenth of the run so far]"
+            "--in", metavar="2h", help="Time in which the learning rate decays [default: a tenth of the run so far]"
         ),
     ] = None,
     run: RunOption = None,

@@ -26,7 +26,9 @@ _COMMAND = re.compile(r"`[^`]*`|(?<=run: ).*")
 def doctor(
     link: Annotated[
         str | None,
-        typer.Argument(help="The link that you were sent, or a node's address [default: the run joined last]"),
+        typer.Argument(
+            help="The invitation link that you were sent, or a node's address [default: the run joined last]"
+        ),
     ] = None,
     port: Annotated[
         int,
@@ -46,7 +48,7 @@ def doctor(
     as_json: Annotated[bool, typer.Option("--json", help="Print the findings as JSON.")] = False,
     home: HomeOption = None,
 ) -> None:
-    """Check the installation, the hardware and the connection to a run, and say how to mend what is wrong.
+    """Check the installation, the hardware and the connection to a run, and say how to fix what is wrong.
 
     Your peer may keep running, and nothing in its home is changed. The speed test transfers up to 4 MB in each direction.
     The exit code is 1 if there is a failure, and otherwise 0.

@@ -61,8 +61,8 @@ def join(
         list[str] | None,
         typer.Option(
             "--peer",
-            help="The link that you were sent, or the address of any node of an open run. Further addresses may be added. "
-            "Not needed to continue the run joined last.",
+            help="The invitation link that you were sent, or the address of any node of an open run. "
+            "Further addresses may be added. Not needed to continue the run joined last.",
         ),
     ] = None,
     data: Annotated[

@@ -77,7 +77,8 @@ def init(
         bool,
         typer.Option(
             "--loss/--no-loss",
-            help="With --weights: whether every script measures a held-out loss. Without it, only trusted links are possible.",
+            help="With --weights: whether every script measures a held-out loss. "
+            "Without it, only trusted invitation links are possible.",
         ),
     ] = True,
     from_scratch: FromScratchOption = False,
@@ -221,7 +222,7 @@ def bootstrap(
     events: EventsOption = False,
     home: HomeOption = None,
 ) -> None:
-    """Publish a run: give volunteers a link to join, provide the data, and serve the status page.
+    """Publish a run: give volunteers an invitation link, provide the data, and serve the status page.
 
     This node also checks and keeps checkpoints, so `llm-node export` with the same --home writes the trained model. Let it run
     until the run has ended.

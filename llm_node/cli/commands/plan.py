@@ -85,7 +85,7 @@ def _show_live(address: str, *, as_json: bool) -> None:
     signed = fetch_frame(address, MANIFEST_PROTOCOL, what="manifest", max_bytes=MAX_MESSAGE_BYTES)
     manifest = SignedManifest.unpack(signed).manifest
     if manifest.pipeline.stages == 1:
-        raise UserError(f"{manifest.name} has no pipeline: every peer trains the whole model")
+        raise UserError(f"{manifest.name} has no pipeline: every peer trains the full model")
     data = fetch_frame(address, PLAN_PROTOCOL, what="plan", max_bytes=MAX_PLAN_BYTES)
     if not data:
         raise UserError(f"the peers of {manifest.name} have no plan yet; try again after some iterations")

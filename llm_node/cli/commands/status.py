@@ -19,7 +19,8 @@ def status(
     peer: Annotated[
         str,
         typer.Option(
-            "--peer", help="Address of a node that can be reached directly, such as the organiser's, or a link."
+            "--peer",
+            help="Address of a node that can be reached directly, such as the bootstrap node, or an invitation link.",
         ),
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole status as JSON.")] = False,

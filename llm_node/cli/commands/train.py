@@ -108,7 +108,7 @@ def train(
     port_mapping: PortMappingOption = True,
     home: HomeOption = None,
 ) -> None:
-    """Train a model on your data, and export it. Friends can join with the link that this prints.
+    """Train a model on your data, and export it. Friends can join with the invitation link that this prints.
 
     This does the work of `init`, `bootstrap`, `join` and `export`. After Ctrl-C, the same command continues.
     Without a length, a new model trains on as many tokens as suit its size, but for at most 4 epochs.
@@ -166,8 +166,8 @@ def _run_name(text: str) -> str:
 
 
 def _free_port(first: int, addresses: Callable[[int], list[str]]) -> int:
-    """The first port from `first` on whose addresses are free, or else 0. Unlike a random port, it keeps the link valid when
-    the command is started again."""
+    """The first port from `first` on whose addresses are free, or else 0. Unlike a random port, it keeps the
+    invitation link valid when the command is started again."""
     for port in range(first, first + _NUM_PORTS):
         with contextlib.suppress(UserError):
             for address in addresses(port):

@@ -10,6 +10,6 @@ from protocol.version import VERSION
 
 
 def upgrade() -> None:
-    """Show the command that upgrades this installation. Runs, checkpoints and links are kept."""
+    """Show the command that upgrades this installation. Runs, checkpoints and invitation links are kept."""
     say(f"This is llm-node {VERSION}. To upgrade, stop your node and {upgrade_remedy()}")
     say("Then start the node as before. It continues its run.")

@@ -1,6 +1,6 @@
 """Finds the files of a folder.
 
-Files come in the order of their paths, so the same files give the same documents on every machine. Links are followed
+Files come in the order of their paths, so the same files give the same documents on every machine. Symbolic links are followed
 only within the folder (model/data/symbolic_links.py), and a file that can be reached by several paths comes once.
 """
 
@@ -45,11 +45,11 @@ def _reason_to_skip(path: Path, folder: Path, seen: set[tuple[int, int]]) -> str
     try:
         status = path.stat()
     except FileNotFoundError:
-        return "broken link"
+        return "broken symbolic link"
     except OSError as error:
         return str(error.strerror)
     if path.is_symlink() and leads_outside(path, folder):
-        return "link to a file that is hidden or outside the folder; to use that file, name it with --data"
+        return "symbolic link to a file that is hidden or outside the folder; to use that file, name it with --data"
     if stat.S_ISDIR(status.st_mode) and is_home(path):
         return "the home of a node, which has secrets"
     if stat.S_ISDIR(status.st_mode) and os.path.exists(path / EXPORT_RECORD):  # `train --data .` exports there

@@ -41,13 +41,13 @@ def read_local(path: Path, report: ReadReport, *, reading: ReadOptions, split: s
         yield from _read(path, path.name, report, reading=reading, is_named=True)
         return
     split = split or ("train" if folder_splits(path) else "")
-    total_bytes, is_data_set, num_files = _survey(path, split)
+    total_bytes, is_dataset, num_files = _survey(path, split)
     report.total_bytes = report.done_bytes + total_bytes
     for file in _paths(path, report, split):
         name = str(file.relative_to(path))
         end_bytes = report.done_bytes + _size_bytes(file)
         try:
-            if is_data_set and _DESCRIPTION.fullmatch(file.name):
+            if is_dataset and _DESCRIPTION.fullmatch(file.name):
                 raise UnusableFileError("describes the dataset")
             yield from _read(file, name, report, reading=reading, is_named=num_files == 1)
         except UnusableFileError as error:

@@ -37,7 +37,7 @@ class _Occurrences:
     number: int = 0
 
 
-class _Tally:
+class _ReasonCounts:
     """Occurrences by reason. Reasons can quote the data, so only a few variants of each kind are kept apart."""
 
     def __init__(self) -> None:
@@ -86,12 +86,12 @@ class ReadReport:
     num_bytes: int = 0
     done_bytes: int = 0
     total_bytes: int | None = None
-    _skipped: _Tally = field(default_factory=_Tally, repr=False)
-    _repaired: _Tally = field(default_factory=_Tally, repr=False)
-    _omitted_answers: _Tally = field(default_factory=_Tally, repr=False)
-    _changed_answers: _Tally = field(default_factory=_Tally, repr=False)
-    _ignored_fields: _Tally = field(default_factory=_Tally, repr=False)
-    _notes: _Tally = field(default_factory=_Tally, repr=False)
+    _skipped: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _repaired: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _omitted_answers: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _changed_answers: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _ignored_fields: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _notes: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
 
     @property
     def num_skipped(self) -> int:

@@ -43,7 +43,7 @@ def iter_stdlib(report: ReadReport | None = None) -> Iterator[str]:
 
 
 def _is_wanted(path: Path) -> bool:
-    # Links lead to files that a distribution or an administrator has added. They differ between machines.
+    # Symbolic links lead to files that a distribution or an administrator has added. They differ between machines.
     return path.suffix == ".py" and not path.name.startswith(_SKIPPED_FILES) and not path.is_symlink()
 
 

@@ -85,7 +85,7 @@ def _open(address: str) -> HTTPResponse:
 
 
 def _name_with_format(address: str, response: HTTPResponse) -> str:
-    """A link like /download?id=3 has the file's name in a header or in the address that it redirects to."""
+    """A URL like /download?id=3 has the file's name in a header or in the address that it redirects to."""
     names = [file_name(address), response.headers.get_filename() or "", file_name(response.url)]
     by_type = {"text/csv": ".csv", "text/tab-separated-values": ".tsv", "application/json": ".json"}
     fallback = names[0] if format_suffix(names[0]) else names[0] + by_type.get(response.headers.get_content_type(), "")

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from model.data.batches import num_targets
 from model.evaluate import LossSum
-from model.training.batch_size import largest_step_sequences
+from model.training.batch_size import largest_batch_size
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import initial_model
 from model.training.optimizer import Group, InnerOptimizer, optimizer_for_run
@@ -64,8 +64,8 @@ class ClusterBackend:
         for frozen in (weight for weight in weights.values() if not weight.requires_grad):
             frozen.data = frozen.new_empty(0)  # only the ranks need it
         self.flat = FlatParameters(model)
-        if (num_sequences := largest_step_sequences(manifest)) < cluster.place.num_ranks:
-            logger.warning("a step has only %d sequences, so further ranks do not make training faster", num_sequences)
+        if (num_sequences := largest_batch_size(manifest)) < cluster.place.num_ranks:
+            logger.warning("a batch has only %d sequences, so further ranks do not make training faster", num_sequences)
 
     @property
     def devices(self) -> str:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from model.architectures.language_model import ModelPart
 from model.hardware.devices import has_own_memory
-from model.training.batch_size import largest_step_sequences
+from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MemoryEstimate, frozen_bytes
 from model.training.optimizer import state_bytes
@@ -52,7 +52,7 @@ class ClusterEstimate(MemoryEstimate):
         return [each for each in super().possible_savings(stage) if not each.small_weights]
 
     def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
-        most = math.ceil(largest_step_sequences(self.manifest) / self.num_ranks)
+        most = math.ceil(largest_batch_size(self.manifest) / self.num_ranks)
         return min(most, super().micro_batch_size(savings))
 
     def _converts_weights(self, savings: Savings) -> bool:

@@ -34,7 +34,7 @@ class Assignment:
         folder = service.resources.folder
         self._checkpoints = None if folder is None else folder / "checkpoints"
         self.stage: int | None = None
-        """The peer's stage; None if it trains the whole model."""
+        """The peer's stage; None if it trains the full model."""
         self.fitting: list[int] = []
         """Stages that fit into this machine's memory."""
 
@@ -56,7 +56,7 @@ class Assignment:
                 self.stage = await choose_stage(directory, stages=self.fitting, peer=peer, announce=self.take)
 
     async def take(self, stage: int | None) -> None:
-        """Switch to this stage, or to the whole model if it is None, and announce it."""
+        """Switch to this stage, or to the full model if it is None, and announce it."""
         self.stage = stage
         self.next_stage = None
         self._announcement.stage = stage

@@ -2,9 +2,10 @@
 
 The peer that holds a micro-batch is responsible for it until another peer has accepted it. The holder
 tries the planned peer, then the other replicas of that peer's stage, and then, in a forward pass, the
-path without that stage, if it may be skipped. If all fail, it tells the previous peer or the origin.
+path without that stage, if it may be skipped. If all fail, it tells the previous peer or the origin
+(the first-stage peer that started the micro-batch).
 A peer that timed out is tried last, for four times the time it cost. The time limit of a peer begins
-only when the payload has its turn on this peer's line (uplink.py).
+only when the payload has left the queue for this peer's uplink (uplink.py).
 
 No stage counts a micro-batch twice. If a holder stops waiting for a peer that is only slow, two peers
 may compute the same forward pass, but the origin accepts only the first result. A peer counts its
@@ -173,9 +174,9 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         timeout_s = self._terms.hop_timeout_s
         is_passed_on = False
-        end_turn = await self._uplink.wait_for_turn(payload.nbytes, hop=task.hop)
+        release = await self._uplink.acquire(payload.nbytes, hop=task.hop)
         with self._noting_failure(task):
-            async with asyncio.timeout(timeout_s) as limit, self._sent(task, payload, end_turn) as stream:
+            async with asyncio.timeout(timeout_s) as limit, self._sent(task, payload, release) as stream:
                 if not taken.done():
                     taken.set_result(True)
                 limit.reschedule(loop.time() + timeout_s)
@@ -192,9 +193,9 @@ class Forwarder:
             it and may have been told to count it, so no other peer may be asked. None: the peer counts nothing.
         """
         result: bool | None = None
-        end_turn = await self._uplink.wait_for_turn(payload.nbytes, hop=task.hop)
+        release = await self._uplink.acquire(payload.nbytes, hop=task.hop)
         with self._noting_failure(task):
-            async with asyncio.timeout(self._terms.hop_timeout_s), self._sent(task, payload, end_turn) as stream:
+            async with asyncio.timeout(self._terms.hop_timeout_s), self._sent(task, payload, release) as stream:
                 await _read_yes(stream)
                 result = False
                 await write_message(stream, Reply(ok=await asyncio.shield(counts)))
@@ -203,17 +204,17 @@ class Forwarder:
         return result  # noqa: RET504 (a failure ends the block early)
 
     @contextlib.asynccontextmanager
-    async def _sent(self, task: Task, payload: memoryview, end_turn: Callable[[], None]) -> AsyncIterator[Stream]:
-        """A stream on which the peer has confirmed the payload. The payload's turn ends then, or if sending fails."""
+    async def _sent(self, task: Task, payload: memoryview, release: Callable[[], None]) -> AsyncIterator[Stream]:
+        """A stream on which the peer has confirmed the payload. The uplink is released then, or if sending fails."""
         try:
             async with await self._transport.open(PeerId(task.path[task.position]), TASK_PROTOCOL) as stream:
                 began_s = asyncio.get_running_loop().time()
                 await self._send(stream, task, payload)
                 self._uplink.note_arrival(payload.nbytes, began_s=began_s)
-                end_turn()
+                release()
                 yield stream
         finally:
-            end_turn()
+            release()
 
     async def _send(self, stream: Stream, task: Task, payload: memoryview) -> None:
         """Send a task and its payload without waiting for the answer in between, which saves a round trip per hop.

@@ -1,9 +1,9 @@
 """The iterations of a pipeline, as one peer runs them.
 
-    origin (stage 0)     send micro-batches ─► wait until they have come back ─► tell all peers
-    every peer           compute tasks until every origin has finished, or until the deadline ─► inner step
+    first-stage peer     send micro-batches ─► wait until they have come back ─► tell all peers
+    every peer           compute tasks until every first-stage peer has finished, or until the deadline ─► inner step
 
-There is no coordinator. Peers stop waiting for an origin that was silent in two iterations, until
+There is no coordinator. Peers stop waiting for a first-stage peer (an *origin*) that was silent in two iterations, until
 they hear from it again. A peer that is behind the others, because it was suspended or has just
 joined, continues with their iteration.
 """

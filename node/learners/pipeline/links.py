@@ -1,8 +1,8 @@
-"""Measures the links that lead to this peer, for the planner.
+"""Measures the network links that lead to this peer, for the planner.
 
 Each peer measures its incoming links, from the activations and gradients that arrive and from one
 probe per heartbeat. It publishes the results in its record, so both directions of a link are known.
-Simultaneous transfers share a line, but the receiver cannot tell how many there are. So it publishes
+Simultaneous transfers share a connection, but the receiver cannot tell how many there are. So it publishes
 the upper quartile of the latest speeds.
 """
 
@@ -47,13 +47,13 @@ class Echo(Message):
 
 
 def tail_of(peer: PeerId) -> str:
-    """The last characters of a peer's id, which records use to name the other end of a link."""
+    """The last characters of a peer's id, which records use to name the other end of a network link."""
     return peer[-8:]
 
 
 @dataclass(slots=True)
-class _Link:
-    """The measurements of the link from one peer."""
+class _LinkMeasurements:
+    """The measurements of the network link from one peer."""
 
     round_trip_s: float = 0.0
     probed_at_s: float = float("-inf")
@@ -67,13 +67,13 @@ class _Link:
         return sorted(self.speeds)[3 * len(self.speeds) // 4] if self.speeds else 0.0
 
 
-class Links:
-    """Measures the links that lead to this peer, and answers the probes of other peers."""
+class NetworkLinks:
+    """Measures the network links that lead to this peer, and answers the probes of other peers."""
 
     def __init__(self, transport: Transport, *, payload_bytes: int) -> None:
         self._transport = transport
         self._probe_bytes = min(max(payload_bytes, MIN_PROBE_BYTES), MAX_PROBE_BYTES)
-        self._links: dict[PeerId, _Link] = {}
+        self._links: dict[PeerId, _LinkMeasurements] = {}
         transport.handle(PROBE_PROTOCOL, self.serve)
 
     def note_transfer(self, peer: PeerId, num_bytes: int, seconds: float) -> None:
@@ -96,7 +96,9 @@ class Links:
 
     async def probe_next(self, peers: Iterable[PeerId]) -> None:
         """Probe the peer whose last probe is the oldest. Measurements of peers that are not in `peers` are dropped."""
-        self._links = {p: self._links.get(p) or _Link() for p in sorted(peers) if p != self._transport.peer_id}
+        self._links = {
+            p: self._links.get(p) or _LinkMeasurements() for p in sorted(peers) if p != self._transport.peer_id
+        }
         if not self._links:
             return
         peer, link = min(self._links.items(), key=lambda item: item[1].probed_at_s)
@@ -105,7 +107,7 @@ class Links:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 await self._probe(peer, link)
 
-    async def _probe(self, peer: PeerId, link: _Link) -> None:
+    async def _probe(self, peer: PeerId, link: _LinkMeasurements) -> None:
         async with await self._transport.open(peer, PROBE_PROTOCOL) as stream:
             link.round_trip_s = min([await _ask(stream, 0) for _ in range(NUM_PINGS)])
             age_s = asyncio.get_running_loop().time() - link.measured_at_s

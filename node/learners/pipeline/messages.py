@@ -42,7 +42,7 @@ class Task(Message):
     run: Hash
     iteration: Count
     microbatch: Count
-    """A random number drawn by the origin, path[0], so that only peers on the path know it."""
+    """A random number drawn by the first-stage peer, path[0], so that only peers on the path know it."""
     kind: Literal["forward", "loss", "backward", "again"]
     """again: a backward pass whose forward pass ran on another replica, which has failed."""
     path: Annotated[list[PeerIdText], Field(min_length=1, max_length=MAX_PATH)]
@@ -77,6 +77,7 @@ class InputRequest(Message):
     run: Hash
     iteration: Count
     origin: PeerIdText
+    """The first-stage peer that started the micro-batch."""
     microbatch: Count
 
 

@@ -1,7 +1,7 @@
 """The micro-batches that this peer holds in the current iteration. They determine which tasks it accepts.
 
 Every task belongs to one iteration, and so to one version of the weights. An iteration ends when
-every origin has announced its end, or at a deadline. Then each peer drops the micro-batches that it
+every origin (first-stage peer) has announced its end, or at a deadline. Then each peer drops the micro-batches that it
 still holds.
 """
 

@@ -1,6 +1,6 @@
 """Rebuilds a stage that has lost all its peers. It continues from the first of these that is available:
 
-1. the newest copy that another node has (node/checkpoints/archive.py). All peers of a split model are trusted;
+1. the newest copy that another node has (node/checkpoints/stage_backup.py). All peers of a split model are trusted;
 2. the weights of the published model, if the run began with one;
 3. the mean of the layers of the neighbouring stages. Each layer adds to the residual stream, and neighbouring layers
    learn similar functions, so this is far better than random weights (CheckFree, arXiv 2506.15461);
@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from model.architectures.transformer import stage_layers
-from node.checkpoints.archive import ask_for_copy, decode_stage, read_copy, swarm_round
 from node.checkpoints.offers import vouched_snapshots
+from node.checkpoints.stage_backup import ask_for_copy, decode_stage, read_copy, swarm_round
 from node.events.pipeline import RebuiltFrom, StageLost, StageRebuilt
 from node.events.weights import SnapshotRefused
 from node.learners.pipeline.stage_records import stage_peers

@@ -3,7 +3,7 @@
 A greedy path is chosen as in SWARM (Ryabinin et al., arXiv 2301.11913): at every stage it takes the
 peer that is expected to be free first. The estimate uses the peer's speed and the number of
 micro-batches that this peer has sent it in the current iteration. The skipped stages are drawn at
-random for every micro-batch, so that over time every replica receives micro-batches of all origins.
+random for every micro-batch, so that over time every replica receives micro-batches of all first-stage peers.
 """
 
 import random

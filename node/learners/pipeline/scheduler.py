@@ -24,15 +24,15 @@ class Scheduler:
         """For each waiting task: whether it needs a slot, and the future that wakes it."""
 
     @contextlib.asynccontextmanager
-    async def turn(self, *, takes_slot: bool = False) -> AsyncIterator[None]:
+    async def acquire(self, *, takes_slot: bool = False) -> AsyncIterator[None]:
         """Wait for the CPU, and hold it during the block. The slot stays taken afterwards."""
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting.append((takes_slot, turn))
+        granted = asyncio.get_running_loop().create_future()
+        self._waiting.append((takes_slot, granted))
         self._admit()
         try:
-            await turn
+            await granted
         except asyncio.CancelledError:
-            if not turn.cancelled():  # the CPU was assigned just before the cancellation
+            if not granted.cancelled():  # the CPU was assigned just before the cancellation
                 self._is_busy = False
                 self.free_slots += takes_slot
                 self._admit()
@@ -50,10 +50,10 @@ class Scheduler:
 
     def _admit(self) -> None:
         self._waiting = [each for each in self._waiting if not each[1].cancelled()]
-        for place, (takes_slot, turn) in enumerate(self._waiting):
+        for place, (takes_slot, granted) in enumerate(self._waiting):
             if not self._is_busy and (self.free_slots > 0 or not takes_slot):
                 self._is_busy = True
                 self.free_slots -= takes_slot
                 del self._waiting[place]
-                turn.set_result(None)
+                granted.set_result(None)
                 return

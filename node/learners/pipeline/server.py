@@ -20,7 +20,7 @@ from model.data.batch_format import packed_positions
 from node.events.log import EventLog
 from node.learners.pipeline.codec import PayloadFormat
 from node.learners.pipeline.forwarder import Forwarder
-from node.learners.pipeline.links import Links
+from node.learners.pipeline.links import NetworkLinks
 from node.learners.pipeline.messages import (
     EVALUATION_PROTOCOL,
     INPUT_PROTOCOL,
@@ -51,7 +51,7 @@ HEADER_TIMEOUT_S = ANSWER_TIMEOUT_S = 10.0
 ANNOUNCE_TIMEOUT_S = 1.0
 """A peer that leaves waits at most this long until the others know that its last iteration has ended."""
 MAX_WAIT_S = 0.005
-"""If a task waited longer than this, its link is not measured, because the payload may have arrived during the wait."""
+"""If a task waited longer than this, its network link is not measured, because the payload may have arrived during the wait."""
 LATEST_WEIGHT = 0.2
 """Weight of the latest pass in the moving averages of this peer's speed."""
 
@@ -79,7 +79,7 @@ class StageServer:
         self._scheduler = Scheduler(terms.slots)
         self._forwarder = Forwarder(terms, transport, stages, events)
         self.microbatches = Microbatches(terms, self.peer, stages, self._scheduler)
-        self.links = Links(transport, payload_bytes=terms.codec.mean_bytes)
+        self.links = NetworkLinks(transport, payload_bytes=terms.codec.mean_bytes)
         self.pass_s: dict[int, float] = {}
         """Moving averages of the seconds of a pass, by FORWARD, LOSS and BACKWARD."""
         self._evaluating = asyncio.Lock()
@@ -111,7 +111,7 @@ class StageServer:
 
     @contextlib.contextmanager
     def _noting_out_of_memory(self) -> Iterator[None]:
-        """Pass such an error to `raise_when_out_of_memory`, because those of handlers and watchers are only logged."""
+        """Pass such an error to `raise_when_out_of_memory`, because those of handlers and heartbeat callbacks are only logged."""
         try:
             yield
         except Exception as error:  # raised again unless memory ran out
@@ -263,7 +263,7 @@ class StageServer:
             positions: see `Visit`.
             taken: receives whether another peer has accepted the micro-batch, as soon as that is known.
         """
-        async with self._scheduler.turn(takes_slot=True):
+        async with self._scheduler.acquire(takes_slot=True):
             held = self.microbatches.get(task)
             if held is None:
                 self._scheduler.free_slot()
@@ -288,7 +288,7 @@ class StageServer:
         held.phase = "turned"
         held.path = task.path
         await write_message(stream, Reply(ok=True))
-        async with self._scheduler.turn():
+        async with self._scheduler.acquire():
             if self.microbatches.get(task) is not held:
                 return
             held.loss, gradient = await self._timed(LOSS, self._run_loss, held.visit, hidden)
@@ -328,7 +328,7 @@ class StageServer:
         confirms it."""
         held = self.microbatches.get(task)
         try:
-            async with self._scheduler.turn():
+            async with self._scheduler.acquire():
                 if held is None or self.microbatches.get(task) is not held:
                     return
                 self.microbatches.free_slot(held)
@@ -374,7 +374,7 @@ class StageServer:
 
         Args:
             read_at_s: loop time at which the task was read. The payload follows at once, so its arrival shows how fast
-                the link is.
+                the network link is.
         """
         loop = asyncio.get_running_loop()
         has_waited = loop.time() - read_at_s > MAX_WAIT_S
@@ -383,7 +383,7 @@ class StageServer:
         await read_bulk_into(stream, payload)
         if not has_waited:
             self.links.note_transfer(stream.peer, format.num_bytes, loop.time() - read_at_s)
-        await write_message(stream, Reply(ok=True))  # only now, because it ends the payload's turn on the sender's line
+        await write_message(stream, Reply(ok=True))  # only now, because it releases the sender's uplink
         try:
             return await self._decode(format, payload), payload
         except ProtocolError:

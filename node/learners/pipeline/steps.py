@@ -156,7 +156,7 @@ class PipelineSteps:
         return stage_peers(self._directory.neighbours)
 
     @property
-    def watchers(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+    def heartbeat_callbacks(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Functions to call after every update of the directory. A slow function does not delay the others."""
         return [self._poll_directory, self._measure_link, self._measure_speed, self._update_plan]
 

@@ -14,7 +14,7 @@ class StageTerms:
 
     Args:
         slots: most micro-batches that a peer holds between their forward and backward pass.
-        per_origin: most micro-batches of one origin that a peer holds at the same time.
+        per_origin: most micro-batches of one first-stage peer that a peer holds at the same time.
         hop_timeout_s: how long a holder waits until the next peer has computed a task, including the time in its queue.
             This changes with the speed of the peers.
     """

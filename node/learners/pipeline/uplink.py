@@ -1,10 +1,10 @@
 """Sends a stage peer's payloads one after another, the most urgent first.
 
-Payloads that share a line all arrive late, and the next peers wait meanwhile. So payloads take turns.
-A turn ends when the payload has arrived, or after the time that our own line needs for it. A payload
-for a slow or dead peer then continues beside the next one, and does not block the line.
+Payloads that share an uplink all arrive late, and the next peers wait meanwhile. So payloads wait in a queue.
+A payload holds the uplink until it has arrived, or for the time that the uplink needs for it. A payload
+for a slow or dead peer then continues beside the next one, and does not block the uplink.
 
-The speed of the line is the highest that recent payloads have reached together. Until it is known,
+The speed of the uplink is the highest that recent payloads have reached together. Until it is known,
 no payload waits. node/learners/pipeline/planning/simulate.py has the same rule.
 """
 
@@ -13,8 +13,8 @@ import functools
 from collections import deque
 from collections.abc import Callable
 
-TURN_SHARE = 0.9
-"""A turn takes at most this share of a payload's time on the line. The overlap shows if the line has become faster."""
+HOLD_SHARE = 0.9
+"""A payload holds the uplink for at most this share of its sending time. The overlap shows if the uplink has become faster."""
 MIN_SPEEDS, MAX_SPEEDS = 4, 64
 """Measurements that are needed, and that are kept. A single one may come from a peer that was busy."""
 NUM_ARRIVED = 16
@@ -33,29 +33,29 @@ class Uplink:
         self._speeds: deque[float] = deque(maxlen=MAX_SPEEDS)
         """Bytes per second."""
 
-    async def wait_for_turn(self, num_bytes: int, *, hop: int) -> Callable[[], None]:
-        """Wait until a payload may be sent. Returns a function that ends the turn early; further calls do nothing.
+    async def acquire(self, num_bytes: int, *, hop: int) -> Callable[[], None]:
+        """Wait until a payload may be sent. Returns a function that releases the uplink early; further calls do nothing.
 
         Args:
             hop: which transfer of its micro-batch this is. The lowest is the most urgent, because its micro-batch has
                 the longest way left.
         """
         loop = asyncio.get_running_loop()
-        turn: asyncio.Future[None] = loop.create_future()
-        end = functools.partial(self._end, turn)
-        self._waiting.append((hop, turn))
+        granted: asyncio.Future[None] = loop.create_future()
+        release = functools.partial(self._release, granted)
+        self._waiting.append((hop, granted))
         self._admit()
         try:
-            await turn
+            await granted
         except asyncio.CancelledError:
-            end()  # the turn may have begun just before the cancellation
+            release()  # the uplink may have been granted just before the cancellation
             raise
         is_known = len(self._speeds) >= MIN_SPEEDS
-        loop.call_later(TURN_SHARE * num_bytes / max(self._speeds) if is_known else 0.0, end)
-        return end
+        loop.call_later(HOLD_SHARE * num_bytes / max(self._speeds) if is_known else 0.0, release)
+        return release
 
     def note_arrival(self, num_bytes: int, *, began_s: float) -> None:
-        """Measure the line: a peer has just confirmed a payload whose first byte was written at this loop time."""
+        """Measure the uplink: a peer has just confirmed a payload whose first byte was written at this loop time."""
         now_s = asyncio.get_running_loop().time()
         self._arrived.append((began_s, num_bytes))
         # Only payloads that began and arrived within a span count, so the result is never above the true speed.
@@ -67,8 +67,8 @@ class Uplink:
         if speeds:
             self._speeds.append(max(speeds))
 
-    def _end(self, turn: asyncio.Future[None]) -> None:
-        if self._current is turn:
+    def _release(self, granted: asyncio.Future[None]) -> None:
+        if self._current is granted:
             self._current = None
             self._admit()
 

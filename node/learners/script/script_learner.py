@@ -16,7 +16,7 @@ from torch import Tensor
 
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
-from node.data.work_unit_choice import LotChoice
+from node.data.work_unit_choice import WorkUnitChoice
 from node.learners.script.channel import ScriptChannel
 from node.rounds.learner import Learner
 from node.rounds.training_state import ALL_WEIGHTS
@@ -35,17 +35,17 @@ class ScriptLearner(Learner):
 
     Args:
         flat: the run's initial weights.
-        lots: counts the script's samples in the ledger.
+        choice: counts the script's samples in the ledger.
 
     Raises:
         UserError: the script has ended, or its model does not match. All methods may raise the first.
     """
 
-    def __init__(self, flat: FlatWeights, *, channel: ScriptChannel, lots: LotChoice, compute: Compute) -> None:
-        manifest = lots.run.manifest
+    def __init__(self, flat: FlatWeights, *, channel: ScriptChannel, choice: WorkUnitChoice, compute: Compute) -> None:
+        manifest = choice.run.manifest
         assert manifest.custom is not None
         super().__init__(manifest, flat, compute=compute)
-        self._run = lots.run
+        self._run = choice.run
         self._channel = channel
         self._counters = channel.counters
         self._counting = threading.Lock()
@@ -56,8 +56,8 @@ class ScriptLearner(Learner):
         self._is_just_replaced = False
         self._has_warned = False
         self._num_unmarked = 0.0
-        """Samples for which no lot is marked in the ledger yet."""
-        self._lots = lots
+        """Samples for which no work unit is marked in the ledger yet."""
+        self._choice = choice
         channel.wait()
         channel.open_window(len(flat.theta))
         channel.call("layout", tensors=[*flat.shapes.items()], needs_loss=manifest.custom.has_loss)
@@ -65,7 +65,7 @@ class ScriptLearner(Learner):
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
         if data is not None:
-            self._lots.load_state_dict(data)
+            self._choice.load_state_dict(data)
         try:
             await self.compute.run(self._begin)
             yield
@@ -104,7 +104,7 @@ class ScriptLearner(Learner):
             raise
         self._is_just_replaced = False
         self._num_reported += num_samples
-        self._mark_lots(num_samples)
+        self._mark_units(num_samples)
         return StepStats(loss=counters.loss, tokens=num_samples), loop.time() - started_s
 
     def _count_samples(self) -> int:
@@ -126,13 +126,13 @@ class ScriptLearner(Learner):
         counters.lr_factor = self.state.replica.swarm_size.gains.learning_rate
         counters.may_train = True
 
-    def _mark_lots(self, num_samples: int) -> None:
+    def _mark_units(self, num_samples: int) -> None:
         """In a run with a length in samples, the ledger counts them (protocol/run/ledger.py)."""
-        self._num_unmarked += num_samples if self._lots.lots.total else 0
-        while self._num_unmarked >= self._lots.lots.lot_tokens and self._lots.take() is not None:
-            self._num_unmarked -= self._lots.lots.lot_tokens
-        if self._lots.lots.total and self._run.ledger.is_used_up:
-            self._lots.propose_end()
+        self._num_unmarked += num_samples if self._choice.units.total else 0
+        while self._num_unmarked >= self._choice.units.mean_tokens and self._choice.take() is not None:
+            self._num_unmarked -= self._choice.units.mean_tokens
+        if self._choice.units.total and self._run.ledger.is_used_up:
+            self._choice.propose_end()
 
     def read_weights(self, span: slice) -> None:
         if not self._is_running:
@@ -194,4 +194,4 @@ class ScriptLearner(Learner):
         return {"begin": begin, "end": end}
 
     def saved_values(self) -> dict[str, Any]:
-        return {"data": self._lots.state_dict()}
+        return {"data": self._choice.state_dict()}

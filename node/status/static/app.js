@@ -32,11 +32,11 @@ async function refresh() {
   if (document.hidden) return setTimeout(refresh, HIDDEN_MS); // a forgotten tab should cost no traffic
   const answers = await Promise.all([get("api/v1/status"), get("api/v1/node")]).catch(() => null);
   setTimeout(refresh, REFRESH_MS);
-  if (answers === null) return setPill(byId("link"), "lost", "not connected, retrying");
+  if (answers === null) return setPill(byId("connection"), "lost", "not connected, retrying");
   const [status, node] = answers;
   draw(status);
   drawOwnNode(node, status);
-  setPill(byId("link"), "live");
+  setPill(byId("connection"), "live");
 }
 
 refresh();

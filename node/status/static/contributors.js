@@ -4,7 +4,7 @@ import { byId, make, shortList } from "./dom.js";
 import { count, plural } from "./format.js";
 
 function item({ name, invitation, is_trusted: isTrusted, peers, tokens, most }) {
-  const invited = isTrusted ? `invitation “${invitation}”` : "public link";
+  const invited = isTrusted ? `invitation “${invitation}”` : "public invitation";
   const about = peers > 1 ? `${invited}, ${plural(peers, "computer")}` : invited;
   const bar = make("span", "bar");
   bar.style.width = `${(100 * tokens) / most}%`;

@@ -12,7 +12,7 @@ export function drawJoin({ run, swarm, join }) {
   byId("join-closed").hidden = isOffered;
   const closed = run.is_open
     ? "The command to join comes from the organiser's computer, which has not sent it yet."
-    : "This run needs an invitation. Ask its organiser for a link.";
+    : "This run needs an invitation link. Ask its organiser for one.";
   setText(byId("join-closed"), isFinished ? "This run is finished. Thank you to all who helped." : closed);
   if (!isOffered) return;
   setTexts({

@@ -14,7 +14,7 @@ export function drawOwnNode(newNode, newStatus) {
   if (node === null) return;
   const isPaused = node.state === "paused";
   const pausing = isPaused ? "Paused" : "It will pause after its current exchange";
-  // The curve comes from the leader, whose count includes peers that left before this one joined.
+  // The curve comes from the bootstrap node, whose count includes peers that left before this one joined.
   const total = Math.max(status.swarm.tokens, status.curve.points.at(-1)?.[2] ?? 0);
   const share = node.tokens && total && !status.stages.length ? ` (${percent(Math.min(node.tokens / total, 1))})` : "";
   setPill(byId("own-state"), node.state);

@@ -6,7 +6,7 @@ import { UNKNOWN, bytes, duration, loss, peerName, shortId, speed, whole } from 
 const HEADINGS = [...byId("peers").tHead.rows[0].cells].slice(2);
 
 // "relayed" means that the peer reaches some other nodes only through a relay.
-function link(peer) {
+function route(peer) {
   return peer.num_relayed ? `relayed to ${whole(peer.num_relayed)}` : "direct";
 }
 
@@ -16,7 +16,7 @@ function texts(peer) {
   const losses = [loss(peer.train_loss), loss(peer.val_loss)];
   return {
     name: peerName(peer),
-    id: shortId(peer.peer) + (peer.stage === null ? "" : ` · stage ${peer.stage}`) + ` · ${link(peer)}`,
+    id: shortId(peer.peer) + (peer.stage === null ? "" : ` · stage ${peer.stage}`) + ` · ${route(peer)}`,
     about: peer.peer,
     state: peer.state,
     label: { silent: `silent for ${duration(peer.age_s)}`, leaving: "left" }[peer.state] ?? peer.state,

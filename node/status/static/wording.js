@@ -19,7 +19,7 @@ const CUSTOM = {
   "chart-empty": "The curve begins when a training script reports a loss.",
   "train-label": "On training data",
   "val-label": "On held-out data",
-  "join-how": "Install llm-node, get the training script from the organiser, and run it with this link. You can stop at any time.",
+  "join-how": "Install llm-node, get the training script from the organiser, and run it with this invitation link. You can stop at any time.",
   "join-memory-label": "Free memory, besides the script's",
 };
 

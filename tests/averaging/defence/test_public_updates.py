@@ -18,7 +18,7 @@ STRANGER = PeerId("stranger")
 
 
 def victim_with_path(numel: int = NUMEL) -> tuple[OneSlice, list[Tensor]]:
-    """A replica that has trained alone and whose loss check passes everything, with its weights after each turn."""
+    """A replica that has trained alone and whose loss check passes everything, with its weights after each exchange."""
     victim = OneSlice(noise(0, 0.02, numel), admission=Admission(), loss=lambda weights: 1.0)
     path = []
     for round in range(4):
@@ -45,7 +45,7 @@ def test_old_weights_are_refused_and_do_not_raise_the_gains(numel: int) -> None:
     assert victim.swarm_size.value == 1.0
 
 
-def test_the_initial_weights_are_refused_in_the_first_turn() -> None:
+def test_the_initial_weights_are_refused_in_the_first_exchange() -> None:
     victim = OneSlice(noise(0, 0.02), admission=Admission(), loss=lambda weights: 1.0)
     assert offer(victim, public_update(noise(0, 0.02), distance=1.3e-3)) == "refused"
 

@@ -27,23 +27,23 @@ from tests.averaging.matchmaking.matchings import SEED, greedy_matching
 A, B, C, D = (PeerId(name) for name in "abcd")
 
 
-def ranking(turn: int, me: PeerId, candidates: Iterable[PeerId]) -> list[PeerId]:
+def ranking(attempt: int, me: PeerId, candidates: Iterable[PeerId]) -> list[PeerId]:
     """The candidates of `me`, best first."""
-    return sorted(candidates, key=lambda peer: priority(SEED, turn, me, peer), reverse=True)
+    return sorted(candidates, key=lambda peer: priority(SEED, attempt, me, peer), reverse=True)
 
 
-def matcher(me: PeerId, candidates: list[PeerId], *, turn: int = 5) -> Matcher:
+def matcher(me: PeerId, candidates: list[PeerId], *, attempt: int = 5) -> Matcher:
     return Matcher(
         me=me,
-        turn=turn,
+        attempt=attempt,
         candidates=dict.fromkeys(candidates, 0),
-        terms=Terms(run=RunId(SEED.decode()), turns_per_round=1),
+        terms=Terms(run=RunId(SEED.decode()), attempts_per_round=1),
     )
 
 
-def started(me: PeerId, candidates: list[PeerId], *, turn: int = 5) -> tuple[Matcher, PeerId]:
+def started(me: PeerId, candidates: list[PeerId], *, attempt: int = 5) -> tuple[Matcher, PeerId]:
     """A matcher that has sent its first proposal, and the peer to which it was sent."""
-    new = matcher(me, candidates, turn=turn)
+    new = matcher(me, candidates, attempt=attempt)
     [action] = new.start()
     assert isinstance(action, CallPeer)
     new.sent()
@@ -51,13 +51,13 @@ def started(me: PeerId, candidates: list[PeerId], *, turn: int = 5) -> tuple[Mat
 
 
 class TestPriority:
-    def test_both_peers_compute_the_same_priority_and_it_changes_with_run_turn_and_partner(self) -> None:
+    def test_both_peers_compute_the_same_priority_and_it_changes_with_run_attempt_and_partner(self) -> None:
         assert priority(SEED, 3, A, B) == priority(SEED, 3, B, A)
         others = [priority(SEED, 4, A, B), priority(b"x", 3, A, B), priority(SEED, 3, A, C)]
         assert len({priority(SEED, 3, A, B), *others}) == 4
 
     def test_each_peer_is_first_choice_about_equally_often(self) -> None:
-        firsts = [ranking(turn, A, [B, C, D])[0] for turn in range(600)]
+        firsts = [ranking(attempt, A, [B, C, D])[0] for attempt in range(600)]
         assert all(150 <= firsts.count(peer) <= 250 for peer in (B, C, D))
 
 
@@ -97,7 +97,7 @@ class TestOneMatcher:
         not_sent_yet.start()
         assert not_sent_yet.proposed(B, 5, 5) == [Withdraw(B), Accept(B)]
 
-    def test_rejects_unknown_peers_distant_turns_and_proposals_that_expect_another_turn(self) -> None:
+    def test_rejects_unknown_peers_distant_attempts_and_proposals_that_expect_another_attempt(self) -> None:
         new, _ = started(A, [B])
         assert new.proposed(C, 5, 5) == [Reject(C, "unknown", 5)]
         assert new.proposed(B, 8, 5) == [Reject(B, "too-far", 5)]
@@ -118,16 +118,16 @@ class TestOneMatcher:
             num_proposals += 1
             assert num_proposals < 8
 
-    def test_after_a_turn_only_proposals_for_the_next_turn_are_held(self) -> None:
+    def test_after_an_attempt_only_proposals_for_the_next_attempt_are_held(self) -> None:
         new, _ = started(A, [B, C])
         new.proposed(B, 5, 5)
         new.phase = Phase.MATCHED
         assert new.proposed(C, 6, 5) == [Reject(C, "matched", 6)]
         assert new.proposed(C, 6, 6) == []
 
-    def test_a_candidate_that_is_free_comes_before_a_better_one_that_must_finish_a_turn_first(self) -> None:
+    def test_a_candidate_that_is_free_comes_before_a_better_one_that_must_finish_an_attempt_first(self) -> None:
         _, other = ranking(6, A, [B, C])
-        new, _ = started(A, [B, C], turn=6)
+        new, _ = started(A, [B, C], attempt=6)
         assert new.proposed(other, 5, 6) == []
         assert new.rejected("matched", 6) == [Accept(other)]
 
@@ -171,7 +171,7 @@ class Network:
 
     def __init__(
         self,
-        turns: dict[PeerId, int],
+        attempts: dict[PeerId, int],
         lag: int,
         seed: int,
         dead: Iterable[PeerId] = (),
@@ -179,12 +179,12 @@ class Network:
         num_slices: Mapping[PeerId, int] | None = None,
     ) -> None:
         self.random, self.dead = random.Random(seed), set(dead)
-        peers = sorted([*turns, *self.dead])
+        peers = sorted([*attempts, *self.dead])
         self.matchers: dict[PeerId, Matcher] = {}
-        for me, turn in turns.items():
+        for me, attempt in attempts.items():
             candidates = {peer: (gaps or {}).get((me, peer), 0) for peer in peers}
-            terms = Terms(run=RunId(SEED.decode()), turns_per_round=lag, num_slices=(num_slices or {}).get(me, 1))
-            self.matchers[me] = Matcher(me=me, turn=turn, candidates=candidates, terms=terms)
+            terms = Terms(run=RunId(SEED.decode()), attempts_per_round=lag, num_slices=(num_slices or {}).get(me, 1))
+            self.matchers[me] = Matcher(me=me, attempt=attempt, candidates=candidates, terms=terms)
         self.numbers = itertools.count()
         self.queues: dict[int, list[tuple[PeerId, str, PeerId, tuple[object, ...]]]] = {}
         self.streams: dict[tuple[PeerId, PeerId], int] = {}  # (proposer, candidate) → open stream of the proposal
@@ -213,17 +213,17 @@ class Network:
             match action:
                 case StayAlone():
                     self.alone.add(me)
-                case CallPeer(peer, expected_turn, gap):
+                case CallPeer(peer, expected_attempt, gap):
                     self.streams[me, peer] = next(self.numbers)
-                    self.send(self.streams[me, peer], me, "opened", peer, expected_turn, gap)
+                    self.send(self.streams[me, peer], me, "opened", peer, expected_attempt, gap)
                 case Withdraw(peer):
                     self.send(self.streams.pop((me, peer)), peer, "withdrawn", me)
                 case Accept(peer) if (peer, me) in self.streams:
                     self.send(self.streams[peer, me], peer, "accepted", me)
                 case Accept():  # the proposal was withdrawn, but that message has not arrived yet
                     self.perform(me, self.matchers[me].failed())
-                case Reject(peer, reason, turn) if (peer, me) in self.streams:
-                    self.send(self.streams[peer, me], peer, "rejected", me, reason, turn)
+                case Reject(peer, reason, attempt) if (peer, me) in self.streams:
+                    self.send(self.streams[peer, me], peer, "rejected", me, reason, attempt)
 
     def deliver(self, stream: int, to: PeerId, kind: str, peer: PeerId, arguments: tuple[object, ...]) -> None:
         new = self.matchers.get(to)
@@ -238,7 +238,7 @@ class Network:
             self.perform(to, new.unreachable())
         elif kind == "opened":
             new.sent()
-            self.send(stream, peer, "proposed", to, new.turn, *arguments)
+            self.send(stream, peer, "proposed", to, new.attempt, *arguments)
         elif kind == "proposed":
             self.delivered[peer, to] = stream
             self.perform(to, new.proposed(peer, *arguments))  # type: ignore[arg-type]
@@ -255,28 +255,28 @@ class Network:
     def check(self, lag: int) -> None:
         """Check that no two peers without a partner could have formed a pair, and that none wait in a cycle."""
         partners = {me: new.partner for me, new in self.matchers.items() if new.phase is Phase.MATCHED}
-        turns = {me: new.turn for me, new in self.matchers.items()}
+        attempts = {me: new.attempt for me, new in self.matchers.items()}
         for me, partner in partners.items():
             assert partner is not None
             assert partners[partner] == me
-            assert abs(turns[me] - turns[partner]) <= lag
-        left = set(turns) - set(partners)
+            assert abs(attempts[me] - attempts[partner]) <= lag
+        left = set(attempts) - set(partners)
         waits_for = {me: candidate for me, candidate in self.streams if me in left - self.alone}
         assert self.alone | set(waits_for) == left
-        for me in waits_for:  # the last peer of the chain has finished an earlier turn and will search again
+        for me in waits_for:  # the last peer of the chain has finished an earlier attempt and will search again
             chain = [me]
             while chain[-1] in waits_for:
                 chain.append(waits_for[chain[-1]])
-                assert len(chain) <= len(turns), "peers wait for each other in a cycle"
-            assert turns[chain[-1]] < turns[chain[-2]]
+                assert len(chain) <= len(attempts), "peers wait for each other in a cycle"
+            assert attempts[chain[-1]] < attempts[chain[-2]]
         for first, second in itertools.product(self.alone, left):
-            assert first == second or abs(turns[first] - turns[second]) > lag
+            assert first == second or abs(attempts[first] - attempts[second]) > lag
 
 
 class TestManyMatchers:
     @given(num_peers=st.integers(1, 9), num_dead=st.integers(0, 3), seed=st.integers(0, 2**32))
     @settings(max_examples=150)
-    def test_in_one_turn_the_pairs_do_not_depend_on_the_order_of_messages(
+    def test_in_one_attempt_the_pairs_do_not_depend_on_the_order_of_messages(
         self, num_peers: int, num_dead: int, seed: int
     ) -> None:
         names = [PeerId(f"p{number}") for number in range(num_peers + num_dead)]
@@ -286,12 +286,14 @@ class TestManyMatchers:
         found = {me: new.partner for me, new in network.matchers.items() if new.partner is not None}
         assert found == greedy_matching(names[:num_peers], 5)
 
-    @given(turns=st.lists(st.integers(5, 8), min_size=1, max_size=8), lag=st.integers(1, 3), seed=st.integers(0, 2**32))
+    @given(
+        attempts=st.lists(st.integers(5, 8), min_size=1, max_size=8), lag=st.integers(1, 3), seed=st.integers(0, 2**32)
+    )
     @settings(max_examples=300)
-    def test_in_different_turns_no_two_peers_that_could_pair_are_left_over(
-        self, turns: list[int], lag: int, seed: int
+    def test_in_different_attempts_no_two_peers_that_could_pair_are_left_over(
+        self, attempts: list[int], lag: int, seed: int
     ) -> None:
-        network = Network({PeerId(f"p{number}"): turn for number, turn in enumerate(turns)}, lag, seed)
+        network = Network({PeerId(f"p{number}"): attempt for number, attempt in enumerate(attempts)}, lag, seed)
         network.run()
         network.check(lag)
 
@@ -301,35 +303,37 @@ class TestSpeeds:
         assert [speed_gap(100.0, other) for other in (100.0, 130.0, 50.0, 800.0)] == [0, 0, 1, 3]
         assert speed_gap(100.0, 0.0) == speed_gap(0.0, 0.0) > speed_gap(0.1, 1e12)
 
-    def test_two_fast_peers_among_slow_ones_meet_in_every_odd_turn_and_only_by_chance_in_the_others(self) -> None:
+    def test_two_fast_peers_among_slow_ones_meet_in_every_odd_attempt_and_only_by_chance_in_the_others(self) -> None:
         speeds = {A: 900.0, B: 1000.0} | {PeerId(f"p{number}"): 100.0 for number in range(10)}
         gaps = {(me, peer): speed_gap(speeds[me], speeds[peer]) for me in speeds for peer in speeds}
         have_met = []
-        for turn in range(40):
-            network = Network(dict.fromkeys(speeds, turn), 1, turn, gaps=gaps)
+        for attempt in range(40):
+            network = Network(dict.fromkeys(speeds, attempt), 1, attempt, gaps=gaps)
             network.run()
             have_met.append(network.matchers[A].partner == B)
         assert all(have_met[1::2])
         assert sum(have_met[::2]) <= 5
 
-    @given(turns=st.lists(st.integers(5, 6), min_size=3, max_size=8), lag=st.integers(1, 4), seed=st.integers(0, 2**32))
+    @given(
+        attempts=st.lists(st.integers(5, 6), min_size=3, max_size=8), lag=st.integers(1, 4), seed=st.integers(0, 2**32)
+    )
     @settings(max_examples=300)
     def test_the_search_ends_even_if_all_peers_disagree_about_the_speeds(
-        self, turns: list[int], lag: int, seed: int
+        self, attempts: list[int], lag: int, seed: int
     ) -> None:
-        peers, chance = {PeerId(f"p{number}"): turn for number, turn in enumerate(turns)}, random.Random(seed)
+        peers, chance = {PeerId(f"p{number}"): attempt for number, attempt in enumerate(attempts)}, random.Random(seed)
         network = Network(
             peers, lag, seed, gaps={pair: chance.randrange(4) for pair in itertools.permutations(peers, 2)}
         )
         network.run()
         network.check(lag)
 
-    @pytest.mark.parametrize("turns", [[6], [7], [6, 7, 8]])
-    def test_the_search_ends_if_some_peers_have_version_1_0(self, turns: list[int]) -> None:
-        """These turns are in the second period of two slices. Version 1.0 ranks as if there were one slice."""
+    @pytest.mark.parametrize("attempts", [[6], [7], [6, 7, 8]])
+    def test_the_search_ends_if_some_peers_have_version_1_0(self, attempts: list[int]) -> None:
+        """These attempts are in the second period of two slices. Version 1.0 ranks as if there were one slice."""
         for seed in range(100):
             chance = random.Random(seed)
-            peers = {PeerId(f"p{seed}/{number}"): chance.choice(turns) for number in range(6)}
+            peers = {PeerId(f"p{seed}/{number}"): chance.choice(attempts) for number in range(6)}
             gaps = {pair: chance.randrange(4) for pair in itertools.permutations(peers, 2)}
             network = Network(peers, 3, seed, gaps=gaps, num_slices={peer: chance.choice((1, 2)) for peer in peers})
             network.run()

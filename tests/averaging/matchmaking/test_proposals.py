@@ -15,15 +15,15 @@ from tests.averaging.swarm import RUN, Actor, Averagers, against, identities, li
 from tests.protocol.samples import Log, offenders, stall, virtual
 
 
-async def ask_from(transport: MemoryTransport, to: PeerId, *, run: RunId = RUN, turn: int = 5) -> Answer:
+async def ask_from(transport: MemoryTransport, to: PeerId, *, run: RunId = RUN, attempt: int = 5) -> Answer:
     async with await transport.open(to, PROTOCOL) as stream:
-        await write_message(stream, Propose(run=run, turn=turn, expected_turn=turn, speed_gap=0, nonce=bytes(16)))
+        await write_message(stream, Propose(run=run, turn=attempt, expected_turn=attempt, speed_gap=0, nonce=bytes(16)))
         return await read_message(stream, Answer)
 
 
-async def ask(swarm: Averagers, number: int, *, run: RunId = RUN, turn: int = 5) -> Answer:
+async def ask(swarm: Averagers, number: int, *, run: RunId = RUN, attempt: int = 5) -> Answer:
     """The answer of peer 0 to a proposal from a peer without an averager."""
-    return await ask_from(swarm.transports[number], swarm.ids[0], run=run, turn=turn)
+    return await ask_from(swarm.transports[number], swarm.ids[0], run=run, attempt=attempt)
 
 
 class TestProposals:
@@ -38,8 +38,8 @@ class TestProposals:
                 await asyncio.sleep(0.5)
                 assert (await ask(swarm, 2)).reason == "unknown"
             assert (await ask(swarm, 1)).reason == "passed"
-            assert (await ask(swarm, 1, turn=9)).reason == "too-far"
-            assert (await ask(swarm, 1, turn=7)).reason == "other-turn"
+            assert (await ask(swarm, 1, attempt=9)).reason == "too-far"
+            assert (await ask(swarm, 1, attempt=7)).reason == "other-turn"
             assert not offenders(caplog)
 
     @virtual
@@ -87,7 +87,7 @@ class TestProposals:
     async def test_a_withdrawn_proposal_can_no_longer_be_accepted(self) -> None:
         """A search never holds a proposal that has ended, not even for one iteration of the event loop."""
 
-        class Watcher:
+        class Listener:
             def __init__(self) -> None:
                 self.held: set[Proposal] = set()
 
@@ -98,18 +98,18 @@ class TestProposals:
                 self.held.remove(proposal)
 
         async with open_swarm(2, latency_s=0.0, num_silent=2) as swarm:
-            terms, watcher = Terms(run=RUN, turns_per_round=1), Watcher()
+            terms, listener = Terms(run=RUN, attempts_per_round=1), Listener()
             proposals = Proposals(terms=terms, identity=swarm.identities[0])
-            proposals.attach(watcher, turn=5, candidates=swarm.ids)  # stands in for a search
+            proposals.attach(listener, attempt=5, candidates=swarm.ids)  # stands in for a search
             swarm.transports[0].handle(PROTOCOL, proposals.serve)
             async with await swarm.transports[1].open(swarm.ids[0], PROTOCOL) as stream:
                 await write_message(stream, Propose(run=RUN, turn=5, expected_turn=5, speed_gap=0, nonce=bytes(16)))
                 await asyncio.sleep(1.0)
-                assert len(watcher.held) == 1
+                assert len(listener.held) == 1
             for _ in range(20):
-                assert all(proposal.is_waiting for proposal in watcher.held)
+                assert all(proposal.is_waiting for proposal in listener.held)
                 await asyncio.sleep(0)
-            assert not watcher.held
+            assert not listener.held
 
     @virtual
     async def test_a_new_proposal_replaces_the_older_one_of_the_same_peer(self) -> None:

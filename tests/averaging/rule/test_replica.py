@@ -1,4 +1,4 @@
-"""Slices take turns, and each is averaged on its own."""
+"""Slices are exchanged one after another, and each is averaged on its own."""
 
 import itertools
 
@@ -66,7 +66,7 @@ def test_a_round_sends_and_changes_only_its_slice_and_a_period_averages_all() ->
     assert (replicas[0].theta - replicas[1].theta).norm() < 0.6 * distance
 
 
-def test_an_update_counts_the_tokens_since_the_last_turn_of_its_slice() -> None:
+def test_an_update_counts_the_tokens_since_the_last_exchange_of_its_slice() -> None:
     replica, tokens = pair()[0], []
     for round in range(5):
         train(replica, round)

@@ -173,7 +173,7 @@ class TestFarPartners:
     @pytest.mark.parametrize(
         ("size", "loss", "kind"), [(1.0, 1.05, "clipped"), (8.0, 1.05, "averaged"), (32.0, 1.07, "clipped")]
     )
-    def test_the_loss_may_rise_by_more_if_the_swarm_takes_larger_steps(
+    def test_the_loss_may_rise_by_more_if_the_swarm_uses_a_higher_learning_rate(
         self, size: float, loss: float, kind: str
     ) -> None:
         slow, fast = (

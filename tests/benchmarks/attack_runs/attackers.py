@@ -15,7 +15,7 @@ from torch import Tensor
 
 from averaging.averager import Averager
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
-from averaging.partner_pool import LaneRound
+from averaging.partner_pool import PoolRound
 from averaging.rule.replica import slice_spans
 from averaging.rule.slice import RemoteUpdate, Update
 from averaging.transfer import ExchangeResult, PayloadTransfer
@@ -42,7 +42,7 @@ class Spy:
         self._counts: dict[int, Tensor] = defaultdict(lambda: torch.zeros_like(initial))
 
     def mean(self, round: int, *, lag: int = 0) -> Tensor:
-        """The mean of the honest weights in the last turn before `round`, or `lag` turns before that."""
+        """The mean of the honest weights in the last exchange before `round`, or `lag` exchanges before that."""
         rounds = sorted(each for each in self._means if each < round)
         return self._means[rounds[max(-len(rounds), -1 - lag)]]
 
@@ -138,7 +138,7 @@ class IdleCompute(CheckedCompute):
 
 
 class AttackingAverager(Averager):
-    """Sends forged weights, takes a partner in every turn, and uses no update.
+    """Sends forged weights, takes a partner in every attempt, and uses no update.
 
     Args:
         attackers: all of them, including this one.
@@ -172,8 +172,10 @@ class AttackingAverager(Averager):
         await super().exchange(forged, candidates=honest, **options | {"on_update": spy.see})
         return []
 
-    def _divide(self, work: LaneRound) -> tuple[LaneRound, LaneRound]:
-        main, mixed = (replace(each, num_partners=self._main.terms.turns_per_round) for each in super()._divide(work))
+    def _divide(self, work: PoolRound) -> tuple[PoolRound, PoolRound]:
+        main, mixed = (
+            replace(each, num_partners=self._main.terms.attempts_per_round) for each in super()._divide(work)
+        )
         return main, mixed
 
 
@@ -184,7 +186,7 @@ def transfer_for(attacks: Mapping[PeerId, Attack]) -> type[PayloadTransfer]:
         async def run(self, payload: memoryview, **options: Any) -> None:
             exchange, stream = self.pairing.exchange, self.pairing.stream
             conducts = attacks.get(exchange._identity.peer_id, Attack()).conducts
-            conduct = conducts[exchange.terms.round_of(exchange.partner_turn) % len(conducts)]
+            conduct = conducts[exchange.terms.round_of(exchange.partner_attempt) % len(conducts)]
             if conduct == "polite":
                 await super().run(payload, **options)
                 return

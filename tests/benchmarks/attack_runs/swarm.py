@@ -15,7 +15,7 @@ from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, identi
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 from tests.protocol.samples import ticket
 
-ATTACKER_LINK = 10.0
+ATTACKER_UPLINK = 10.0
 """An attacker's uplink, as a multiple of an honest peer's."""
 
 
@@ -66,7 +66,7 @@ class AttackedSwarm(RowSwarm):
         return AttackingAverager(attack, self._spies, attackers=self._attacks, **options)
 
     def _uplink_of(self, peer: PeerId) -> float:
-        return super()._uplink_of(peer) * (ATTACKER_LINK if peer in self._attacks else 1.0)
+        return super()._uplink_of(peer) * (ATTACKER_UPLINK if peer in self._attacks else 1.0)
 
     def _ticket(self, number: int) -> Ticket:
         if number < self._cast.num_trusted:

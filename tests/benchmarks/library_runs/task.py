@@ -38,7 +38,7 @@ class Task:
         torch.manual_seed(1 + seed)
 
     def backward(self, *, share_done: float) -> Tensor:
-        """Compute the gradient of a batch, and set the learning rate, which falls to 0. Returns the loss."""
+        """Compute the gradient of a batch, and set the learning rate, which decays to 0. Returns the loss."""
         for group in self.optimizer.param_groups:
             group["lr"] = self._peak_lr * max(1.0 - share_done, 0.0)
         batch = torch.randint(len(self._images), (BATCH_SIZE,))

@@ -13,7 +13,7 @@ from tests.net.process import ROOT
 TRUSTED_SHARE = (len(PEERS) - 1) / len(PEERS)
 """The tokens of the public peer do not count towards the length."""
 TRAINING_SHARE = 0.6
-"""`estimate` times the layers. The optimizer, loss checks, exchanges and the organiser's node need these cores too."""
+"""`estimate` times the layers. The optimizer, loss checks, exchanges and the bootstrap node need these cores too."""
 
 
 def make_plan(folder: Folder, *, minutes: float, preset: str | None) -> dict[str, Any]:

@@ -96,7 +96,7 @@ def _without_numbers(text: str) -> str:
 
 
 def _work(folder: Folder, name: str, problems: list[str]) -> Line:
-    """What a node did. After its last start or pause, a peer must have averaged, and the organiser's node approved."""
+    """What a node did. After its last start or pause, a peer must have averaged, and the bootstrap node approved."""
     events = _events(folder, name)
     if name == ORGANISER:
         done = [line for line in events if line["event"] == "approved"]
@@ -115,7 +115,7 @@ def _work(folder: Folder, name: str, problems: list[str]) -> Line:
 def _resources(folder: Folder, name: str, problems: list[str]) -> Line:
     """Growth is the change of the median from the second to the last third of the node's longest phase.
 
-    The checkpoints that the organiser's node keeps are left out. They have a limit of their own, which takes hours to reach.
+    The checkpoints that the bootstrap node keeps are left out. They have a limit of their own, which takes hours to reach.
     """
     lines = [line for line in folder.lines("resources.jsonl") if line["node"] == name]
     phase = max(([*group] for _, group in itertools.groupby(lines, lambda line: line["phase"])), key=len)

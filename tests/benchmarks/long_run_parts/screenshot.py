@@ -14,7 +14,7 @@ async def take(url: str, name: str) -> None:
         browser.set_default_timeout(60_000)
         page = await browser.new_page()
         await page.goto(url)
-        await page.wait_for_selector('#link[data-state="live"]')
+        await page.wait_for_selector('#connection[data-state="live"]')
         await page.wait_for_timeout(1000)  # for the animations
         await page.screenshot(path=f"{name}.png")
         await page.screenshot(path=f"{name}-full.png", full_page=True)

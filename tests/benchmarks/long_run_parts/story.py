@@ -57,7 +57,7 @@ class Story:
     def run(self) -> None:
         """Call this on the organiser's host. No node is left running afterwards."""
         with contextlib.ExitStack() as stack:
-            for node in self._nodes.values():  # the organiser's node is stopped last
+            for node in self._nodes.values():  # the bootstrap node is stopped last
                 stack.callback(node.stop)
             self._start()
             self._watch()
@@ -74,8 +74,8 @@ class Story:
             (0.25, "anna starts again", partial(anna.start, "join", self._threads)),
             (0.40, "ben pauses", partial(self._as_ben, "pause")),
             (0.45, "ben resumes", partial(self._as_ben, "resume")),
-            (0.62, "the organiser's node is stopped", self._organiser.stop),
-            (0.65, "the organiser's node starts again", self._organiser.start),
+            (0.62, "the bootstrap node is stopped", self._organiser.stop),
+            (0.65, "the bootstrap node starts again", self._organiser.start),
             *((share / 100, "screenshot", partial(self._screenshot, str(share))) for share in (85, 92, 97)),
         ]
 
@@ -88,7 +88,7 @@ class Story:
         deadline_s = time.monotonic() + 300.0
         while not (trusted := _LINK.search(self._folder.log(ORGANISER).read_text())):
             if self._organiser.process is None or self._organiser.process.poll() or time.monotonic() > deadline_s:
-                raise RuntimeError(f"the organiser's node printed no link; see {self._folder.log(ORGANISER)}")
+                raise RuntimeError(f"the bootstrap node printed no link; see {self._folder.log(ORGANISER)}")
             time.sleep(0.5)
         public = _LINK.findall(self._organiser.command("invite", "--public", "--for=forum"))[0]
         for name in PEERS:
@@ -111,7 +111,7 @@ class Story:
                 self._folder.note("the run did not end in time", is_problem=True)
                 break
             self._record()
-            # Time counts too, because the share is unknown while the organiser's node is off.
+            # Time counts too, because the share is unknown while the bootstrap node is off.
             elapsed_share = (now_s - started_s) / ((1 + OVERTIME_SHARE) * self._planned_s)
             unseen_share = (now_s - last_s) / self._planned_s if self._organiser.process is None else 0.0
             share = max(share + unseen_share, elapsed_share, self._swarm.get("done_share") or 0.0)

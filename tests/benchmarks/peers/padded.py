@@ -58,7 +58,7 @@ def read_steps(log: Path) -> list[Step]:
 
 def queued_s() -> float:
     """How long this thread has waited for a core so far."""
-    _on_core_ns, queued_ns, _num_turns = Path("/proc/thread-self/schedstat").read_text().split()
+    _on_core_ns, queued_ns, _num_timeslices = Path("/proc/thread-self/schedstat").read_text().split()
     return int(queued_ns) * 1e-9
 
 

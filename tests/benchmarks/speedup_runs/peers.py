@@ -38,10 +38,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 LATENCY_S = 0.05 * ROUND_S / 60.0
-TURN_S = 0.15
+BURST_S = 0.15
 CURVE_POINTS = 5
 LOSS_CHECK_STEPS = 1 / 48
-"""Time of one loss check, as a share of the smallest step, as with the 300m preset."""
+"""Time of one loss check, as a share of a step with the smallest batch size, as with the 300m preset."""
 
 
 def train_peers(setup: Setup) -> Result:
@@ -108,7 +108,7 @@ class RowSwarm:
         self.uplink_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
         last_peers = [identity_of(number).peer_id for number in reversed(range(len(row.speeds)))]
         self._link_shares = dict(zip(last_peers, row.link_shares, strict=False))
-        self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, turn_s=TURN_S)
+        self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, burst_s=BURST_S)
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()
         self._sent_bytes = 0

@@ -24,9 +24,9 @@ TINY_MODEL = {
     "inner.sequence_tokens": 64,
 }
 """140,000 parameters."""
-LARGE_STEPS = {"inner.step_sequences": 8, "inner.steps_grow": True}
-SMALL_STEPS = {"inner.step_sequences": 1, "inner.steps_grow": True}
-"""No preset is this small, so the smallest step is given. A fast peer could take 8 or 64 of them in a period."""
+LARGE_BATCHES = {"inner.step_sequences": 8, "inner.steps_grow": True}
+SMALL_BATCHES = {"inner.step_sequences": 1, "inner.steps_grow": True}
+"""No preset is this small, so the smallest batch size is given. A fast peer could take 8 or 64 such steps in a period."""
 _RATE = 7e-3
 """For Muon and 8 sequences. A single peer does as well with it as with 1e-2, and worse with 5e-3."""
 
@@ -53,7 +53,7 @@ class Row:
     text: Literal["python", "c++"] = "python"
     is_fine_tuning: bool = False
     shape: Mapping[str, Any] = field(default_factory=TINY_MODEL.copy)
-    settings: Mapping[str, Any] = field(default_factory=lambda: LARGE_STEPS | {"inner.lr": _RATE})
+    settings: Mapping[str, Any] = field(default_factory=lambda: LARGE_BATCHES | {"inner.lr": _RATE})
     heldout_tokens: int = 65_537
     offline_share: float = 0.0
     link_shares: tuple[float, ...] = ()
@@ -80,15 +80,15 @@ def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
 
 
 _EQUAL8 = Row(speeds=(FAST,) * 8)
-_GPU8 = replace(_EQUAL8, settings=SMALL_STEPS | {"inner.lr": _RATE / 8**0.5})
-_ADAMW8 = replace(_EQUAL8, settings=LARGE_STEPS | {"inner.optimizer": "adamw"}, curve="adamw_single")
+_GPU8 = replace(_EQUAL8, settings=SMALL_BATCHES | {"inner.lr": _RATE / 8**0.5})
+_ADAMW8 = replace(_EQUAL8, settings=LARGE_BATCHES | {"inner.optimizer": "adamw"}, curve="adamw_single")
 _TUNE8 = replace(
     _EQUAL8,
     periods=PERIODS // 2,
     text="c++",
     is_fine_tuning=True,
     shape={"inner.sequence_tokens": 64},
-    settings=LARGE_STEPS | {"inner.lr": 3e-3},  # the best for one peer, as the default is for SmolLM2
+    settings=LARGE_BATCHES | {"inner.lr": 3e-3},  # the best for one peer, as the default is for SmolLM2
     curve="tune_single",
 )
 _WIDER = replace(
@@ -97,7 +97,7 @@ _WIDER = replace(
     text="c++",
     shape={f"model.{name}": value for name, value in small_model.MODEL.model_dump().items()}
     | {"inner.sequence_tokens": small_model.SEQUENCE_TOKENS},
-    settings=LARGE_STEPS,
+    settings=LARGE_BATCHES,
     heldout_tokens=16_385,
     curve="single_1m_",
 )
@@ -131,7 +131,7 @@ FULL = DEFAULT | {
         speeds=(200,) * 8,  # a sequence is one pass here; an iteration needs about twenty
         periods=24,
         link_shares=(50.0,) * 8,  # activations do not shrink with the model as the weights do; the slices stay the same
-        settings=LARGE_STEPS | {"inner.lr": _RATE, "pipeline.stages": 2, "pipeline.microbatches": 2},
+        settings=LARGE_BATCHES | {"inner.lr": _RATE, "pipeline.stages": 2, "pipeline.microbatches": 2},
         curve="",
     ),
     "diloco8": replace(_EQUAL8, method="diloco", settings=_FIXED | {"inner.weight_decay": 0.04}),

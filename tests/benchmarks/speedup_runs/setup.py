@@ -29,7 +29,7 @@ PEERS_HELDOUT_TOKENS = 2049
 DOCUMENT_CHARS = 1000
 """`init` holds out whole documents. With whole source files, the loss would depend on a few files and vary with the seed."""
 ROUND_S = 12.0
-"""Instead of a minute, with links that are five times as fast. The results are the same, but there are fewer heartbeats."""
+"""Instead of a minute, with uplinks that are five times as fast. The results are the same, but there are fewer heartbeats."""
 HOME_MODEL = "300m"
 
 
@@ -91,11 +91,11 @@ class Setup:
         return BlobStore(path)
 
     def new_learner(self) -> FullModelLearner:
-        """A trainer of the whole model with its initial weights."""
+        """A trainer of the full model with its initial weights."""
         return device_learner(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
 
     def loss(self, weights: Mapping[str, Tensor]) -> float:
-        """The held-out loss of the whole model with these weights, in nats per token."""
+        """The held-out loss of the full model with these weights, in nats per token."""
         return self._judge.evaluate(weights)
 
     def export(self, weights: Mapping[str, Tensor], folder: Path) -> None:

@@ -5,20 +5,20 @@ import math
 import numpy as np
 import pytest
 
-from bootstrap.checkpoints.model_check import MAX_TOKENS, whole_model, whole_model_loss
+from bootstrap.checkpoints.model_check import MAX_TOKENS, full_model, full_model_loss
 from model.data.shards import boundary
 from protocol.blobs.store import BlobStore
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
-from tests.model.hardware.fake_gpus import FakeCard, plug_in, refuse_tensors
+from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
-from tests.node.checkpoints.archives import MANIFEST, publish
+from tests.node.checkpoints.stage_backups import MANIFEST, publish
 
 
 def test_the_loss_is_measured_on_an_answer_after_a_very_long_question(store: BlobStore) -> None:
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     edge = boundary(np.dtype("<i2"))
     tokens = np.array([edge, *[~5] * 2 * MAX_TOKENS, 6, 7, 8, edge], "<i2")
-    assert whole_model_loss(MANIFEST, store, parts, tokens) == pytest.approx(
+    assert full_model_loss(MANIFEST, store, parts, tokens) == pytest.approx(
         math.log(MANIFEST.model.vocab_size), rel=0.2
     )
 
@@ -26,15 +26,15 @@ def test_the_loss_is_measured_on_an_answer_after_a_very_long_question(store: Blo
 def test_the_check_tries_the_gpu_and_gives_its_memory_back(store: BlobStore, monkeypatch: pytest.MonkeyPatch) -> None:
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     tokens = np.arange(200, dtype="<i2") % 9
-    expected = whole_model_loss(MANIFEST, store, parts, tokens)
-    cards = plug_in(monkeypatch, FakeCard())
+    expected = full_model_loss(MANIFEST, store, parts, tokens)
+    gpus = plug_in(monkeypatch, FakeGpu())
     attempts = refuse_tensors(monkeypatch)
-    assert whole_model_loss(MANIFEST, store, parts, tokens) == expected
-    assert len(attempts) == cards.num_releases == 1
+    assert full_model_loss(MANIFEST, store, parts, tokens) == expected
+    assert len(attempts) == gpus.num_releases == 1
 
 
 def test_packed_conversations_have_the_loss_of_each_alone(store: BlobStore) -> None:
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     chats = conversations(9, 8, 7, 6, 4)
-    expected = loss_of_each_alone(our_decoder(whole_model(MANIFEST, store, parts)).logits, chats).item()
-    assert whole_model_loss(MANIFEST, store, parts, as_shard(chats)) == pytest.approx(expected, abs=1e-5)
+    expected = loss_of_each_alone(our_decoder(full_model(MANIFEST, store, parts)).logits, chats).item()
+    assert full_model_loss(MANIFEST, store, parts, as_shard(chats)) == pytest.approx(expected, abs=1e-5)

@@ -8,7 +8,7 @@ import pytest
 
 from bootstrap.checkpoints.sampler import thinned_samples
 from node.status.document import MAX_SAMPLE_SETS, SampleSet, ask_for_status
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of, until
@@ -74,7 +74,7 @@ async def test_an_open_run_offers_its_public_link_until_that_is_revoked(run: Run
     swarm = VirtualSwarm((signed, run[1]), tmp_path)
     async with swarm.organiser():
         offer = (await organisers_status(swarm))["join"]
-        assert Link.decode(offer["link"]).ticket == swarm.controls().file.read().open_ticket
+        assert InvitationLink.decode(offer["link"]).ticket == swarm.controls().file.read().open_ticket
         swarm.controls().revoke("open")
         assert (await organisers_status(swarm))["join"] is None
 

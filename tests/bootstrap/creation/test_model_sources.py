@@ -107,7 +107,7 @@ def test_a_link_that_leads_out_of_a_models_folder_is_refused(
     folder = Path(shutil.copytree(export, tmp_path / "model"))
     (folder / name).touch()
     (folder / name).symlink_to((folder / name).rename(tmp_path / "private"))
-    with pytest.raises(UserError, match=f"{name} is a link to .*private"):
+    with pytest.raises(UserError, match=f"{name} is a symbolic link to .*private"):
         make_run(request(corpus, model=str(folder), overrides={}), store)
     assert store.blobs() == []
 

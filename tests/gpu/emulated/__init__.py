@@ -1,9 +1,9 @@
-"""A stand-in for a GPU: the torch device "standin". It computes real values on the CPU, but has the rules of CUDA.
+"""An emulated GPU: the torch device "emulated". It computes real values on the CPU, but has the rules of CUDA.
 
 It refuses mixed devices and `.numpy()`, has CUDA's autocast lists and a memory limit, runs backward passes in a thread
 of their own, and counts launches, syncs and bytes. It says nothing about asynchrony, the rounding of real kernels,
 fragmentation, Triton or NCCL. It has no `torch.Generator`, streams or events. `Tensor.pin_memory` works,
 but the argument `pin_memory=True` does not. It uses private parts of torch.
 
-Start with card.py and install.py.
+Start with spec.py and install.py.
 """

@@ -1,19 +1,19 @@
-"""`scaled_dot_product_attention` on the stand-in. Like torch on CUDA, it chooses among the backends that are enabled."""
+"""`scaled_dot_product_attention` on the emulated GPU. Like torch on CUDA, it chooses among the backends that are enabled."""
 
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from tests.gpu.emulated.card import Card
 from tests.gpu.emulated.kernels import require_dtype
 from tests.gpu.emulated.private import ATEN, TORCH_C, never_compiled
+from tests.gpu.emulated.spec import GpuSpec
 
 
 @never_compiled
-def attention(card: Card, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """Use the fused kernel if possible. Otherwise use plain operations, which keep the attention weights."""
-    require_dtype(card, query.dtype)
+    require_dtype(spec, query.dtype)
     if not query.dtype == key.dtype == value.dtype:
         raise RuntimeError("Expected query, key, and value to have the same dtype")
     if query.shape[-3] != key.shape[-3] and key.shape[-3] != 1 and not kwargs.get("enable_gqa"):
@@ -26,7 +26,7 @@ def attention(card: Card, query: Tensor, key: Tensor, value: Tensor, *args: Any,
         may_fuse = TORCH_C._get_mem_efficient_sdp_enabled() and query.shape[-3] == key.shape[-3]
         mask = mask.clone() if any(stride % 8 for stride in mask.stride()[:-1]) else mask  # torch aligns its rows
     output: Tensor
-    if card.has_fused_attention and may_fuse and query.ndim == 4:
+    if spec.has_fused_attention and may_fuse and query.ndim == 4:
         fused = ATEN._scaled_dot_product_flash_attention_for_cpu
         output, _ = fused(query, key, value, *options, attn_mask=mask, scale=kwargs.get("scale"))
     elif TORCH_C._get_math_sdp_enabled():

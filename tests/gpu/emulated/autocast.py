@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from tests.gpu.emulated.card import KIND
-from tests.gpu.emulated.memory import is_on_card
+from tests.gpu.emulated.memory import is_on_gpu
 from tests.gpu.emulated.private import TORCH_C, never_compiled
+from tests.gpu.emulated.spec import KIND
 
 _POLICY = re.compile(r"#define AT_FORALL_(LOWER_PRECISION_FP|FP32|FP32_SET_OPT_DTYPE|PROMOTE)\(_\)(.*)")
 _AUTOCAST_KEY = TORCH_C.DispatchKeySet(TORCH_C.DispatchKey.AutocastPrivateUse1)
@@ -38,4 +38,4 @@ def run_with_autocast(operation: Any, policy: str, /, *args: Any, **kwargs: Any)
 
 
 def _is_convertible(value: Any) -> bool:
-    return is_on_card(value) and value.is_floating_point() and value.dtype != torch.float64
+    return is_on_gpu(value) and value.is_floating_point() and value.dtype != torch.float64

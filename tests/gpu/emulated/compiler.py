@@ -1,4 +1,4 @@
-"""`torch.compile` on the stand-in.
+"""`torch.compile` on the emulated GPU.
 
 It really traces the forward and the backward pass, so graph breaks, guards and recompilations are those of a real GPU.
 But it generates no code and fuses nothing (the backend `aot_eager`), so it saves no launches.
@@ -10,29 +10,29 @@ from typing import Any
 
 import torch
 
-from tests.gpu.emulated.card import Card
 from tests.gpu.emulated.kernels import spoiled
-from tests.gpu.emulated.memory import is_on_card
+from tests.gpu.emulated.memory import is_on_gpu
+from tests.gpu.emulated.spec import GpuSpec
 
 
-def replace_default_backend(card: Card) -> None:
-    """Let `torch.compile` use this card's compiler instead of Inductor."""
+def replace_default_backend(spec: GpuSpec) -> None:
+    """Let `torch.compile` use this GPU's compiler instead of Inductor."""
     original: Any = torch.compile
 
-    def card_backend(graph: torch.fx.GraphModule, inputs: Sequence[Any]) -> Callable[..., Any]:
-        return _compile(card, graph, inputs)
+    def gpu_backend(graph: torch.fx.GraphModule, inputs: Sequence[Any]) -> Callable[..., Any]:
+        return _compile(spec, graph, inputs)
 
     @functools.wraps(original)
     def compile(*args: Any, **options: Any) -> Any:
         if options.get("backend") in (None, "inductor"):
-            options |= {"backend": card_backend, "mode": None, "options": None}
+            options |= {"backend": gpu_backend, "mode": None, "options": None}
         return original(*args, **options)
 
     torch.compile = compile
 
 
-def _compile(card: Card, graph: torch.fx.GraphModule, inputs: Sequence[Any]) -> Callable[..., Any]:
-    behaviour = card.compiler if any(map(is_on_card, inputs)) else "works"
+def _compile(spec: GpuSpec, graph: torch.fx.GraphModule, inputs: Sequence[Any]) -> Callable[..., Any]:
+    behaviour = spec.compiler if any(map(is_on_gpu, inputs)) else "works"
     if behaviour == "fails":  # as with Inductor, the caller gets this error at the first call of the compiled function
         raise RuntimeError("Cannot find a working triton installation.")
     dynamo: Any = torch._dynamo
@@ -40,5 +40,5 @@ def _compile(card: Card, graph: torch.fx.GraphModule, inputs: Sequence[Any]) -> 
     if behaviour == "works":
         return compiled
     return lambda *args: [
-        spoiled(each) if is_on_card(each) and each.is_floating_point() else each for each in compiled(*args)
+        spoiled(each) if is_on_gpu(each) and each.is_floating_point() else each for each in compiled(*args)
     ]

@@ -1,4 +1,4 @@
-"""`torch.standin`, which has the functions of `torch.cuda` and `torch.xpu`, and the same for `torch.accelerator`."""
+"""`torch.emulated`, which has the functions of `torch.cuda` and `torch.xpu`, and the same for `torch.accelerator`."""
 
 import contextlib
 import threading
@@ -8,12 +8,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from tests.gpu.emulated.card import KIND, Card
 from tests.gpu.emulated.memory import Allocator
 from tests.gpu.emulated.meter import Activity, Meter, Recorder
+from tests.gpu.emulated.spec import KIND, GpuSpec
 
 Device = torch.device | str | int | None
-"""None stands for the current card."""
+"""None stands for the current GPU."""
 
 _ACCELERATOR_FUNCTIONS = {
     "current_device_index": "current_device",
@@ -44,8 +44,8 @@ class _Current(threading.local):
 class DeviceModule:
     """The functions are documented in `torch.cuda`."""
 
-    def __init__(self, card: Card, allocator: Allocator, recorder: Recorder) -> None:
-        self._cards = (card, *card.others)
+    def __init__(self, spec: GpuSpec, allocator: Allocator, recorder: Recorder) -> None:
+        self._specs = (spec, *spec.others)
         self._allocator = allocator
         self._recorder = recorder
         self._current = _Current()
@@ -62,7 +62,7 @@ class DeviceModule:
         return True
 
     def device_count(self) -> int:
-        return len(self._cards)
+        return len(self._specs)
 
     def current_device(self) -> int:
         return self._current.number
@@ -80,14 +80,14 @@ class DeviceModule:
             self.set_device(before)
 
     def get_device_properties(self, device: Device = None) -> DeviceProperties:
-        card = self._cards[self._number(device)]
-        return DeviceProperties(card.name, card.memory_bytes, card.is_integrated)
+        spec = self._specs[self._number(device)]
+        return DeviceProperties(spec.name, spec.memory_bytes, spec.is_integrated)
 
     def get_device_name(self, device: Device = None) -> str:
         return self.get_device_properties(device).name
 
     def is_bf16_supported(self, including_emulation: bool = True) -> bool:
-        return including_emulation or self._cards[self.current_device()].has_bf16
+        return including_emulation or self._specs[self.current_device()].has_bf16
 
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
         return [torch.bfloat16, torch.float16]
@@ -126,7 +126,7 @@ class DeviceModule:
             self._allocator.fraction = fraction
 
     def manual_seed_all(self, seed: int) -> None:
-        """The card draws its random numbers from the CPU's generator."""
+        """The GPU draws its random numbers from the CPU's generator."""
 
     def get_rng_state(self, device: Device = None) -> Tensor:
         return torch.get_rng_state()
@@ -146,6 +146,6 @@ class DeviceModule:
                 raise ValueError(f"Expected a {KIND} device, but got: {device}")
             device = torch.device(device).index
         number = self.current_device() if device is None else device
-        if not 0 <= number < len(self._cards):
+        if not 0 <= number < len(self._specs):
             raise RuntimeError(f"{KIND} error: invalid device ordinal")
         return number

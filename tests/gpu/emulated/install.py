@@ -1,4 +1,4 @@
-"""Registers the stand-in with torch."""
+"""Registers the emulated GPU with torch."""
 
 import functools
 from typing import Any
@@ -9,7 +9,6 @@ from torch.utils import backend_registration
 
 from tests.gpu.emulated.attention import attention
 from tests.gpu.emulated.autocast import autocast_policies, run_with_autocast
-from tests.gpu.emulated.card import KIND, Card
 from tests.gpu.emulated.compiler import replace_default_backend
 from tests.gpu.emulated.device_module import DeviceModule
 from tests.gpu.emulated.kernels import ONLY_ON_GPUS
@@ -17,6 +16,7 @@ from tests.gpu.emulated.memory import Allocator
 from tests.gpu.emulated.meter import Meter, Recorder
 from tests.gpu.emulated.operations import Operations, converted
 from tests.gpu.emulated.private import TORCH_C, operation_named
+from tests.gpu.emulated.spec import KIND, GpuSpec
 
 _BITSANDBYTES = (
     "quantize_blockwise",
@@ -32,28 +32,28 @@ _LIBRARIES: dict[str, Any] = {}
 """Torch forgets the functions of a library when the library is deleted."""
 
 
-def install(card: Card, meter: Meter | None = None) -> Recorder:
-    """Make the card the GPU of this process. Call this once, before any backward pass.
+def install(spec: GpuSpec, meter: Meter | None = None) -> Recorder:
+    """Give this process an emulated GPU. Call this once, before any backward pass.
 
     This cannot be undone, so never call it in pytest's own process (see tests/gpu/scenarios.py).
 
     Returns:
-        The card's counters and observers.
+        The GPU's counters and observers.
     """
-    assert not _LIBRARIES, "this process already has a stand-in"
+    assert not _LIBRARIES, "this process already has an emulated GPU"
     recorder = Recorder(Meter() if meter is None else meter)
-    allocator = Allocator(card, recorder.meter)
-    module = DeviceModule(card, allocator, recorder)
+    allocator = Allocator(spec, recorder.meter)
+    module = DeviceModule(spec, allocator, recorder)
     registration: Any = backend_registration
     registration._setup_privateuseone_for_python_backend(KIND, module)
     module.serve_as_accelerator()
     library: Any = torch.library.Library
     _LIBRARIES.update({name: library(name, "IMPL") for name in ("_", "aten", "bitsandbytes")})
-    _register_operations(Operations(card, allocator, recorder))
+    _register_operations(Operations(spec, allocator, recorder))
     for key in ("AutogradPrivateUse1", "PrivateUse1"):  # the second is for inference mode
-        _LIBRARIES["aten"].impl("scaled_dot_product_attention", functools.partial(attention, card), key)
+        _LIBRARIES["aten"].impl("scaled_dot_product_attention", functools.partial(attention, spec), key)
     _register_autocast()
-    replace_default_backend(card)
+    replace_default_backend(spec)
     symbolic_shapes_config.meta_nonzero_assume_all_nonzero = True  # without values, a mask selects all elements
     return recorder
 

@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tests.gpu.emulated.card import Card
 from tests.gpu.emulated.rms_norm import rms_norm, rms_norm_backward
+from tests.gpu.emulated.spec import GpuSpec
 
 ONLY_ON_GPUS: dict[str, Callable[..., Any]] = {
     "_fused_rms_norm": rms_norm,
@@ -27,18 +27,18 @@ _MAX_EXACT_TERMS = 1024
 """fp32 can add this many products of two int8 numbers without rounding."""
 
 
-def kernel_for(operation: Any, card: Card) -> Callable[..., Any]:
-    """The function that computes the operation as this card does."""
+def kernel_for(operation: Any, spec: GpuSpec) -> Callable[..., Any]:
+    """The function that computes the operation as this GPU does."""
     name = operation._opname
     if name == "_int_mm":
-        return functools.partial(_int8_product, card)
+        return functools.partial(_int8_product, spec)
     if name == "histc":  # a CPU has it only for floats
         return lambda input, *args, **kwargs: operation(input.float(), *args, **kwargs).to(input.dtype)
     if name in _PRODUCTS:
-        return functools.partial(_product, card, operation)
+        return functools.partial(_product, spec, operation)
     if name in ONLY_ON_GPUS:
         return ONLY_ON_GPUS[name]
-    if card.has_values:
+    if spec.has_values:
         return functools.partial(_attention, operation) if name in _ATTENTION else operation
     if name == "_local_scalar_dense":
         return lambda tensor: torch.ones((), dtype=tensor.dtype, device="cpu").item()
@@ -50,13 +50,13 @@ def spoiled(result: Tensor) -> Tensor:
     return result + result.roll(1)
 
 
-def require_dtype(card: Card, dtype: torch.dtype) -> None:
-    """Raise CUDA's error if the card cannot multiply matrices of this dtype."""
-    if dtype == torch.bfloat16 and not card.has_bf16:
+def require_dtype(spec: GpuSpec, dtype: torch.dtype) -> None:
+    """Raise CUDA's error if the GPU cannot multiply matrices of this dtype."""
+    if dtype == torch.bfloat16 and not spec.has_bf16:
         raise RuntimeError("CUBLAS_STATUS_NOT_SUPPORTED: this GPU cannot multiply matrices in bfloat16")
 
 
-def _int8_product(card: Card, left: Tensor, right: Tensor, *, out: Tensor | None = None) -> Tensor:
+def _int8_product(spec: GpuSpec, left: Tensor, right: Tensor, *, out: Tensor | None = None) -> Tensor:
     """Computed with floats, because `_int_mm` is very slow or wrong on some CPUs."""
     if not (left.dtype == right.dtype == torch.int8 and left.ndim == right.ndim == 2):
         raise RuntimeError("_int_mm expects two matrices of dtype int8")
@@ -67,21 +67,21 @@ def _int8_product(card: Card, left: Tensor, right: Tensor, *, out: Tensor | None
             raise RuntimeError(f"{name}.size(1) needs to be greater than 0 and a multiple of 8, but got {size}")
     dtype = torch.float32 if len(right) <= _MAX_EXACT_TERMS else torch.float64
     result = (left.to(dtype) @ right.to(dtype)).int()
-    return _written(spoiled(result) if card.wrong_in == "int8" else result, out)
+    return _written(spoiled(result) if spec.wrong_in == "int8" else result, out)
 
 
-def _product(card: Card, operation: Any, *args: Any, out: Tensor | None = None, **kwargs: Any) -> Tensor:
+def _product(spec: GpuSpec, operation: Any, *args: Any, out: Tensor | None = None, **kwargs: Any) -> Tensor:
     """Products in 16 bits are computed in fp32 and then rounded, because many CPUs are very slow in 16 bits."""
     tensors = [each for each in args if isinstance(each, Tensor)]
     dtype = tensors[-1].dtype
     result_dtype = args[-1] if isinstance(args[-1], torch.dtype) else dtype  # the argument `out_dtype`
-    require_dtype(card, dtype)
+    require_dtype(spec, dtype)
     if not dtype.is_floating_point:
         raise NotImplementedError(f"{operation._opname} is not implemented for {dtype} on GPUs")
     if tensors[-2].dtype != dtype or tensors[0].dtype not in (dtype, result_dtype):
         raise RuntimeError(f"expected all matrices to have the same dtype, but got {[each.dtype for each in tensors]}")
     result = getattr(torch, operation._opname.removesuffix("_"))(*map(_widened, tensors), **kwargs).to(result_dtype)
-    if card.wrong_in is not None and card.wrong_in == _DTYPE_NAMES.get(dtype):
+    if spec.wrong_in is not None and spec.wrong_in == _DTYPE_NAMES.get(dtype):
         result = spoiled(result)
     return _written(result, tensors[0] if operation._opname.endswith("_") else out)
 

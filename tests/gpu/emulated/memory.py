@@ -1,4 +1,4 @@
-"""The memory of the stand-in. Each storage on the card has a storage in main memory behind it, its "host" storage."""
+"""The memory of the emulated GPU. Each storage on the GPU has a storage in main memory behind it, its "host" storage."""
 
 import contextlib
 import threading
@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tests.gpu.emulated.card import KIND, Card
 from tests.gpu.emulated.meter import Meter
 from tests.gpu.emulated.private import ATEN, TORCH_C
+from tests.gpu.emulated.spec import KIND, GpuSpec
 
 _BLOCK_BYTES = 512
 """CUDA's allocator rounds each size up to a multiple of this."""
@@ -21,11 +21,11 @@ class Allocator:
     """Like torch's caching allocator, it keeps freed memory until `empty_cache` is called.
 
     Attributes:
-        fraction: the share of the card's memory that this process may use.
+        fraction: the share of the GPU's memory that this process may use.
     """
 
-    def __init__(self, card: Card, meter: Meter) -> None:
-        self._card = card
+    def __init__(self, spec: GpuSpec, meter: Meter) -> None:
+        self._spec = spec
         self._meter = meter
         self._lock = threading.RLock()  # the garbage collector can call `free` at any time
         self.fraction = 1.0
@@ -33,12 +33,12 @@ class Allocator:
     @property
     def free_bytes(self) -> int:
         """The memory that no process has reserved."""
-        return max(0, self._card.memory_bytes - self._meter.foreign_bytes - self._meter.reserved_bytes)
+        return max(0, self._spec.memory_bytes - self._meter.foreign_bytes - self._meter.reserved_bytes)
 
     def allocate(self, size_bytes: int) -> None:
         meter = self._meter
         with self._lock:
-            limit_bytes = min(self._card.memory_bytes - meter.foreign_bytes, self.fraction * self._card.memory_bytes)
+            limit_bytes = min(self._spec.memory_bytes - meter.foreign_bytes, self.fraction * self._spec.memory_bytes)
             if size_bytes and meter.allocated_bytes + size_bytes > limit_bytes:
                 self.empty_cache()
                 raise torch.OutOfMemoryError(f"{KIND} out of memory. Tried to allocate {size_bytes} bytes.")
@@ -54,14 +54,14 @@ class Allocator:
         with self._lock:
             self._meter.reserved_bytes = self._meter.allocated_bytes
 
-    def on_card(self, host: Tensor, inputs: Iterable[Tensor], *, into: Tensor | None = None) -> Tensor:
+    def on_gpu(self, host: Tensor, inputs: Iterable[Tensor], *, into: Tensor | None = None) -> Tensor:
         """The inverse of `host_of`.
 
         Args:
-            inputs: tensors on the card. If `host` is a view of one of them, the result shares its storage.
+            inputs: tensors on the GPU. If `host` is a view of one of them, the result shares its storage.
             into: the tensor to change, instead of creating one.
         """
-        if host.dtype == torch.float64 and not self._card.has_float64:
+        if host.dtype == torch.float64 and not self._spec.has_float64:
             raise TypeError(f"Cannot convert a {KIND} Tensor to float64 dtype, as the device doesn't support float64.")
         base = next((each for each in inputs if _has_host_storage(each, host.untyped_storage())), None)
         storage = self._new_storage(host.untyped_storage()) if base is None else base.untyped_storage()
@@ -78,7 +78,7 @@ class Allocator:
 
 
 class _Allocation:
-    """Lives as long as the storage on the card of which it is an attribute."""
+    """Lives as long as the storage on the GPU of which it is an attribute."""
 
     def __init__(self, allocator: Allocator, host: torch.UntypedStorage) -> None:
         self.host = host
@@ -105,13 +105,13 @@ def _empty_tensor(dtype: torch.dtype, *, base: Tensor | None) -> Tensor:
     return tensor
 
 
-def is_on_card(value: object) -> bool:
-    """Whether the value is a tensor on the stand-in."""
+def is_on_gpu(value: object) -> bool:
+    """Whether the value is a tensor on the emulated GPU."""
     return isinstance(value, Tensor) and value.device.type == KIND
 
 
 def host_of(tensor: Tensor) -> Tensor:
-    """A CPU tensor that shares the memory of a tensor on the card. If the card has no values, it is a meta tensor."""
+    """A CPU tensor that shares the memory of a tensor on the GPU. If the GPU has no values, it is a meta tensor."""
     storage: Any = tensor.untyped_storage()
     host = storage.allocation.host
     empty = torch.empty(0, dtype=tensor.dtype, device=host.device)

@@ -16,7 +16,7 @@ class Meter(ctypes.Structure):
         allocated_bytes: memory of the tensors that exist.
         reserved_bytes: also includes freed memory, until `empty_cache` is called. Other programs cannot use it.
         peak_bytes: the maximum of `allocated_bytes`.
-        foreign_bytes: memory that another program uses. Tests can change it at any time. Unlike on a real card, it
+        foreign_bytes: memory that another program uses. Tests can change it at any time. Unlike on a real GPU, it
             can also take reserved memory, so that a test can make the next allocation fail.
     """
 

@@ -1,4 +1,4 @@
-"""Runs torch's operations on the stand-in: checks the devices of the arguments as CUDA does, and computes on the CPU."""
+"""Runs torch's operations on the emulated GPU: checks the devices of the arguments as CUDA does, and computes on the CPU."""
 
 import functools
 import re
@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tests.gpu.emulated.card import KIND, Card
 from tests.gpu.emulated.kernels import kernel_for
-from tests.gpu.emulated.memory import Allocator, host_of, is_on_card
+from tests.gpu.emulated.memory import Allocator, host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity, Recorder
 from tests.gpu.emulated.private import ATEN, TORCH_C, never_compiled, operation_named
+from tests.gpu.emulated.spec import KIND, GpuSpec
 
 _SYNCS = re.compile(r"_local_scalar_dense|equal|nonzero|masked_select|_?unique.*|bincount|repeat_interleave")
 """The CPU must wait for the result of these operations, or for its size."""
@@ -23,10 +23,10 @@ _FEW_ELEMENTS = 4096
 
 
 class Operations:
-    """The functions that torch's dispatcher calls for tensors on the card."""
+    """The functions that torch's dispatcher calls for tensors on the GPU."""
 
-    def __init__(self, card: Card, allocator: Allocator, recorder: Recorder) -> None:
-        self._card = card
+    def __init__(self, spec: GpuSpec, allocator: Allocator, recorder: Recorder) -> None:
+        self._spec = spec
         self._allocator = allocator
         self._recorder = recorder
 
@@ -39,38 +39,38 @@ class Operations:
     def run(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run an operation as one launch."""
         name = operation._opname
-        arguments = _HostArguments(operation, args, kwargs, device="cpu" if self._card.has_values else "meta")
-        kernel = operation.overloadpacket if arguments.has_number_for_tensor else kernel_for(operation, self._card)
+        arguments = _HostArguments(operation, args, kwargs, device="cpu" if self._spec.has_values else "meta")
+        kernel = operation.overloadpacket if arguments.has_number_for_tensor else kernel_for(operation, self._spec)
         with TORCH_C._DisableAutocast():
             host_result = kernel(*arguments.args, **arguments.kwargs)
         for tensor, host in arguments.written:
             if (tensor.shape, tensor.stride()) != (host.shape, host.stride()):  # it was resized
-                self._allocator.on_card(host, arguments.tensors.values(), into=tensor)
-        result = _map(functools.partial(self._on_card, inputs=arguments.tensors), host_result)
+                self._allocator.on_gpu(host, arguments.tensors.values(), into=tensor)
+        result = _map(functools.partial(self._on_gpu, inputs=arguments.tensors), host_result)
         if arguments.has_boolean_index or _SYNCS.fullmatch(name):
             self._recorder.record(Activity("sync", name))
         if not _NO_LAUNCH.fullmatch(name):
             self._recorder.record(Activity("launch", name, [*args, *kwargs.values()], result))
         return result
 
-    def _on_card(self, value: Any, inputs: dict[int, Tensor]) -> Any:
+    def _on_gpu(self, value: Any, inputs: dict[int, Tensor]) -> Any:
         if not isinstance(value, Tensor):
             return value
-        return inputs[id(value)] if id(value) in inputs else self._allocator.on_card(value, inputs.values())
+        return inputs[id(value)] if id(value) in inputs else self._allocator.on_gpu(value, inputs.values())
 
     @never_compiled
     def copy(self, source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
-        """Copy within the card, to it, or from it."""
-        if is_on_card(source) and is_on_card(target):
+        """Copy within the GPU, to it, or from it."""
+        if is_on_gpu(source) and is_on_gpu(target):
             self._recorder.record(Activity("launch", "copy_", [source], target))
         else:
-            self._recorder.record(Activity("to_device" if is_on_card(target) else "to_host", "copy_", [source], target))
+            self._recorder.record(Activity("to_device" if is_on_gpu(target) else "to_host", "copy_", [source], target))
             if not non_blocking:
                 self._recorder.record(Activity("sync", f"copy to {target.device.type}"))
-        if self._card.has_values:
-            host_target, host_source = (host_of(each) if is_on_card(each) else each for each in (target, source))
+        if self._spec.has_values:
+            host_target, host_source = (host_of(each) if is_on_gpu(each) else each for each in (target, source))
             host_target.data.copy_(host_source.detach())
-        elif not is_on_card(target) and target.numel() <= _FEW_ELEMENTS:  # filling a large one would use main memory
+        elif not is_on_gpu(target) and target.numel() <= _FEW_ELEMENTS:  # filling a large one would use main memory
             target.data.fill_(1)
         return target
 
@@ -85,10 +85,10 @@ def converted(tensor: Tensor, **options: Any) -> Tensor:
 
 
 class _HostArguments:
-    """The arguments of an operation, with the host tensors in place of those on the card.
+    """The arguments of an operation, with the host tensors in place of those on the GPU.
 
     Attributes:
-        tensors: the tensors on the card, by the `id` of their host tensors.
+        tensors: the tensors on the GPU, by the `id` of their host tensors.
         written: the tensors that the operation changes, each with its host tensor.
         has_number_for_tensor: whether the dispatcher has turned a tensor into a number, as it does for `bits & 1`.
 
@@ -118,7 +118,7 @@ class _HostArguments:
             return value
         is_index = self._operation._opname in _INDEXING and parameter.name == "indices"
         self.has_boolean_index |= is_index and value.dtype == torch.bool
-        if is_on_card(value):
+        if is_on_gpu(value):
             host = host_of(value)
             self.tensors[id(host)] = value
             if parameter.is_write:

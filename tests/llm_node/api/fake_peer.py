@@ -86,8 +86,8 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
         flat = initial_weights(manifest, store)
 
     def main(channel: ScriptChannel) -> None:
-        lots = Mock(run=Mock(manifest=manifest, total_rounds=0))
-        learner = ScriptLearner(flat, channel=channel, lots=lots, compute=Mock())
+        choice = Mock(run=Mock(manifest=manifest, total_rounds=0))
+        learner = ScriptLearner(flat, channel=channel, choice=choice, compute=Mock())
         learner._begin()
         if lets_train:
             channel.counters.may_train = True

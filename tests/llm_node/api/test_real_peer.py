@@ -17,7 +17,7 @@ from torch import nn
 from llm_node import Swarm, SwarmError
 from node.checkpoints.approved import read_approved
 from node.runtime.home import Home
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from tests.llm_node.api.real_run import RealRun, real_run
 from tests.llm_node.cli.runner import done
 from tests.net.process import Fork
@@ -99,7 +99,7 @@ def has_checkpoint(home: Path) -> bool:
 @pytest.mark.slow
 def test_a_script_obeys_a_rollback_and_a_pause(run: RealRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link = invited(run, "alice")
-    folder = Home.at(run.home).run(Link.decode(link).run)
+    folder = Home.at(run.home).run(InvitationLink.decode(link).run)
     script = Script(link, tmp_path)
     with script.swarm:
         script.train_until(lambda: len(read_approved(folder)) >= 2)

@@ -176,10 +176,10 @@ def test_a_script_that_diverges_gets_its_last_good_weights_and_a_new_optimizer_s
     assert values_of(model) == {1.0}
 
 
-def test_a_light_checkpoint_has_the_newest_weights_of_the_script() -> None:
+def test_a_weights_only_checkpoint_has_the_newest_weights_of_the_script() -> None:
     def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
         wait_for_steps(learner, 2)
-        tensors, meta = learner.state.light_checkpoint()
+        tensors, meta = learner.state.weights_only_checkpoint()
         assert tensors["theta"].max() == 5.0
         learner.state.restore({"theta": tensors["theta"] + 1.0}, meta)
 

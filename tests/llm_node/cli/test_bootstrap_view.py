@@ -6,7 +6,7 @@ from llm_node.cli.bootstrap_view import BootstrapView
 from node.events.disk import DiskFailed
 from node.events.network import LeftAlone, RunPublished, SwarmChanged, WebPageStarted
 from protocol.identity import RunId
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from tests.llm_node.cli.consoles import plain, terminal, written
 from tests.protocol.samples import RUN, identity, ticket
 
@@ -17,7 +17,7 @@ def test_the_bootstrap_node_prints_the_command_for_joining_the_swarm_and_warning
     console = plain()
     view = BootstrapView(console)
     address = f"/ip4/192.0.2.1/tcp/4001/p2p/{identity(5).peer_id}"
-    link = Link(run=RunId(RUN), addresses=[address], ticket=ticket()).encode()
+    link = InvitationLink(run=RunId(RUN), addresses=[address], ticket=ticket()).encode()
     with view:
         view(WebPageStarted(url="http://127.0.0.1:8080/"))
         view(RunPublished(run=RUN, name="tiny", addresses=[address], link=link, is_open=False))

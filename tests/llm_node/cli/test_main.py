@@ -225,15 +225,15 @@ def test_an_error_in_nested_tasks_is_raised_without_its_exception_groups() -> No
             async with asyncio.TaskGroup() as inner:
                 inner.create_task(raising(error))
 
-    for error in (UserError("mend it"), DataError("mend it")):
-        with pytest.raises(type(error), match=r"^mend it$"):
+    for error in (UserError("fix it"), DataError("fix it")):
+        with pytest.raises(type(error), match=r"^fix it$"):
             _run(deep(error))
 
 
 def test_a_bug_is_not_hidden_by_an_expected_error_at_the_same_time() -> None:
     async def both() -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(raising(UserError("mend it")))
+            tasks.create_task(raising(UserError("fix it")))
             tasks.create_task(raising(ZeroDivisionError()))
 
     with pytest.raises(ExceptionGroup) as caught:

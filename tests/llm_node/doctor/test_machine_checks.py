@@ -20,7 +20,7 @@ from model.training import speed_trial
 from node.limits.own_pause import pause
 from node.runtime.home import Home
 from protocol.identity import Identity
-from tests.model.hardware.fake_gpus import FakeCard, plug_in
+from tests.model.hardware.fake_gpus import FakeGpu, plug_in
 
 Patch = pytest.MonkeyPatch
 RUN = planned_run("100m")
@@ -86,7 +86,7 @@ def test_memory_is_compared_with_the_run(monkeypatch: Patch, gibibytes: int, is_
 @pytest.mark.parametrize(("num_gpus", "level"), [(1, "failure"), (16, "ok")])
 def test_the_memory_of_several_gpus_counts_together(monkeypatch: Patch, num_gpus: int, level: str) -> None:
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: 1 << 40)
-    plug_in(monkeypatch, *(FakeCard(total_memory=38 << 30) for _ in range(num_gpus)))
+    plug_in(monkeypatch, *(FakeGpu(total_memory=38 << 30) for _ in range(num_gpus)))
     gpus = [f"cuda:{number}" for number in range(num_gpus)]
     assert check_memory(planned_run("8b"), devices=gpus, is_peer_running=False).level == level
 

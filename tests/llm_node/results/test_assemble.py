@@ -1,4 +1,4 @@
-"""The whole model is assembled from the stages of an approved checkpoint."""
+"""The full model is assembled from the stages of an approved checkpoint."""
 
 import itertools
 from pathlib import Path
@@ -14,11 +14,11 @@ from model.architectures.transformer import Transformer
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from tests.node.checkpoints.archives import MANIFEST, approve, publish
+from tests.node.checkpoints.stage_backups import MANIFEST, approve, publish
 from tests.node.learners.learners import stage_learner
 
 
-def test_the_whole_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:
+def test_the_full_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:
     approve(tmp_path, [publish(store, stage, round=4 + stage).snapshots[0] for stage in range(3)])
     weights, approved = assemble(MANIFEST, tmp_path, store)
     whole = Transformer(MANIFEST.decoder)

@@ -15,7 +15,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done, refused
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
-from tests.model.hardware.fake_gpus import FakeCard, plug_in, refuse_tensors
+from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
 from tests.node.homes import left_home
 from tests.node.learners.learners import learner_of
@@ -61,7 +61,7 @@ def test_conversations_have_the_loss_of_each_alone(chat_home: Home) -> None:
 def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
     chat_home: Home, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
-    plug_in(monkeypatch, FakeCard())
+    plug_in(monkeypatch, FakeGpu())
     attempts = refuse_tensors(monkeypatch)
     expected = done(*command, f"--home={chat_home.root}", "--device=cpu")
     assert not attempts
@@ -74,7 +74,7 @@ def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkey
         "llm_node.results.trained_model.TrainedModel.end_ids", frozenset()
     )  # the text must not end early
     expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
-    plug_in(monkeypatch, FakeCard())
+    plug_in(monkeypatch, FakeGpu())
     refuse_tensors(monkeypatch)
     monkeypatch.setattr("llm_node.results.trained_model.copy_to", lambda model, device: model)
     trained = load_trained(chat_home, None, device="auto")

@@ -89,7 +89,7 @@ def test_missing_links_are_derived_from_the_links_that_are_given(tmp_path: Path)
     [
         ("", "first line must be"),
         ("a,b,10,8\n", "first line must be"),
-        (HEADER, "contains no links"),
+        (HEADER, "contains no network links"),
         (HEADER + "a,b,10\n", "line 2"),
         (HEADER + "a,b,10,8\na,a,x,8\n", "line 3"),
         (HEADER + "a,b,nan,8\n", "line 2"),

@@ -1,4 +1,4 @@
-"""A model that is split into stages computes the same as the whole model."""
+"""A model that is split into stages computes the same as the full model."""
 
 import pytest
 import torch
@@ -29,7 +29,7 @@ def tokens(config: ModelSpec) -> torch.Tensor:
 
 @pytest.mark.parametrize("config", [SIX_LAYERS, UNTIED, QWEN2, QWEN3])
 @pytest.mark.parametrize("num_stages", [1, 3, 6])
-def test_loss_and_gradients_are_those_of_the_whole_model(config: ModelSpec, num_stages: int) -> None:
+def test_loss_and_gradients_are_those_of_the_full_model(config: ModelSpec, num_stages: int) -> None:
     whole, stages = whole_and_stages(config, num_stages)
     batch = tokens(config)
     whole_loss, loss = whole.loss(batch), run_path(stages, batch)

@@ -48,7 +48,7 @@ def test_the_error_for_a_full_temporary_folder_says_what_to_do(monkeypatch: pyte
         build_dataset(TEXTS, TOKENIZER, shard_tokens=1000, heldout_tokens=2500)
 
 
-def test_the_order_of_the_documents_does_not_change_the_data_set() -> None:
+def test_the_order_of_the_documents_does_not_change_the_dataset() -> None:
     def build(texts: list[str]) -> tuple[list[bytes], bytes]:
         dataset = build_dataset(iter(texts), TOKENIZER, shard_tokens=1000, heldout_tokens=2500)
         return list(dataset.shards), dataset.heldout

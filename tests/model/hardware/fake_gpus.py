@@ -12,7 +12,7 @@ GIB = 1 << 30
 
 
 @dataclass
-class FakeCard:
+class FakeGpu:
     """One GPU. `taken_bytes` are used by other programs."""
 
     name: str = "large"
@@ -22,23 +22,23 @@ class FakeCard:
     fraction: float = 1.0
 
 
-class Cards:
+class FakeGpus:
     """Stands for a module such as `torch.cuda`."""
 
-    def __init__(self, cards: tuple[FakeCard, ...]) -> None:
-        self._cards = cards
+    def __init__(self, gpus: tuple[FakeGpu, ...]) -> None:
+        self._gpus = gpus
         self._current = 0
         self.num_releases = 0
 
-    def get_device_properties(self, device: torch.device | str) -> FakeCard:
+    def get_device_properties(self, device: torch.device | str) -> FakeGpu:
         index = torch.device(device).index
-        return self._cards[self._current if index is None else index]
+        return self._gpus[self._current if index is None else index]
 
     def mem_get_info(self, device: torch.device) -> tuple[int, int]:
-        card = self.get_device_properties(device)
-        if card.taken_bytes >= card.total_memory:
+        gpu = self.get_device_properties(device)
+        if gpu.taken_bytes >= gpu.total_memory:
             raise RuntimeError("CUDA error: out of memory")
-        return card.total_memory - card.taken_bytes, card.total_memory
+        return gpu.total_memory - gpu.taken_bytes, gpu.total_memory
 
     def memory_reserved(self, device: torch.device) -> int:
         return 0
@@ -56,7 +56,7 @@ class Cards:
         self._current = before
 
     def is_bf16_supported(self, including_emulation: bool) -> bool:
-        return self._cards[self._current].has_bf16
+        return self._gpus[self._current].has_bf16
 
     def set_per_process_memory_fraction(self, fraction: float, device: torch.device) -> None:
         self.get_device_properties(device).fraction = fraction
@@ -65,12 +65,12 @@ class Cards:
         self.num_releases += 1
 
 
-def plug_in(monkeypatch: pytest.MonkeyPatch, *cards: FakeCard, kind: str = "cuda") -> Cards:
+def plug_in(monkeypatch: pytest.MonkeyPatch, *gpus: FakeGpu, kind: str = "cuda") -> FakeGpus:
     """Let this machine have these GPUs."""
-    module = Cards(cards)
+    module = FakeGpus(gpus)
     monkeypatch.setattr(torch, "get_device_module", lambda device: module)
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device(kind))
-    monkeypatch.setattr(torch.accelerator, "device_count", lambda: len(cards))
+    monkeypatch.setattr(torch.accelerator, "device_count", lambda: len(gpus))
     monkeypatch.setattr(torch, "set_float32_matmul_precision", lambda precision: None)
     monkeypatch.setattr("node.peer.options.has_fused_attention", lambda device, dtype: True)
     monkeypatch.setattr("platform.release", lambda: "6.8.0-generic")

@@ -9,7 +9,7 @@ from model.hardware.devices import all_devices, has_bf16, num_cores, select_devi
 from model.hardware.memory import free_on
 from node.runtime.compute import release_freed_memory
 from tests.model.hardware.fake_files import write
-from tests.model.hardware.fake_gpus import GIB, FakeCard, plug_in
+from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in
 
 
 @pytest.mark.usefixtures("six_threads")
@@ -25,24 +25,24 @@ def test_the_cpu_limit_of_a_container_counts(tmp_path: Path) -> None:
         assert num_cores(tmp_path) == expected
 
 
-def test_a_kind_of_gpu_stands_for_the_largest_card_and_those_like_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, FakeCard("small", 8 * GIB), FakeCard(), FakeCard())
+def test_a_kind_of_gpu_stands_for_the_largest_gpu_and_those_like_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, FakeGpu("small", 8 * GIB), FakeGpu(), FakeGpu())
     assert [str(each) for each in all_devices("cuda")] == ["cuda:1", "cuda:2"]
     assert all_devices("cuda:0") == [torch.device("cuda:0")]
     assert all_devices("cpu") == [torch.device("cpu")]
 
 
-def test_each_card_is_asked_for_bf16_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, FakeCard(has_bf16=False), FakeCard())
+def test_each_gpu_is_asked_for_bf16_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, FakeGpu(has_bf16=False), FakeGpu())
     assert [has_bf16(f"cuda:{number}") for number in (0, 1, 0)] == [False, True, False]
 
 
 @pytest.mark.parametrize("kind", ["cuda", "xpu"])
 def test_the_free_memory_of_a_gpu_is_its_own(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    cards = plug_in(monkeypatch, FakeCard(taken_bytes=30 * GIB), FakeCard(taken_bytes=80 * GIB), kind=kind)
+    gpus = plug_in(monkeypatch, FakeGpu(taken_bytes=30 * GIB), FakeGpu(taken_bytes=80 * GIB), kind=kind)
     assert [free_on(f"{kind}:{number}", GIB) for number in (0, 1)] == [50 * GIB, 0]
     release_freed_memory()
-    assert cards.num_releases == 1
+    assert gpus.num_releases == 1
 
 
 def test_an_apple_gpu_gets_only_a_part_of_main_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,10 +52,10 @@ def test_an_apple_gpu_gets_only_a_part_of_main_memory(monkeypatch: pytest.Monkey
 
 
 def test_under_wsl_torch_is_limited_to_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, card := FakeCard(taken_bytes=40 * GIB))
+    plug_in(monkeypatch, gpu := FakeGpu(taken_bytes=40 * GIB))
     select_device(torch.device("cuda:0"))
-    assert card.fraction == 1.0
+    assert gpu.fraction == 1.0
     monkeypatch.setattr("platform.release", lambda: "5.15.167.4-microsoft-standard-WSL2")
     select_device(torch.device("cuda:0"))
-    assert 0.45 < card.fraction < 0.5
-    assert free_on("cuda:0", 0) == pytest.approx(card.fraction * card.total_memory)
+    assert 0.45 < gpu.fraction < 0.5
+    assert free_on("cuda:0", 0) == pytest.approx(gpu.fraction * gpu.total_memory)

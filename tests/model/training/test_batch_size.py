@@ -21,7 +21,7 @@ from tests.node.virtual_swarm import VirtualSwarm
 RTX_4090_TOKENS_PER_S = 7500.0
 
 
-def test_a_gpu_takes_a_few_large_steps_in_a_period_with_a_higher_learning_rate() -> None:
+def test_a_gpu_takes_a_few_large_batches_in_a_period_with_a_higher_learning_rate() -> None:
     run = planned_run("1b")
     size = choose_batch_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 2, run_tokens=2e9)
     step_s = size.sequences * run.inner.sequence_tokens / (RTX_4090_TOKENS_PER_S / 2)
@@ -32,7 +32,7 @@ def test_a_gpu_takes_a_few_large_steps_in_a_period_with_a_higher_learning_rate()
 
 
 @pytest.mark.parametrize("tokens_per_s", [0.0, RTX_4090_TOKENS_PER_S / 100])
-def test_a_slow_or_new_peer_takes_the_smallest_step(tokens_per_s: float) -> None:
+def test_a_slow_or_new_peer_uses_the_smallest_batch_size(tokens_per_s: float) -> None:
     run = planned_run("1b")
     assert choose_batch_size(run, tokens_per_s=tokens_per_s, run_tokens=math.inf) == BatchSize.of(32)
 

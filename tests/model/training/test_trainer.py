@@ -1,4 +1,4 @@
-"""The trainer of a whole model."""
+"""The trainer of a full model."""
 
 from __future__ import annotations
 

@@ -193,7 +193,7 @@ async def test_a_snapshot_that_is_older_than_the_checkpoint_is_not_even_download
 @pytest.mark.parametrize(
     ("is_better", "snapshot_round", "download_s", "is_adopted"),
     [(True, 7, 0.1, True), (True, 5, 0.1, False), (False, 7, 0.1, False), (True, 7, 60.0, False)],
-    ids=["newer", "not newer", "worse", "slow link"],
+    ids=["newer", "not newer", "worse", "slow connection"],
 )
 @virtual
 async def test_a_recent_checkpoint_is_replaced_by_a_newer_and_better_snapshot_that_arrives_soon(

@@ -85,16 +85,16 @@ async def test_after_a_slow_save_only_the_weights_are_saved(
         await asyncio.sleep(MAX_UNSAVED_S)
 
 
-@pytest.mark.parametrize(("slow_s", "num_light"), [(270.0, 2), (36_000.0, 23)])
+@pytest.mark.parametrize(("slow_s", "num_weights_only"), [(270.0, 2), (36_000.0, 23)])
 @virtual
 async def test_full_checkpoints_return_after_one_slow_save(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow_s: float, num_light: int
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow_s: float, num_weights_only: int
 ) -> None:
     times_s = itertools.chain([0.0], itertools.repeat(slow_s))
     monkeypatch.setattr("node.checkpoints.own_checkpoints.time", SimpleNamespace(perf_counter=lambda: next(times_s)))
     state = learner_of(run[0].manifest, run[1]).state
     checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
-    for is_full in [True, *[False] * num_light, True, True]:
+    for is_full in [True, *[False] * num_weights_only, True, True]:
         await checkpoints.save(state)
         assert (saved := load_newest(tmp_path)) is not None
         assert ("replica.base" in saved.tensors) == is_full
@@ -140,11 +140,11 @@ async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
     assert "replica.base" in saved.tensors
 
 
-def test_a_light_checkpoint_of_diverged_weights_has_the_last_good_ones(run: Run) -> None:
+def test_a_weights_only_checkpoint_of_diverged_weights_has_the_last_good_ones(run: Run) -> None:
     learner = learner_of(run[0].manifest, run[1])
     good = learner.flat.theta.clone()
     learner.flat.theta.data[5] = torch.nan
-    assert torch.equal(learner.state.light_checkpoint()[0]["theta"], good)
+    assert torch.equal(learner.state.weights_only_checkpoint()[0]["theta"], good)
 
 
 @pytest.mark.parametrize("num_stages", [1, 2])

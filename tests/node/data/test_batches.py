@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from node.data.batches import LocalSource, ShardSource, open_source
-from node.data.work_unit_choice import LotChoice
+from node.data.work_unit_choice import WorkUnitChoice
 from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, TransportError, UserError
@@ -28,8 +28,8 @@ from tests.protocol.samples import virtual
 EPOCH = NUM_SHARDS * SHARD_SEQUENCES
 
 
-def choice_of(session: Session) -> LotChoice:
-    return LotChoice(session.run, heartbeat_s=session.service.heartbeat_s)
+def choice_of(session: Session) -> WorkUnitChoice:
+    return WorkUnitChoice(session.run, heartbeat_s=session.service.heartbeat_s)
 
 
 @contextlib.asynccontextmanager
@@ -74,9 +74,9 @@ async def test_peers_that_merge_their_ledgers_share_an_epoch(tmp_path: Path) -> 
             ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress) for session in sessions
         ]
         used: Counter[tuple[int, ...]] = Counter()
-        for turn in range(EPOCH // 6):
-            used.update(names(await sources[turn % 2].next(6)))
-            sessions[1 - turn % 2].run.ledger.merge(sessions[turn % 2].run.ledger.state)
+        for step in range(EPOCH // 6):
+            used.update(names(await sources[step % 2].next(6)))
+            sessions[1 - step % 2].run.ledger.merge(sessions[step % 2].run.ledger.state)
     assert len(used) == used.total() == EPOCH
 
 
@@ -85,7 +85,7 @@ async def test_peers_that_merge_their_ledgers_share_an_epoch(tmp_path: Path) -> 
 async def test_a_peer_continues_exactly_from_its_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool
 ) -> None:
-    monkeypatch.setattr("protocol.run.work_units.BLOCK_LOTS", 16)  # so that a lot has several sequences
+    monkeypatch.setattr("protocol.run.work_units.BLOCK_UNITS", 16)  # so that a work unit has several sequences
     shelf = Shelf(tmp_path)
     saved, results = None, []
     for _ in range(2):
@@ -106,7 +106,7 @@ async def test_a_peer_continues_exactly_from_its_checkpoint(
 
 @virtual
 async def test_shards_are_downloaded_before_they_are_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.run.work_units.BLOCK_LOTS", 4)  # a lot is a shard, and an epoch has two blocks
+    monkeypatch.setattr("protocol.run.work_units.BLOCK_UNITS", 4)  # a work unit is a shard, and an epoch has two blocks
     shelf = Shelf(tmp_path)
     shelf.download_s = 1.0
     clock = asyncio.get_running_loop().time

@@ -40,7 +40,7 @@ def test_the_estimates_agree_with_the_files_of_a_real_peer(tmp_path: Path) -> No
     assert measured <= per_parameter < 1.05 * measured
 
 
-def test_a_large_data_set_needs_a_limited_amount_of_disk_space(run: Run) -> None:
+def test_a_large_dataset_needs_a_limited_amount_of_disk_space(run: Run) -> None:
     huge = changed(run, data__train_tokens=10**13)[0].manifest
     assert max_disk_bytes(huge) - max_disk_bytes(run[0].manifest) == pytest.approx(MAX_STORED_BYTES, rel=0.01)
     assert first_download_bytes(huge) < 2e6

@@ -12,14 +12,14 @@ from node.peer.choose_devices import choose_devices, open_cluster
 from node.peer.options import PeerOptions
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
-from tests.model.hardware.fake_gpus import GIB, FakeCard, plug_in, refuse_tensors
+from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in, refuse_tensors
 from tests.node.runs import Run
 
 AUTO = PeerOptions(device="auto", precision="bf16")
 
 
-def pretend_gpus(monkeypatch: pytest.MonkeyPatch, *cards: FakeCard) -> None:
-    plug_in(monkeypatch, *cards)
+def pretend_gpus(monkeypatch: pytest.MonkeyPatch, *gpus: FakeGpu) -> None:
+    plug_in(monkeypatch, *gpus)
     refuse_tensors(monkeypatch)
     monkeypatch.setattr("node.peer.options.memory_for_training", lambda limit_bytes: 1 << 40)
 
@@ -39,7 +39,7 @@ def with_stages(manifest: Manifest) -> Manifest:
 
 
 def test_several_gpus_train_together_except_with_noise_or_stages(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    pretend_gpus(monkeypatch, *[FakeCard()] * 4)
+    pretend_gpus(monkeypatch, *[FakeGpu()] * 4)
     manifest = run[0].manifest
     assert choice(manifest) == ("cuda:0", 4)
     assert choice(manifest, replace(AUTO, noise=1.0)) == choice(with_stages(manifest)) == ("cuda:0", 1)
@@ -51,28 +51,28 @@ def test_several_gpus_train_together_except_with_noise_or_stages(run: Run, monke
 def test_a_large_model_trains_where_it_fits(
     run: Run, monkeypatch: pytest.MonkeyPatch, num_gpus: int, gib: float, expected: tuple[str, int]
 ) -> None:
-    """One GPU can save more than half of the memory, with 16-bit weights and an optimizer without state."""
-    pretend_gpus(monkeypatch, *[FakeCard(total_memory=int(gib * GIB / 0.9))] * num_gpus)
+    """One GPU can save more than half of the memory, with 16-bit weights and a stateless optimizer."""
+    pretend_gpus(monkeypatch, *[FakeGpu(total_memory=int(gib * GIB / 0.9))] * num_gpus)
     assert choice(run[0].manifest.model_copy(update={"optional_model": PRESETS["1b"]})) == expected
 
 
-def test_a_card_that_is_too_small_is_not_used(
+def test_a_gpu_that_is_too_small_is_not_used(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    pretend_gpus(monkeypatch, FakeCard(total_memory=1 << 10))
+    pretend_gpus(monkeypatch, FakeGpu(total_memory=1 << 10))
     assert choice(run[0].manifest) == ("cpu", 1)
     assert caplog.messages == ["this run's model needs too much memory with one GPU, so the CPU trains"]
 
 
-def test_a_card_that_another_program_fills_is_still_chosen(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    pretend_gpus(monkeypatch, FakeCard(taken_bytes=80 * GIB))
+def test_a_gpu_that_another_program_fills_is_still_chosen(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend_gpus(monkeypatch, FakeGpu(taken_bytes=80 * GIB))
     assert choice(run[0].manifest) == ("cuda", 1)
 
 
-def test_a_card_that_is_left_out_is_named(
+def test_a_gpu_that_is_left_out_is_named(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    pretend_gpus(monkeypatch, FakeCard("small", 1 << 10), FakeCard(), FakeCard())
+    pretend_gpus(monkeypatch, FakeGpu("small", 1 << 10), FakeGpu(), FakeGpu())
     assert choice(run[0].manifest) == ("cuda:1", 2)
     choice(run[0].manifest, replace(AUTO, device="cuda:2"))
     (message,) = caplog.messages

@@ -18,7 +18,7 @@ from protocol.errors import PeerUnreachableError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.run.control import Control, pack_control
 from protocol.run.gate import Gate
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate, Ticket
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
 from protocol.run.membership import Membership
@@ -74,7 +74,7 @@ def variant(run: Run, organiser: Identity = ORGANISER, **changes: Any) -> Signed
 
 
 class JoinScene:
-    """The tested peer with its home, a volunteer's node, and the organiser's node."""
+    """The tested peer with its home, a volunteer's node, and the bootstrap node."""
 
     def __init__(self, nodes: list[Node], addresses: list[str], home: Home) -> None:
         self.own, self.volunteer, self.organiser = nodes
@@ -99,7 +99,7 @@ class JoinScene:
     def crash(self, node: Node) -> None:
         node.transport.network.crash(node.peer)
 
-    async def join(self, *addresses: str, link: Link | None = None, **options: Any) -> SignedManifest:
+    async def join(self, *addresses: str, link: InvitationLink | None = None, **options: Any) -> SignedManifest:
         """The run that `llm-node join` enters. `options` are those of PeerOptions."""
         given = (*addresses, *(() if link is None else link.addresses))
         wanted = Wanted(self.home, given, link, PeerOptions(**options))
@@ -114,9 +114,9 @@ async def joining(folder: Path) -> AsyncIterator[JoinScene]:
         yield JoinScene(nodes, [(await node.transport.addresses())[0] for node in nodes], Home.at(folder / "home"))
 
 
-def link_to(signed: SignedManifest, *addresses: str) -> Link:
+def link_to(signed: SignedManifest, *addresses: str) -> InvitationLink:
     """A link with a trusted invitation."""
-    return Link(run=signed.manifest.run_id, addresses=addresses, ticket=ticket())
+    return InvitationLink(run=signed.manifest.run_id, addresses=addresses, ticket=ticket())
 
 
 @virtual
@@ -179,7 +179,7 @@ async def test_an_address_without_an_invitation_is_refused_in_one_line(tmp_path:
         scene.serve(scene.organiser, run[0])
         with pytest.raises(UserError) as caught:
             await scene.join(scene.at_organiser)
-        line = "this run needs an invitation; ask the organiser for a link, and join with --peer LINK"
+        line = "this run needs an invitation; ask the organiser for an invitation link, and join with --peer LINK"
         assert str(caught.value) == line
         assert scene.home.runs() == []
 
@@ -269,12 +269,12 @@ async def test_a_peer_follows_the_organiser_to_a_new_run_only_if_allowed_and_nev
             assert await scene.join(link=link, **options) == run[0]
             assert scene.recorded == [("new_run_not_joined", {"name": "new"})]
         else:
-            with pytest.raises(UserError, match="replaced the run of this link"):
+            with pytest.raises(UserError, match="replaced the run of this invitation link"):
                 await scene.join(link=link, **options)
 
 
 @virtual
-async def test_only_the_organisers_node_can_announce_a_new_run(tmp_path: Path, run: Run) -> None:
+async def test_only_the_bootstrap_node_can_announce_a_new_run(tmp_path: Path, run: Run) -> None:
     """Any other node could send an older run of the same organiser."""
     old, new = run[0], variant(run, name="new")
     async with joining(tmp_path) as scene:

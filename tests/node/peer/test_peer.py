@@ -188,7 +188,7 @@ async def test_peers_that_started_apart_soon_train_in_the_same_round(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_loss", [True, False], ids=["whole model", "like a pipeline stage"])
+@pytest.mark.parametrize("has_loss", [True, False], ids=["full model", "like a pipeline stage"])
 @virtual
 async def test_a_peer_whose_weights_have_diverged_downloads_those_of_the_others(
     run: Run, tmp_path: Path, has_loss: bool, monkeypatch: pytest.MonkeyPatch

@@ -31,7 +31,7 @@ from protocol.run.manifest import Manifest
 from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
-from tests.node.checkpoints.archives import approve
+from tests.node.checkpoints.stage_backups import approve
 from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.runs import TINY, Run, write_corpus
 from tests.protocol.samples import ORGANISER
@@ -207,7 +207,7 @@ def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
     assert MemoryEstimate(signed.manifest, needed - 1).problem() is None
 
 
-def test_saving_memory_helps_on_graphics_cards_too(tmp_path: Path) -> None:
+def test_saving_memory_helps_on_gpus_too(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path)
     estimate = MemoryEstimate(signed.manifest, device="cuda", precision=Precision(torch.bfloat16))
     assert estimate.least_bytes() < 0.8 * estimate.needed_bytes()

@@ -95,7 +95,7 @@ async def test_a_newcomer_in_an_empty_swarm_goes_on_from_the_approved_checkpoint
         await until(lambda: approved_round(swarm) >= 3)
         swarm.stop()
         await asyncio.sleep(200.0)
-        done = Ledger(ledger_of(swarm, "a").lots)
+        done = Ledger(ledger_of(swarm, "a").units)
         done.merge(kept(swarm)[-1].approved.ledger)
         await swarm.live("b")
     assert done.used_share > 0.3
@@ -234,7 +234,7 @@ async def test_on_a_tiny_held_out_set_only_a_clearly_better_checkpoint_replaces_
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_loss: float, num_replaced: int
 ) -> None:
     losses = iter([0.5])
-    monkeypatch.setattr("bootstrap.checkpoints.approval.whole_model_loss", lambda *_: next(losses, last_loss))
+    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: next(losses, last_loss))
     swarm = swarm_for(run, tmp_path, num_steps=24)
     async with swarm.organiser():
         await swarm.live("a")

@@ -32,11 +32,11 @@ def test_a_finished_update_does_not_wait_for_a_partner_that_stalls(
             await asyncio.Event().wait()
         await transfer(self, payload, **options)
 
-    def note_time(self: Slice, turn: Any, partners: list[RemoteUpdate]) -> None:
-        own: Update = turn.own
+    def note_time(self: Slice, pending: Any, partners: list[RemoteUpdate]) -> None:
+        own: Update = pending.own
         if any(each.peer == peer_id("b") for each in partners):
             positions.setdefault(own.round, swarm.peers["a"].session.run.clock.position)
-        judge(self, turn, partners)
+        judge(self, pending, partners)
 
     monkeypatch.setattr(PayloadTransfer, "run", stall_or_run)
     monkeypatch.setattr(Slice, "_judge", note_time)

@@ -53,7 +53,7 @@ def test_users_and_new_peers_get_the_ema_of_the_weights(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("optimizer", "factor"), [("muon", 2.0), ("adamw", 1.0)])
-def test_a_peer_in_a_swarm_takes_larger_steps_with_less_weight_decay(
+def test_a_peer_in_a_swarm_uses_a_higher_learning_rate_with_less_weight_decay(
     tmp_path: Path, optimizer: str, factor: float
 ) -> None:
     signed, store = tiny_run(tmp_path, inner__optimizer=optimizer)

@@ -5,7 +5,7 @@ import torch
 
 from node.runtime.device_choice import copy_to, run_inference, usable_device
 from protocol.errors import OutOfMemoryError, UserError
-from tests.model.hardware.fake_gpus import GIB, FakeCard, plug_in, refuse_tensors
+from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in, refuse_tensors
 
 
 @pytest.mark.parametrize("device", ["", "tpu", "cuda:77", "cpu:"])
@@ -19,9 +19,9 @@ def test_a_gpu_that_torch_cannot_use_is_reported_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def zeros(size: int, device: torch.device) -> None:
-        raise RuntimeError("no kernel image is available\nfor this card")
+        raise RuntimeError("no kernel image is available\nfor this GPU")
 
-    plug_in(monkeypatch, FakeCard())
+    plug_in(monkeypatch, FakeGpu())
     monkeypatch.setattr(torch, "zeros", zeros)
     assert usable_device("auto") == usable_device("auto") == "cpu"
     (message,) = caplog.messages
@@ -29,18 +29,18 @@ def test_a_gpu_that_torch_cannot_use_is_reported_once(
 
 
 def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    cards = plug_in(monkeypatch, FakeCard(taken_bytes=70 * GIB))
+    gpus = plug_in(monkeypatch, FakeGpu(taken_bytes=70 * GIB))
     refuse_tensors(monkeypatch)
     precisions: list[str] = []
     monkeypatch.setattr(torch, "set_float32_matmul_precision", precisions.append)
     assert run_inference(lambda device: (str(device), precisions[-1]), weight_bytes=GIB) == ("cuda:0", "highest")
-    assert cards.num_releases == 1
+    assert gpus.num_releases == 1
     assert run_inference(str, weight_bytes=10 * GIB) == "cpu"
     assert run_inference(str, weight_bytes=GIB, wanted="cpu") == "cpu"
 
 
 def test_the_cpu_takes_over_unless_the_gpu_was_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    plug_in(monkeypatch, FakeCard())
+    plug_in(monkeypatch, FakeGpu())
     attempts = refuse_tensors(monkeypatch)
     assert run_inference(torch.ones(1).to, weight_bytes=4).is_cpu
     assert len(attempts) == 1

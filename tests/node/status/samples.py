@@ -12,7 +12,7 @@ from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from protocol.identity import PeerId
 from protocol.run.control import Control
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest, PipelineSpec
 from protocol.run.records import ExchangeNote, PeerRecord
 from tests.protocol import samples
@@ -48,7 +48,7 @@ def custom_document(losses: list[float]) -> dict[str, Any]:
             store.observe([record(1, **fields)], now_s=NOW_S)
             document = swarm_status(store, run, now_s=NOW_S)
             timeline.add_point(document["swarm"], now_s=NOW_S + 60.0 * round_)
-    link = Link(run=run.run_id, addresses=[], ticket=samples.ticket(kind="public", run=run.run_id))
+    link = InvitationLink(run=run.run_id, addresses=[], ticket=samples.ticket(kind="public", run=run.run_id))
     offer = JoinOffer(link=link.encode(), memory_bytes=10**8, disk_bytes=10**8, download_bytes=10**6, daily_bytes=10**9)
     return document | {"curve": timeline.curve(), "join": offer.model_dump(mode="json") if losses else None}
 
@@ -200,7 +200,9 @@ def full_document(store: StatusStore) -> dict[str, Any]:
         if i % 150 == 0:
             here = list(store.latest.items())[i % 4 // 2 : 1 + i // 150]
             timeline.note_peers(dict(here), now_s=now_s)
-    link = Link(run=manifest().run_id, addresses=[], ticket=samples.ticket(kind="public", run=manifest().run_id))
+    link = InvitationLink(
+        run=manifest().run_id, addresses=[], ticket=samples.ticket(kind="public", run=manifest().run_id)
+    )
     needs = {"memory_bytes": 6 * 10**8, "disk_bytes": 2 * 10**9, "download_bytes": 10**7, "daily_bytes": 3 * 10**9}
     texts = {0: "q)) the_ ,,if", 40: "self, self):\n    return self", 796: "args):\n    return run(args)"}
     return document | {

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from node.status.document import MAX_DOCUMENT_BYTES, encode_document, parse_document
 from protocol.errors import ProtocolError
 from protocol.identity import RunId
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from tests.node.status.samples import document_of, record, sample_set
 from tests.protocol.samples import ticket
 
@@ -97,7 +97,9 @@ def test_a_damaged_document_is_read_as_a_valid_one_or_raises_a_protocol_error(
 def test_the_link_to_join_must_be_a_public_one_of_the_same_run(fault: str | None) -> None:
     document = document_of()
     run = RunId("0" * 64 if fault == "other run" else document["run"]["id"])
-    link = Link(run=run, addresses=[], ticket=ticket(kind="trusted" if fault == "trusted" else "public", run=run))
+    link = InvitationLink(
+        run=run, addresses=[], ticket=ticket(kind="trusted" if fault == "trusted" else "public", run=run)
+    )
     document["join"] = NEEDS | {"link": link.encode() + "x" * (fault == "damaged")}
     with pytest.raises(ProtocolError) if fault else contextlib.nullcontext():
         assert parse_document(encode_document(document)) == document

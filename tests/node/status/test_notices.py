@@ -10,7 +10,7 @@ from node.status.store import StatusStore
 from node.status.summary import swarm_status
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState, PeerRecord
-from protocol.run.work_units import Lots
+from protocol.run.work_units import WorkUnits
 from tests.node.status.samples import NOW_S, manifest, peer_id, record
 from tests.protocol.samples import ticket
 
@@ -57,7 +57,7 @@ def test_false_losses_of_public_peers_are_no_rise() -> None:
 def half_done(*records: PeerRecord) -> dict[str, Any]:
     """The status after one of two epochs of a million tokens."""
     run = manifest().model_copy(update={"sync": manifest().sync.model_copy(update={"total_tokens": 2_000_000})})
-    ledger = Ledger(Lots.of_run(run))
+    ledger = Ledger(WorkUnits.of_run(run))
     ledger.merge(LedgerState(block=1))
     with StatusStore(":memory:") as store:
         store.observe(records, now_s=NOW_S)

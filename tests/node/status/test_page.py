@@ -64,7 +64,7 @@ async def opened(
         response = await page.goto(url)
         assert response is not None
         assert response.headers["content-security-policy"] == CONTENT_SECURITY_POLICY
-        await expect(page.locator("#link")).to_have_text("live")
+        await expect(page.locator("#connection")).to_have_text("live")
         yield page
         assert all(request.startswith(url) for request in requests)
         await page.close()
@@ -168,8 +168,8 @@ async def test_the_page_says_when_the_node_cannot_be_reached(browser: BrowserCon
     async with serve_web("127.0.0.1", 0, document_of) as url:
         page = await browser.new_page()
         await page.goto(url)
-        await expect(page.locator("#link")).to_have_text("live")
-    await expect(page.locator("#link")).to_have_text("not connected, retrying")
+        await expect(page.locator("#connection")).to_have_text("live")
+    await expect(page.locator("#connection")).to_have_text("not connected, retrying")
     await page.close()
 
 

@@ -59,7 +59,7 @@ def test_a_harmful_invitation_is_named_with_the_command_that_revokes_it(outcome:
         lambda round: [(10, "averaged"), (11, "refused" if round % 2 else "averaged")],
         lambda round: [(10, "refused")] * (round < 5),
     ],
-    ids=["unknown outcome", "slow links", "late answers", "mostly used", "few refusals"],
+    ids=["unknown outcome", "slow connections", "late answers", "mostly used", "few refusals"],
 )
 @pytest.mark.parametrize("num_rounds", [5, 200])
 def test_honest_peers_cause_no_warning(outcomes: Callable[[int], Sequence[tuple[int, str]]], num_rounds: int) -> None:

@@ -23,7 +23,7 @@ async def test_the_status_is_renewed_after_the_clock_was_set_back(run: Run, tmp_
 
 
 @virtual
-async def test_the_status_of_the_organisers_node_includes_peers_in_other_buckets(run: Run, tmp_path: Path) -> None:
+async def test_the_status_of_the_bootstrap_node_includes_peers_in_other_buckets(run: Run, tmp_path: Path) -> None:
     async with scene(run, tmp_path, 2, with_organiser=True) as here:
         volunteer, organiser = here.nodes[0].transport, here.services[1]
         far = Directory(dht=volunteer.dht, identity=identity(FAR), run=here.run)

@@ -19,14 +19,14 @@ from tests.protocol.samples import ORGANISER, virtual
 
 
 @virtual
-async def test_heartbeats_go_on_while_a_watcher_runs(run: Run, tmp_path: Path) -> None:
+async def test_heartbeats_go_on_while_a_callback_runs(run: Run, tmp_path: Path) -> None:
     """Copying a large snapshot may take hours. Without heartbeats the others would consider the peer gone."""
     async with scene(run, tmp_path, 2) as here:
         running: list[int] = []
 
         async def slow() -> None:
             running.append(1)
-            assert len(running) == 1, "a watcher must not be started again while it runs"
+            assert len(running) == 1, "a heartbeat callback must not be started again while it runs"
             await asyncio.sleep(100 * HEARTBEAT_S)
 
         here.services[0].on_heartbeat(slow)
@@ -36,7 +36,7 @@ async def test_heartbeats_go_on_while_a_watcher_runs(run: Run, tmp_path: Path) -
 
 
 @virtual
-async def test_a_failing_watcher_is_reported_and_runs_again_after_the_next_heartbeat(run: Run, tmp_path: Path) -> None:
+async def test_a_failing_callback_is_reported_and_runs_again_after_the_next_heartbeat(run: Run, tmp_path: Path) -> None:
     """So a bug that a record of another peer triggers does not end this peer."""
     async with scene(run, tmp_path, 1) as here:
 
@@ -54,7 +54,7 @@ async def test_a_failing_watcher_is_reported_and_runs_again_after_the_next_heart
 
 
 @virtual
-async def test_a_leaving_node_publishes_a_last_record_and_cancels_its_watchers(run: Run, tmp_path: Path) -> None:
+async def test_a_leaving_node_publishes_a_last_record_and_cancels_its_callbacks(run: Run, tmp_path: Path) -> None:
     ended: list[str] = []
 
     async def endless() -> None:

@@ -72,7 +72,7 @@ async def test_inner_addresses_are_learnt_only_if_the_run_was_joined_through_one
         (["127.0.0.1"], [], PUBLIC + PRIVATE + LOOPBACK),
     ],
 )
-async def test_the_organisers_node_goes_by_its_own_addresses(
+async def test_the_bootstrap_node_goes_by_its_own_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interfaces: list[str], announce: list[str], expected: list[str]
 ) -> None:
     entries = [SimpleNamespace(family=socket.AF_INET, address=ip) for ip in interfaces]

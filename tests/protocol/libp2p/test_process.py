@@ -73,7 +73,7 @@ def test_a_folder_for_sockets_that_another_user_has_prepared_is_refused(
     (tmp_path / "other").mkdir()
     (tmp_path / "run").symlink_to(tmp_path / "other")
     monkeypatch.setattr("protocol.libp2p.process._MAX_SOCKET_PATH_BYTES", 1000)
-    with pytest.raises(UserError, match="is a link"):
+    with pytest.raises(UserError, match="is a symbolic link"):
         DaemonProcess(tmp_path / "key", DaemonConfig(runtime_dir=tmp_path / "run")).claim_directory()
     monkeypatch.setattr("os.geteuid", lambda: tmp_path.stat().st_uid + 1)
     with pytest.raises(UserError, match="belongs to another user"):

@@ -18,9 +18,9 @@ HEIR = identity(1)
 REF = SnapshotRef(round=MAX_ROUND, root="ff" * 32)
 
 
-def signed(leader: Identity = ORGANISER, **fields: Any) -> bytes:
-    common = {"run": MANIFEST.run_id, "number": 1, "leader": leader.peer_id}
-    return pack_control(Control.model_validate(common | fields), leader)
+def signed(signer: Identity = ORGANISER, **fields: Any) -> bytes:
+    common = {"run": MANIFEST.run_id, "number": 1, "leader": signer.peer_id}
+    return pack_control(Control.model_validate(common | fields), signer)
 
 
 def naming(successor: Identity, *, by: Identity = ORGANISER, number: int = 1, run: str = MANIFEST.run_id) -> Succession:

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from protocol.errors import ProtocolError
 from protocol.identity import RunId
-from protocol.run.invitation_link import PREFIX, Link
+from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.invitations import Kind
 from tests.protocol.samples import ORGANISER, RUN, damaged, fuzz, ticket
 
 
-def link_of(kind: Kind) -> Link:
+def link_of(kind: Kind) -> InvitationLink:
     addresses = (f"/ip4/203.0.113.7/tcp/4001/p2p/{ORGANISER.peer_id}",)
-    return Link(run=RunId(RUN), addresses=addresses, ticket=ticket("Zoë", kind=kind))
+    return InvitationLink(run=RunId(RUN), addresses=addresses, ticket=ticket("Zoë", kind=kind))
 
 
 LINK = link_of("trusted")
@@ -31,7 +31,7 @@ def test_a_link_is_one_word_that_decodes_to_its_content(kind: Kind) -> None:
     text = link_of(kind).encode()
     assert text.isascii()
     assert text.isalnum()
-    assert Link.decode(text) == link_of(kind)
+    assert InvitationLink.decode(text) == link_of(kind)
 
 
 @given(st.lists(st.tuples(st.integers(0, len(TEXT)), st.text(" \t\r\n\N{NO-BREAK SPACE}", min_size=1)), max_size=5))
@@ -39,7 +39,7 @@ def test_spaces_and_line_ends_are_ignored(insertions: list[tuple[int, str]]) -> 
     text = TEXT
     for place, space in insertions:
         text = text[:place] + space + text[place:]
-    assert Link.decode(text) == LINK
+    assert InvitationLink.decode(text) == LINK
 
 
 @fuzz
@@ -49,18 +49,18 @@ def test_a_single_typing_error_is_recognised(place: int, char: str) -> None:
     wrong, added, omitted, swapped = char + tail, char + here + tail, tail, tail[:1] + here + tail[1:]
     for text in {head + end for end in (wrong, added, omitted, swapped, "")} - {TEXT}:
         with pytest.raises(ProtocolError, match="typing error"):
-            Link.decode(text)
+            InvitationLink.decode(text)
 
 
 @fuzz
 @given(st.text() | st.text(string.ascii_letters + string.digits).map(PREFIX.__add__))
 def test_any_other_text_is_refused(text: str) -> None:
     with pytest.raises(ProtocolError):
-        Link.decode(text)
+        InvitationLink.decode(text)
 
 
 @fuzz
 @given(st.binary() | damaged(CONTENT))
 def test_any_content_with_the_right_checksum_gives_a_link_or_a_protocol_error(content: bytes) -> None:
     with contextlib.suppress(ProtocolError):
-        Link.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode())
+        InvitationLink.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode())

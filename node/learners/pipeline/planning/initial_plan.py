@@ -86,11 +86,11 @@ def _too_few_visits(case: Case) -> UserError:
 def _assign(case: Case, nodes: Sequence[int], paths: Sequence[list[int]], visits_left: list[int]) -> None:
     """Append one of these nodes to every path."""
     # Each further visit to the same node costs more, so that nodes are used evenly.
-    places = [(node, turn) for node in nodes for turn in range(visits_left[node])]
+    places = [(node, visit) for node in nodes for visit in range(visits_left[node])]
     costs = [
         [
-            case.link_s[path[-1]][node] + case.link_s[node][path[-1]] + turn * case.forward_s[node]
-            for node, turn in places
+            case.link_s[path[-1]][node] + case.link_s[node][path[-1]] + visit * case.forward_s[node]
+            for node, visit in places
         ]
         for path in paths
     ]

@@ -1,4 +1,4 @@
-"""Makes the plan of a live swarm when it is this peer's turn. There is no coordinator.
+"""Makes the plan of a live swarm when this peer is chosen. There is no coordinator.
 
 A hash draws three planners for each plan (plan_book.py). The first makes the plan; if it does not,
 the second and the third try later. The planner builds the problem from the peers' signed records
@@ -59,14 +59,14 @@ class LivePlanner(PlanBook):
         self._took_s[1].append(seconds)
 
     async def poll(self, records: Records, iteration: int) -> None:
-        """Fetch a newer plan, or make one if it is this peer's turn. `records` include this peer's own."""
+        """Fetch a newer plan, or make one if this peer is chosen. `records` include this peer's own."""
         number = plan_number(iteration)
         await self.fetch(records, at_most=number)
         drawn = planners(records, run=self._run, number=number)
         if self.number < number and self._identity.peer_id in drawn and has_simulator():
             # Wait before planning: the iterations with the last plan show how long transfers take.
-            turn = drawn.index(self._identity.peer_id) + 1
-            if iteration % PLAN_ITERATIONS >= turn * PLAN_ITERATIONS // (len(drawn) + 1):
+            position = drawn.index(self._identity.peer_id) + 1
+            if iteration % PLAN_ITERATIONS >= position * PLAN_ITERATIONS // (len(drawn) + 1):
                 await self._make(records, number)
 
     async def _make(self, records: Records, number: int) -> None:
@@ -78,7 +78,7 @@ class LivePlanner(PlanBook):
         incumbent = None
         if self.newest is not None and (self.newest.members, self.newest.stages) == (members, stages):
             incumbent = self.newest.in_case(case, members)
-        # An origin that refused the plan uses other paths. Then the iteration times say nothing about the plan.
+        # A first-stage peer that refused the plan uses other paths. Then the iteration times say nothing about the plan.
         is_followed = all(record.plan == self.number for record in records.values() if record.stage == 0)
         plan_of_times, times_s = self._took_s
         is_known = is_followed and plan_of_times == self.number > 0 and len(times_s) >= MIN_ITERATIONS

@@ -53,7 +53,7 @@ def live_case(records: Records, *, spec: PipelineSpec, payload_bytes: float) -> 
     total = spec.microbatches * len(partition[0])
     if not all(partition) or len(members) > MAX_MEMBERS or total > MAX_MICROBATCHES:
         return None
-    latency_s, line_s = _links(rows, members, payload_bytes)
+    latency_s, transmit_s = _links(rows, members, payload_bytes)
     means = [total * spec.visit_share(stage) / len(nodes) for stage, nodes in enumerate(partition)]
     visits = [min(total, math.ceil(MAX_VISITS_RATIO * mean) + 1) for mean in means]
     visits[0] = spec.microbatches
@@ -72,9 +72,9 @@ def live_case(records: Records, *, spec: PipelineSpec, payload_bytes: float) -> 
         "forward_s": forward_s.tolist(),
         "backward_multiplier": _ratio([(row.backward_s, row.forward_s) for row in rows], BACKWARD_MULTIPLIER),
         "loss_multiplier": _ratio([(row.loss_s, row.forward_s) for row in rows if row.stage == 0], 1.0),
-        "link_s": (latency_s + line_s).tolist(),
-        "uplink_s": [_fastest(line_s[node]) for node in range(len(members))],
-        "downlink_s": [min(column[column > 0.0], default=0.0) for column in line_s.T],
+        "link_s": (latency_s + transmit_s).tolist(),
+        "uplink_s": [_fastest(transmit_s[node]) for node in range(len(members))],
+        "downlink_s": [min(column[column > 0.0], default=0.0) for column in transmit_s.T],
         "closing_s": closing_s(latency_s),
         "spread": SPREAD,
         "partition": partition,
@@ -91,28 +91,28 @@ def closing_s(latency_s: Numbers) -> float:
 
 
 def _links(rows: Sequence[PeerRecord], members: Sequence[PeerId], payload_bytes: float) -> tuple[Numbers, Numbers]:
-    """For a payload from peer [row] to peer [column]: latency, and seconds for which it occupies the line."""
+    """For a payload from peer [row] to peer [column]: latency, and seconds for which it occupies the connection."""
     number = {tail_of(peer): index for index, peer in enumerate(members)}
-    latency_s, line_s = np.zeros((2, len(rows), len(rows)))
+    latency_s, transmit_s = np.zeros((2, len(rows), len(rows)))
     for receiver, row in enumerate(rows):
         for note in row.links:
             sender = number.get(note.peer, receiver)  # links of other peers go to the diagonal, which is not read
             latency_s[sender, receiver] = note.latency_s
             if note.bytes_per_s > 0.0:
-                line_s[sender, receiver] = payload_bytes / max(note.bytes_per_s, MIN_BYTES_PER_S)
+                transmit_s[sender, receiver] = payload_bytes / max(note.bytes_per_s, MIN_BYTES_PER_S)
     away = ~np.eye(len(rows), dtype=bool)
     one_way = np.where(latency_s > 0.0, latency_s, np.inf)
     one_way = np.minimum(one_way, one_way.T)
     latency_s = _filled(np.where(np.isfinite(one_way) & away, one_way, 0.0), USUAL_LATENCY_S) * away
-    up_s = _filled(np.array([_fastest(row) for row in line_s * away]), 0.0)
-    down_s = _filled(np.array([min(column[column > 0.0], default=0.0) for column in (line_s * away).T]), 0.0)
-    return latency_s, np.where(line_s > 0.0, line_s, np.maximum.outer(up_s, down_s)) * away
+    up_s = _filled(np.array([_fastest(row) for row in transmit_s * away]), 0.0)
+    down_s = _filled(np.array([min(column[column > 0.0], default=0.0) for column in (transmit_s * away).T]), 0.0)
+    return latency_s, np.where(transmit_s > 0.0, transmit_s, np.maximum.outer(up_s, down_s)) * away
 
 
-def _fastest(line_s: Numbers) -> float:
+def _fastest(transmit_s: Numbers) -> float:
     """A payload's shortest time on an uplink, as the receivers report it. The shortest report may be false, so the result
     is at least the second shortest divided by MAX_UPLINK_RATIO."""
-    known = np.sort(line_s[line_s > 0.0])
+    known = np.sort(transmit_s[transmit_s > 0.0])
     return max(float(known[0]), float(known[1]) / MAX_UPLINK_RATIO) if len(known) > 1 else float(known.sum())
 
 

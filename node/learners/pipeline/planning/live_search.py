@@ -26,7 +26,7 @@ TRIED_FACTOR = 1.25
 
 def with_slower_links(case: Case, factor: float) -> Case:
     """The same case with all transfer times multiplied by `factor`."""
-    return case.scaled(links=factor, lines=factor)
+    return case.scaled(links=factor, transmit=factor)
 
 
 def transfer_factor(ran: Iterable[tuple[Case, Plan, float]]) -> float:

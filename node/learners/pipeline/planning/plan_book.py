@@ -33,7 +33,7 @@ from protocol.wire.transport import Stream, Transport
 
 PLAN_ITERATIONS = 16
 """Iterations until the next plan. Paths differ between plans, so that over time every replica receives micro-batches of
-all origins and with all patterns of skipped stages."""
+all first-stage peers and with all patterns of skipped stages."""
 NUM_PLANNERS = 3
 TOLERANCE = 1.1
 """A plan may take this many times as long as one from `construct`, since peers read records at different times."""

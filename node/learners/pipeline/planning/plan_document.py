@@ -77,7 +77,7 @@ class PlanDocument(Message):
                     "plan with a path against the rules: it steps back, jumps too far or skips a fixed stage"
                 )
         if any(starts[place] != spec.microbatches for place, stage in enumerate(self.stages) if stage == 0):
-            raise ProtocolError("plan with too many or too few micro-batches of an origin")
+            raise ProtocolError("plan with too many or too few micro-batches of a first-stage peer")
 
     def is_followed_in(self, iteration: int, spec: PipelineSpec) -> bool:
         """Whether micro-batches take these paths. The fastest plan may always skip a slow stage, which would then never
@@ -95,7 +95,7 @@ class PlanDocument(Message):
         """Translate the plan's peers into the node numbers of a case, whose nodes are `members`.
 
         A peer that has left or changed its stage is replaced by the first peer that holds the planned stage.
-        Micro-batches whose origin has left are omitted.
+        Micro-batches whose first-stage peer has left are omitted.
         """
         partition = case.partition
         assert partition is not None

@@ -34,8 +34,8 @@ MAX_STAGES = 64
 MAX_SWAPS = 2
 MAX_STEP = 4
 MAX_ORDERS = 50_000
-MIN_LINE_S = 1e-9
-"""Shortest time for which a payload may occupy a line, so that its reciprocal stays finite."""
+MIN_TRANSMIT_S = 1e-9
+"""Shortest time for which a payload may occupy a connection, so that its reciprocal stays finite."""
 MAX_FILE_BYTES = 256 << 20
 
 Partition = tuple[tuple[int, ...], ...]
@@ -184,8 +184,8 @@ class Case(BaseModel):
             raise ValueError(f"link_s must be {nodes} rows of {nodes} numbers")
         if len(self.uplink_s) != len(self.downlink_s):
             raise ValueError("give both uplink_s and downlink_s, or neither")
-        if any(line and line < MIN_LINE_S for line in (*self.uplink_s, *self.downlink_s)):
-            raise ValueError(f"uplink_s and downlink_s must be at least {MIN_LINE_S}, or 0 for an unlimited line")
+        if any(time_s and time_s < MIN_TRANSMIT_S for time_s in (*self.uplink_s, *self.downlink_s)):
+            raise ValueError(f"uplink_s and downlink_s must be at least {MIN_TRANSMIT_S}, or 0 for unlimited bandwidth")
         if self.partition is not None:
             if sorted(node for stage in self.partition for node in stage) != list(range(nodes)):
                 raise ValueError("partition must contain every node exactly once")
@@ -202,10 +202,10 @@ class Case(BaseModel):
         """Micro-batches that a node of stage 0 starts in one iteration."""
         return self.microbatches_per_node or self.slots_per_node[node] * self.rounds
 
-    def scaled(self, *, links: ArrayLike = 1.0, lines: float = 1.0, passes: ArrayLike = 1.0) -> Case:
+    def scaled(self, *, links: ArrayLike = 1.0, transmit: float = 1.0, passes: ArrayLike = 1.0) -> Case:
         """The same case with its times multiplied: `link_s` by `links` [nodes, nodes], `uplink_s` and `downlink_s` by
-        `lines`, and `forward_s` by `passes` [nodes]."""
-        factors = {"uplink_s": lines, "downlink_s": lines, "forward_s": passes}
+        `transmit`, and `forward_s` by `passes` [nodes]."""
+        factors = {"uplink_s": transmit, "downlink_s": transmit, "forward_s": passes}
         times = {name: tuple(np.multiply(getattr(self, name), each).tolist()) for name, each in factors.items()}
         link_s = tuple(map(tuple, np.multiply(self.link_s, links).tolist()))
         return self.model_copy(update={"link_s": link_s, **times})

@@ -9,23 +9,23 @@
 #define SAME_TIME_S 1e-12
 #define NOTHING 1e-9
 #define UNKNOWN (-1.0)
-#define TURN_SHARE 0.9 /* as in node/learners/pipeline/uplink.py */
+#define HOLD_SHARE 0.9 /* as in node/learners/pipeline/uplink.py */
 
 typedef struct {
     int32_t num_nodes, path_length;
     double backward_multiplier, loss_multiplier, gap_s, gap_first_s;
     const double *forward_s, *link_s;    /* [nodes], [nodes, nodes] */
-    const double *uplink_s, *downlink_s; /* [nodes]; NULL where lines are not shared */
+    const double *uplink_s, *downlink_s; /* [nodes]; NULL where connections are not shared */
     const int32_t *slots;                /* [nodes] */
 } Case;
 
 typedef struct {
     double free_at;
-    double up, down;           /* speed that is left on its lines, payloads per second */
-    int32_t num_up, num_down;  /* transfers on its lines whose speed is not known yet */
+    double up, down;           /* speed that is left on its connections, payloads per second */
+    int32_t num_up, num_down;  /* transfers on its connections whose speed is not known yet */
     int32_t slots;
     int32_t forward, others;   /* waiting microbatches: head of the list of each kind */
-    int32_t unsent, has_turn;  /* head of the list of microbatches that wait for its uplink; whether a turn runs there */
+    int32_t unsent, is_sending; /* head of the list of microbatches that wait for its uplink; whether one holds it */
     int32_t wakes, is_touched; /* whether the event that it is free is queued; whether an event now concerns it */
 } Node;
 
@@ -105,9 +105,9 @@ static double link_of(const State *s, int32_t from, int32_t to) {
     return from == to ? 0.0 : s->c->link_s[(int64_t)from * s->c->num_nodes + to];
 }
 
-/* ---- transfers that share lines */
+/* ---- transfers that share connections */
 
-static double line_s(const Case *c, int32_t sender, int32_t receiver) {
+static double transmit_s(const Case *c, int32_t sender, int32_t receiver) {
     double up_s = c->uplink_s[sender], down_s = c->downlink_s[receiver];
     return up_s > down_s ? up_s : down_s;
 }
@@ -132,16 +132,16 @@ static void share(State *s) {
     for (each = s->transfers; each < end; each++) s->nodes[each->sender].num_up++, s->nodes[each->receiver].num_down++;
     while (num_left) {
         double least = INFINITY;
-        int32_t line = NONE, is_up = 1;
+        int32_t bottleneck = NONE, is_up = 1;
         for (each = s->transfers; each < end; each++) {
             const Node *sender = &s->nodes[each->sender], *receiver = &s->nodes[each->receiver];
             if (each->speed != UNKNOWN) continue;
-            if (sender->up / sender->num_up < least) least = sender->up / sender->num_up, line = each->sender, is_up = 1;
+            if (sender->up / sender->num_up < least) least = sender->up / sender->num_up, bottleneck = each->sender, is_up = 1;
             if (receiver->down / receiver->num_down < least)
-                least = receiver->down / receiver->num_down, line = each->receiver, is_up = 0;
+                least = receiver->down / receiver->num_down, bottleneck = each->receiver, is_up = 0;
         }
         for (each = s->transfers; each < end; each++) {
-            if (each->speed != UNKNOWN || (is_up ? each->sender : each->receiver) != line) continue;
+            if (each->speed != UNKNOWN || (is_up ? each->sender : each->receiver) != bottleneck) continue;
             each->speed = least;
             s->nodes[each->sender].up -= least, s->nodes[each->sender].num_up--;
             s->nodes[each->receiver].down -= least, s->nodes[each->receiver].num_down--;
@@ -163,27 +163,27 @@ static int32_t *most_urgent(State *s, int32_t *list) {
     return best;
 }
 
-static void next_turn(State *s, double now, int32_t sender) {
+static void send_next(State *s, double now, int32_t sender) {
     Node *node = &s->nodes[sender];
     int32_t *place = most_urgent(s, &node->unsent), chosen = *place;
-    node->has_turn = chosen != NONE;
-    if (node->has_turn) {
+    node->is_sending = chosen != NONE;
+    if (node->is_sending) {
         int32_t task = s->microbatches[chosen].task;
         Transfer transfer = {1.0, UNKNOWN, sender, node_of(s, chosen, task), chosen, task};
         *place = s->microbatches[chosen].next;
         advance(s, now);
         s->transfers[s->num_transfers++] = transfer;
         share(s);
-        push(s, now + TURN_SHARE * s->c->uplink_s[sender], -1 - sender, -1);
+        push(s, now + HOLD_SHARE * s->c->uplink_s[sender], -1 - sender, -1);
     }
 }
 
 static void queue_payload(State *s, Event event) {
     int32_t task = ~event.task, sender = node_of(s, event.microbatch, task - 1), receiver = node_of(s, event.microbatch, task);
-    if (line_s(s->c, sender, receiver) > 0.0) {
+    if (transmit_s(s->c, sender, receiver) > 0.0) {
         Microbatch waiting = {event.time, task, s->nodes[sender].unsent};
         s->microbatches[event.microbatch] = waiting, s->nodes[sender].unsent = event.microbatch;
-        if (!s->nodes[sender].has_turn) next_turn(s, event.time, sender);
+        if (!s->nodes[sender].is_sending) send_next(s, event.time, sender);
     } else {
         push(s, event.time + link_of(s, sender, receiver), event.microbatch, task);
     }
@@ -198,7 +198,7 @@ static void end_transfers(State *s) {
         if (each.left > NOTHING) {
             s->transfers[kept++] = each;
         } else {
-            double rest_s = link_of(s, each.sender, each.receiver) - line_s(s->c, each.sender, each.receiver);
+            double rest_s = link_of(s, each.sender, each.receiver) - transmit_s(s->c, each.sender, each.receiver);
             push(s, s->transfers_at + (rest_s > 0.0 ? rest_s : 0.0), each.microbatch, each.task);
         }
     }
@@ -213,7 +213,7 @@ static void carry(State *s) {
         } else if (s->num_events && s->events[0].task < 0) {
             Event event = pop(s);
             if (event.microbatch < 0)
-                next_turn(s, event.time, -1 - event.microbatch);
+                send_next(s, event.time, -1 - event.microbatch);
             else
                 queue_payload(s, event);
         } else {

@@ -5,10 +5,10 @@ A node computes one task at a time, in order of arrival. A forward pass takes on
 again when the micro-batch's backward pass starts there. A forward pass that waits for a slot does not hold up other
 tasks.
 
-Sending activations takes `link_s`. If the case has uplinks and downlinks, a node's payloads take turns as in
-node/learners/pipeline/uplink.py. Transfers that still overlap share the lines with max-min fairness, which is close to what TCP
-does: the line with the least speed per transfer divides its speed equally, and then the other transfers share what is
-left of the other lines in the same way. The part of `link_s` in which no line is occupied is added at the end.
+Sending activations takes `link_s`. If the case has uplinks and downlinks, a node's payloads queue as in
+node/learners/pipeline/uplink.py. Transfers that still overlap share bandwidth with max-min fairness, which is close to what TCP
+does: the connection with the least speed per transfer divides its speed equally, and then the other transfers share what is
+left of the other connections in the same way. The part of `link_s` in which no connection is occupied is added at the end.
 
 The planner spends most of its time here. Therefore the simulation is in simulate.c, which is missing if there was no C
 compiler at installation. A simulation stops as soon as its iteration can no longer end before `cutoff_s`.
@@ -46,7 +46,7 @@ class Done(NamedTuple):
     end_s: float
 
 
-class _Case(ctypes.Structure):
+class _NativeCase(ctypes.Structure):
     """`Case` in simulate.c."""
 
     _fields_ = (
@@ -82,7 +82,7 @@ class Simulator:
         self._arrays.append(np.array(case.slots_per_node, dtype=np.int32))
         pointers = [array.ctypes.data if array.size else None for array in self._arrays]
         factors = (case.backward_multiplier, case.loss_multiplier, case.gap_s, case.gap_first_s)
-        self._native_case = _Case(case.num_nodes, case.path_length, *factors, *pointers)
+        self._native_case = _NativeCase(case.num_nodes, case.path_length, *factors, *pointers)
 
     def run(self, paths: Paths, *, cutoff_s: float = math.inf, ends: Numbers, starts: Numbers | None = None) -> float:
         """Seconds until the last backward pass has ended; infinite if that never happens, or happens after `cutoff_s`.

@@ -12,7 +12,7 @@ from node.runtime.home import Home, load_run
 from node.swarm.control_file import ControlFile
 from protocol.identity import Identity, hold_identity
 from protocol.run.control import Control
-from protocol.run.invitation_link import Link
+from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of, until
 from tests.llm_node.cli.runner import done, refused
@@ -71,7 +71,7 @@ def test_a_public_invitation_says_that_only_trusted_peers_end_a_run_with_a_lengt
 
 def test_invite_prints_a_link_and_the_list_shows_invitations_with_their_peers(at: str) -> None:
     text = link_in(done("invite", "--public", "--for=[bold]forum", "--days=2", at))
-    invitation = Link.decode(text).ticket.invitation
+    invitation = InvitationLink.decode(text).ticket.invitation
     assert (invitation.kind, invitation.name) == ("public", "[bold]forum")
     assert invitation.is_signed_by(ORGANISER.peer_id)
     listed = done("invite", "--list", at)
@@ -87,7 +87,7 @@ def test_invite_prints_a_link_and_the_list_shows_invitations_with_their_peers(at
 
 def test_revoke_accepts_a_name_a_link_a_key_and_a_peer(at: str, home: Path) -> None:
     first, second = (link_in(done("invite", at)) for _ in range(2))
-    keys = [Link.decode(text).ticket.invitation.key for text in (first, second)]
+    keys = [InvitationLink.decode(text).ticket.invitation.key for text in (first, second)]
     assert "Revoked invitation" in done("revoke", first, at)
     assert "Revoked invitation" in done("revoke", keys[1][-8:], at)
     assert "Excluded peer" in done("revoke", key_of("anna").peer_id[-8:], at)

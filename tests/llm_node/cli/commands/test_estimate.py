@@ -85,7 +85,7 @@ def test_a_cpu_is_measured_with_a_layer_of_the_chosen_model(preset: str, monkeyp
     assert flops == pytest.approx(1e8 * PRESETS[preset].hidden_size)
 
 
-def test_the_suggested_setting_mends_a_slow_uplink() -> None:
+def test_the_suggested_setting_fixes_a_slow_uplink() -> None:
     slow = ("--model=25m", "--uplink-mbit=0.5")
     [warning] = estimated(*slow)["warnings"]
     setting = next(word for word in warning.split() if word.startswith("sync.uplink_mbit="))

@@ -67,7 +67,7 @@ def test_an_organiser_needs_force(history: History) -> None:
 
 def test_a_folder_that_was_moved_away_is_never_removed(history: History, tmp_path: Path) -> None:
     history.folders["old"].symlink_to(history.folders["old"].rename(tmp_path / "kept"))
-    assert "is a link" in refused("runs", "--remove", "old", "--force")
+    assert "is a symbolic link" in refused("runs", "--remove", "old", "--force")
     assert blobs_of(history.folders["old"]).blobs()
 
 

@@ -1,4 +1,4 @@
-"""`llm-node service`, with stand-ins for the programs of systemd and launchd that record their arguments."""
+"""`llm-node service`, with fakes of the programs of systemd and launchd that record their arguments."""
 
 import os
 import plistlib

@@ -27,7 +27,7 @@ PROMPT = list(range(40, 60))
 
 
 async def trained_by_two(run: Run, folder: Path) -> TrainedModel:
-    """Two peers train and average for three rounds. Returns the model that the organiser's node has approved."""
+    """Two peers train and average for three rounds. Returns the model that the bootstrap node has approved."""
     swarm = swarm_of(run, folder, total_rounds=3)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=STEP_S)

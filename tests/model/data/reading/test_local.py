@@ -33,7 +33,7 @@ def test_files_without_text_are_skipped_and_named(tmp_path: Path) -> None:
         "(.git): hidden",
         "(table.bin): binary; convert",
         "(cyrillic.txt): not UTF-8",
-        "(gone.txt): broken link",
+        "(gone.txt): broken symbolic link",
         "(pipe): not a regular file",
     ):
         assert named in summary
@@ -111,7 +111,7 @@ def test_a_folder_without_text_is_refused(tmp_path: Path, content: bytes | None)
         read(tmp_path)
 
 
-def test_a_folder_may_mix_formats_and_the_description_of_a_data_set_is_left_out(tmp_path: Path) -> None:
+def test_a_folder_may_mix_formats_and_the_description_of_a_dataset_is_left_out(tmp_path: Path) -> None:
     written(tmp_path / "README.md", "About this dataset. " * 100)
     written(tmp_path / "dataset_info.json", '{"text": "about"}')
     written(tmp_path / "a.jsonl", jsonl({"text": "one"}))

@@ -116,11 +116,13 @@ def test_in_low_precision_the_loss_is_about_the_same(
     assert together.evaluate() == pytest.approx(alone.evaluate(), rel=0.005)
 
 
-def test_a_light_checkpoint_has_the_newest_weights_of_the_ranks(two: Cluster, run: Run, is_sharded: bool) -> None:
+def test_a_weights_only_checkpoint_has_the_newest_weights_of_the_ranks(
+    two: Cluster, run: Run, is_sharded: bool
+) -> None:
     alone, together = learner_on(None, run), learner_on(two, run, is_sharded=is_sharded)
     train(alone, run, range(2))
     train(together, run, range(2))
-    tensors, meta = together.state.light_checkpoint()
+    tensors, meta = together.state.weights_only_checkpoint()
     torch.testing.assert_close(tensors["theta"], alone.flat.theta, atol=1e-5, rtol=0)
     restarted = learner_on(two, run, is_sharded=is_sharded)
     restarted.state.restore(tensors, meta)

@@ -182,7 +182,7 @@ class Pipeline:
         await self._exit.aclose()
 
 
-def whole_model() -> Transformer:
+def full_model() -> Transformer:
     """The unsplit model, with the same weights as the stages."""
     whole = Transformer(CONFIG)
     initialise(whole, seed=3)
@@ -191,7 +191,7 @@ def whole_model() -> Transformer:
 
 def whole_gradients(count: int) -> tuple[float, dict[str, Tensor]]:
     """The mean loss and the gradients of the unsplit model for `microbatches(count)`."""
-    whole = whole_model()
+    whole = full_model()
     loss = torch.stack([whole.loss(batch) for batch in microbatches(count)]).mean()
     loss.backward()  # type: ignore[no-untyped-call]
     return loss.item(), {name: p.grad for name, p in whole.named_parameters() if p.grad is not None}

@@ -129,8 +129,8 @@ async def test_a_peer_that_timed_out_is_tried_last_for_a_while() -> None:
 
 
 @virtual
-async def test_payloads_take_turns_and_a_silent_peer_delays_the_others_by_one_turn() -> None:
-    """The simulated links to different peers share no line, so without turns all payloads would arrive together."""
+async def test_payloads_queue_and_a_silent_peer_delays_the_others_by_one_payload() -> None:
+    """The simulated links to different peers share no uplink, so without the queue all payloads would arrive together."""
     async with Pipeline(2, replicas=3, hop_timeout_s=60.0) as pipeline:
         loop, origin = asyncio.get_running_loop(), pipeline.at(0).peer
         silent, *others = (pipeline.at(1, number) for number in range(3))
@@ -138,14 +138,14 @@ async def test_payloads_take_turns_and_a_silent_peer_delays_the_others_by_one_tu
         link = LinkSpec(latency_s=0.01, bytes_per_s=4 * SEQUENCES * TOKENS * CONFIG.hidden_size / payload_s)
         for each in (silent, *others):
             set_link(pipeline.network, origin, each.peer, link)
-        for _ in range(2):  # measures the line
+        for _ in range(2):  # measures the uplink
             await pipeline.train([origin, silent.peer])
         set_link(pipeline.network, origin, silent.peer, LinkSpec(latency_s=1e6))
         started_s = loop.time()
         training = asyncio.create_task(pipeline.train(*([origin, each.peer] for each in (silent, *others))))
-        for turns, each in enumerate(others, start=2):
+        for position, each in enumerate(others, start=2):
             await each.compute.begins(FORWARD)
-            assert loop.time() - started_s == pytest.approx(turns * payload_s, abs=1.0)
+            assert loop.time() - started_s == pytest.approx(position * payload_s, abs=1.0)
         assert all(isinstance(loss, float) for loss in await training)
 
 

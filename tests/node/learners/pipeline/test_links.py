@@ -10,7 +10,7 @@ from node.learners.pipeline.links import (
     MAX_PROBE_BYTES,
     MIN_PROBE_BYTES,
     PROBE_PROTOCOL,
-    Links,
+    NetworkLinks,
     Probe,
     tail_of,
 )
@@ -36,7 +36,7 @@ async def test_probes_measure_the_latency_and_the_speed_of_each_link() -> None:
         MemoryTransport(network, peer_id(1)) as slow,
         MemoryTransport(network, peer_id(2)) as fast,
     ):
-        links, *_ = [Links(each, payload_bytes=PAYLOAD_BYTES) for each in (own, slow, fast)]
+        links, *_ = [NetworkLinks(each, payload_bytes=PAYLOAD_BYTES) for each in (own, slow, fast)]
         peers = [own.peer_id, peer_id(9), slow.peer_id, fast.peer_id]  # peer 9 does not exist
         for _ in range(6):
             await links.probe_next(peers)
@@ -58,7 +58,7 @@ async def test_probes_measure_the_latency_and_the_speed_of_each_link() -> None:
 async def test_probes_transfer_a_payload_only_until_the_speed_of_the_link_is_known() -> None:
     network = MemoryNetwork(link=SLOW)
     async with MemoryTransport(network, peer_id(0)) as own, MemoryTransport(network, peer_id(1)) as other:
-        links, _ = Links(own, payload_bytes=PAYLOAD_BYTES), Links(other, payload_bytes=PAYLOAD_BYTES)
+        links, _ = NetworkLinks(own, payload_bytes=PAYLOAD_BYTES), NetworkLinks(other, payload_bytes=PAYLOAD_BYTES)
         sent = []
         for pause_s in (1.0,) * 6 + (FRESH_S, 1.0):
             before = other.traffic.sent_bytes
@@ -77,7 +77,7 @@ async def test_a_probe_that_asks_for_too_many_bytes_is_a_violation(caplog: Log) 
         MemoryTransport(network := MemoryNetwork(), peer_id(0)) as own,
         MemoryTransport(network, peer_id(1)) as other,
     ):
-        Links(own, payload_bytes=PAYLOAD_BYTES)
+        NetworkLinks(own, payload_bytes=PAYLOAD_BYTES)
         async with await other.open(own.peer_id, PROBE_PROTOCOL) as stream:
             await write_message(stream, Probe.model_construct(num_bytes=MAX_PROBE_BYTES + 1))
             with pytest.raises(LlmNodeError):
@@ -90,10 +90,10 @@ async def test_a_record_holds_a_limited_number_of_links() -> None:
     network = MemoryNetwork(link=FAST)
     others = [MemoryTransport(network, peer_id(number)) for number in range(1, MAX_LINKS + 4)]
     async with MemoryTransport(network, peer_id(0)) as own:
-        links = Links(own, payload_bytes=PAYLOAD_BYTES)
+        links = NetworkLinks(own, payload_bytes=PAYLOAD_BYTES)
         for transport in others:
             await transport.__aenter__()
-            Links(transport, payload_bytes=PAYLOAD_BYTES)
+            NetworkLinks(transport, payload_bytes=PAYLOAD_BYTES)
         for _ in others:
             await links.probe_next([transport.peer_id for transport in others])
         assert len(links.notes()) == MAX_LINKS

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from node.checkpoints.archive import STATE_PROTOCOL, StateReply, StateRequest
+from node.checkpoints.stage_backup import STATE_PROTOCOL, StateReply, StateRequest
 from node.events.log import EventLog
 from node.learners.pipeline.rebuild import StageRebuilder, mean_of_neighbours
 from node.swarm.service import Resources
@@ -21,7 +21,7 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.transport import Stream
-from tests.node.checkpoints.archives import CONTROL, MANIFEST, archive, publish
+from tests.node.checkpoints.stage_backups import CONTROL, MANIFEST, back_up, publish
 from tests.node.learners.learners import stage_learner
 from tests.node.learners.pipeline.records import FixedView, identity, peer_id, record
 from tests.node.virtual_swarm import VirtualCompute
@@ -100,7 +100,7 @@ def test_if_the_newest_copy_is_invalid_an_older_one_is_used(scene: StageScene) -
 @pytest.mark.parametrize(("round", "expected"), [(30, 1.0), (28, 2.0)])
 def test_the_copy_on_the_own_disk_is_used_if_it_is_the_newest(scene: StageScene, round: int, expected: float) -> None:
     scene.kept = {1: scene.copy(2.0, round=29)}
-    archive(scene.own_store, scene.folder, [publish(scene.own_store, LOST, round=round, value=1.0)], donor=scene.others)
+    back_up(scene.own_store, scene.folder, [publish(scene.own_store, LOST, round=round, value=1.0)], donor=scene.others)
     assert scene.rebuilt_from() == expected
 
 

@@ -11,7 +11,7 @@ async def test_tasks_are_computed_in_order_of_arrival_but_forward_passes_wait_fo
     scheduler, served = Scheduler(1), list[str]()
 
     async def serve(name: str) -> None:
-        async with scheduler.turn(takes_slot=name.startswith("forward")):
+        async with scheduler.acquire(takes_slot=name.startswith("forward")):
             served.append(name)
             await asyncio.sleep(1.0)
 

@@ -21,9 +21,9 @@ from tests.node.learners.pipeline.stages import (
     TOKENS,
     Pipeline,
     StagePeer,
+    full_model,
     microbatches,
     whole_gradients,
-    whole_model,
 )
 from tests.protocol.samples import Log, offenders, virtual
 
@@ -88,7 +88,7 @@ async def test_a_replica_repeats_a_pass_although_activations_and_gradients_diffe
 @virtual
 async def test_packed_conversations_stay_apart_in_all_stages_and_in_a_repeated_pass(is_repeated: bool) -> None:
     chats = conversations(9, 8, 7, 5, 3)
-    whole = whole_model()
+    whole = full_model()
     expected = loss_of_each_alone(whole.logits, chats)
     torch.autograd.backward([expected])
     async with Pipeline(3, replicas=2) as pipeline:

@@ -1,10 +1,10 @@
-"""A peer's payloads take turns on its line, the most urgent first."""
+"""A peer's payloads queue for its uplink, the most urgent first."""
 
 import asyncio
 
 import pytest
 
-from node.learners.pipeline.uplink import MAX_SPEEDS, MIN_SPEEDS, TURN_SHARE, Uplink
+from node.learners.pipeline.uplink import HOLD_SHARE, MAX_SPEEDS, MIN_SPEEDS, Uplink
 from tests.protocol.samples import virtual
 
 SIZE = 1000
@@ -12,11 +12,11 @@ SIZE = 1000
 
 async def send(uplink: Uplink, *, seconds: float, hop: int = 1) -> float:
     """Send a payload that takes this long. Returns the time at which it began."""
-    end_turn = await uplink.wait_for_turn(SIZE, hop=hop)
+    release = await uplink.acquire(SIZE, hop=hop)
     began_s = asyncio.get_running_loop().time()
     await asyncio.sleep(seconds)
     uplink.note_arrival(SIZE, began_s=began_s)
-    end_turn()
+    release()
     return began_s
 
 
@@ -43,37 +43,37 @@ async def test_the_payload_with_the_longest_way_left_goes_first() -> None:
 
 
 @virtual
-async def test_a_slow_peer_holds_the_line_no_longer_than_a_fast_one() -> None:
-    assert await waits(await measured(), 100.0, 1.0, 1.0) == pytest.approx([0.0, TURN_SHARE, 2 * TURN_SHARE])
+async def test_a_slow_peer_holds_the_uplink_no_longer_than_a_fast_one() -> None:
+    assert await waits(await measured(), 100.0, 1.0, 1.0) == pytest.approx([0.0, HOLD_SHARE, 2 * HOLD_SHARE])
 
 
 @virtual
-async def test_a_payload_that_arrives_early_frees_the_line() -> None:
+async def test_a_payload_that_arrives_early_frees_the_uplink() -> None:
     assert await waits(await measured(), 0.1, 1.0) == pytest.approx([0.0, 0.1])
 
 
 @virtual
-async def test_payloads_that_shared_the_line_show_its_whole_speed() -> None:
+async def test_payloads_that_shared_the_uplink_show_its_whole_speed() -> None:
     uplink = Uplink()
     assert await waits(uplink, *[4.0] * 4) == [0.0] * 4, "no payload waits while the speed is unknown"
-    assert await waits(uplink, 9.0, 9.0) == pytest.approx([0.0, TURN_SHARE])
+    assert await waits(uplink, 9.0, 9.0) == pytest.approx([0.0, HOLD_SHARE])
 
 
 @virtual
-async def test_turns_become_longer_if_the_line_stays_slower() -> None:
+async def test_waits_become_longer_if_the_uplink_stays_slower() -> None:
     uplink = await measured()
     for _ in range(2 * MAX_SPEEDS):
         await send(uplink, seconds=5.0)
-    assert await waits(uplink, 5.0, 5.0) == pytest.approx([0.0, 5 * TURN_SHARE])
+    assert await waits(uplink, 5.0, 5.0) == pytest.approx([0.0, 5 * HOLD_SHARE])
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
 @virtual
-async def test_a_cancelled_payload_does_not_keep_the_line(has_begun: bool) -> None:
+async def test_a_cancelled_payload_does_not_keep_the_uplink(has_begun: bool) -> None:
     uplink = await measured()
-    end_turn = await uplink.wait_for_turn(SIZE, hop=1)
-    waiting = asyncio.create_task(uplink.wait_for_turn(SIZE, hop=1))
+    release = await uplink.acquire(SIZE, hop=1)
+    waiting = asyncio.create_task(uplink.acquire(SIZE, hop=1))
     await asyncio.sleep(0.1)
-    for action in (end_turn, waiting.cancel) if has_begun else (waiting.cancel, end_turn):
+    for action in (release, waiting.cancel) if has_begun else (waiting.cancel, release):
         action()
     assert await waits(uplink, 1.0) == [0.0]

@@ -204,7 +204,7 @@ class _Program:
         return closing
 
     def _shares(self, head: Numbers, tail: Numbers) -> tuple[Numbers, Numbers]:
-        """What one visit adds to the time of a node's CPU and lines [loads, nodes], and to the time of its slots
+        """What one visit adds to the time of a node's CPU and connections [loads, nodes], and to the time of its slots
         in addition to `held` [nodes].
 
         A slot cannot be used during the backward pass that frees it, because the CPU is busy. Slots are also idle

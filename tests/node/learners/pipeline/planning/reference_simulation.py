@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from node.learners.pipeline.planning.problem import Case, Plan
 from node.learners.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS, Done, Numbers
-from node.learners.pipeline.uplink import TURN_SHARE
+from node.learners.pipeline.uplink import HOLD_SHARE
 
 SAME_TIME_S = 1e-12
 NOTHING = 1e-9
@@ -61,7 +61,7 @@ class _Iteration:
         self._case = case
         self._steps = steps
         self._events: list[Event] = [(0.0, number, 0) for number in range(len(steps))]
-        self._lines = _Lines(case, steps, self._events) if case.uplink_s else None
+        self._connections = _Connections(case, steps, self._events) if case.uplink_s else None
         self.done: list[Done] = []
 
     def run(self, ends: Numbers) -> float:
@@ -77,8 +77,8 @@ class _Iteration:
         num_left = len(self._steps)
         latest = 0.0
         while True:
-            if self._lines:
-                self._lines.carry()
+            if self._connections:
+                self._connections.carry()
             if not events:
                 return math.inf if num_left else latest
             now = events[0][0]
@@ -110,7 +110,7 @@ class _Iteration:
                         num_left = num_left - 1
                         latest = max(latest, end)
                         ends[number] = end
-                    elif self._lines and self._steps[number][task + 1].node != node:
+                    elif self._connections and self._steps[number][task + 1].node != node:
                         heappush(events, (end, number, ~(task + 1)))
                     else:
                         heappush(events, (end + link_s, number, task + 1))
@@ -120,17 +120,17 @@ class _Iteration:
 
 
 @dataclass(slots=True)
-class _LineTransfer:
+class _SharedTransfer:
     """A running transfer.
 
     Args:
-        lines: the sender's uplink and the receiver's downlink.
+        connections: the sender's uplink and the receiver's downlink.
         rest_s: time between the end of the transfer and the arrival of the activations.
         left: the share of the payload that is not sent yet.
         speed: the share that is sent per second.
     """
 
-    lines: tuple[int, int]
+    connections: tuple[int, int]
     rest_s: float
     number: int
     task: int
@@ -139,11 +139,11 @@ class _LineTransfer:
     end_s: float = math.inf
 
 
-class _Lines:
+class _Connections:
     """The uplinks of all nodes, and after them the downlinks of all nodes.
 
     Args:
-        events: the heap of events. Those of payloads and turns are removed from it, and arrivals are added.
+        events: the heap of events. Those of payloads and uplinks are removed from it, and arrivals are added.
     """
 
     def __init__(self, case: Case, steps: Sequence[tuple[_Step, ...]], events: list[Event]) -> None:
@@ -151,12 +151,12 @@ class _Lines:
         self._steps = steps
         self._events = events
         self._speeds = [1.0 / each if each > 0.0 else math.inf for each in (*case.uplink_s, *case.downlink_s)]
-        self._transfers: list[_LineTransfer] = []
+        self._transfers: list[_SharedTransfer] = []
         self._unsent: list[list[tuple[int, int]]] = [[] for _ in case.uplink_s]
         """For each uplink, the (task, micro-batch) of the payloads that wait, the oldest first."""
-        self._has_turn = [False] * case.num_nodes
+        self._is_sending = [False] * case.num_nodes
         self._now = 0.0
-        self._first: _LineTransfer | None = None
+        self._first: _SharedTransfer | None = None
         """The transfer that ends first."""
 
     def carry(self) -> None:
@@ -168,40 +168,40 @@ class _Lines:
             elif events and events[0][2] < 0:
                 now, number, task = heappop(events)
                 if number < 0:
-                    self._next_turn(now, -1 - number)
+                    self._send_next(now, -1 - number)
                 else:
                     self._queue(now, number, ~task)
             else:
                 return
 
-    def _line_s(self, sender: int, receiver: int) -> float:
+    def _transmit_s(self, sender: int, receiver: int) -> float:
         return max(self._case.uplink_s[sender], self._case.downlink_s[receiver])
 
     def _queue(self, now: float, number: int, task: int) -> None:
         sender = self._steps[number][task - 1].node
         receiver = self._steps[number][task].node
-        if self._line_s(sender, receiver) > 0.0:
+        if self._transmit_s(sender, receiver) > 0.0:
             self._unsent[sender].append((task, number))
-            if not self._has_turn[sender]:
-                self._next_turn(now, sender)
+            if not self._is_sending[sender]:
+                self._send_next(now, sender)
         else:
             heappush(self._events, (now + self._case.link_s[sender][receiver], number, task))
 
-    def _next_turn(self, now: float, sender: int) -> None:
+    def _send_next(self, now: float, sender: int) -> None:
         case = self._case
         unsent = self._unsent[sender]
-        self._has_turn[sender] = bool(unsent)
+        self._is_sending[sender] = bool(unsent)
         if unsent:
             task, number = min(unsent, key=lambda each: each[0])
             unsent.remove((task, number))
             receiver = self._steps[number][task].node
-            rest_s = max(case.link_s[sender][receiver] - self._line_s(sender, receiver), 0.0)
+            rest_s = max(case.link_s[sender][receiver] - self._transmit_s(sender, receiver), 0.0)
             self._advance(now)
-            self._transfers.append(_LineTransfer((sender, case.num_nodes + receiver), rest_s, number, task))
+            self._transfers.append(_SharedTransfer((sender, case.num_nodes + receiver), rest_s, number, task))
             self._share()
-            heappush(self._events, (now + TURN_SHARE * case.uplink_s[sender], -1 - sender, -1))
+            heappush(self._events, (now + HOLD_SHARE * case.uplink_s[sender], -1 - sender, -1))
 
-    def _end(self, first: _LineTransfer) -> None:
+    def _end(self, first: _SharedTransfer) -> None:
         self._advance(first.end_s)
         first.left = 0.0  # exactly, despite rounding
         for each in self._transfers:
@@ -219,18 +219,20 @@ class _Lines:
         """Compute the speed and the end of every transfer."""
         free = self._speeds.copy()
         waiting = self._transfers
-        num = Counter(line for each in waiting for line in each.lines)  # transfers whose speed is not known yet
+        num = Counter(
+            connection for each in waiting for connection in each.connections
+        )  # transfers whose speed is not known yet
         while waiting:
-            order = [line for each in waiting for line in each.lines]
-            narrowest = min(order, key=lambda line: free[line] / num[line])
+            order = [connection for each in waiting for connection in each.connections]
+            narrowest = min(order, key=lambda connection: free[connection] / num[connection])
             speed = free[narrowest] / num[narrowest]
             for each in waiting:
-                if narrowest in each.lines:
+                if narrowest in each.connections:
                     each.speed = speed
-                    for line in each.lines:
-                        free[line] -= speed
-                        num[line] -= 1
-            waiting = [each for each in waiting if narrowest not in each.lines]
+                    for connection in each.connections:
+                        free[connection] -= speed
+                        num[connection] -= 1
+            waiting = [each for each in waiting if narrowest not in each.connections]
         for each in self._transfers:
             each.end_s = self._now + each.left / each.speed
         self._first = min(self._transfers, key=lambda each: each.end_s, default=None)

@@ -55,7 +55,7 @@ def test_no_plan_is_faster_than_the_bound(monkeypatch: pytest.MonkeyPatch, seed:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_with_shared_lines_the_bound_is_higher_but_still_below_the_time_of_a_good_plan(seed: int) -> None:
+def test_with_shared_bandwidth_the_bound_is_higher_but_still_below_the_time_of_a_good_plan(seed: int) -> None:
     rng, alone = random.Random(seed), drawn_case(seed)
     lines = {name: tuple(rng.uniform(0.5, 1.5) for _ in alone.forward_s) for name in ("uplink_s", "downlink_s")}
     shared = alone.model_copy(update=lines | {"closing_s": 0.5})

@@ -1,4 +1,4 @@
-"""The peer whose turn it is to make a plan."""
+"""The peer that is chosen to make a plan."""
 
 from collections.abc import Callable
 from types import SimpleNamespace

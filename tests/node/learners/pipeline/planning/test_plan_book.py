@@ -16,10 +16,10 @@ from tests.node.learners.pipeline.records import RUN, identity, peer_id
 from tests.node.learners.pipeline.stages import staged_manifest
 
 
-def test_planners_take_turns_and_all_peers_determine_the_same_one() -> None:
+def test_planners_rotate_and_all_peers_determine_the_same_one() -> None:
     members = [peer_id(number) for number in range(20)]
-    turns = [planners(members, run=RUN, number=number)[0] for number in range(200)]
-    assert len(set(turns)) > 15
+    chosen = [planners(members, run=RUN, number=number)[0] for number in range(200)]
+    assert len(set(chosen)) > 15
     assert planners(members, run=RUN, number=7) == planners(members[::-1], run=RUN, number=7)
 
 

@@ -43,11 +43,11 @@ def test_an_iteration_takes_as_long_as_its_passes_and_transfers() -> None:
     assert simulate(two, replace(plan, paths=((0, 1),) * 2))[0] == pytest.approx(2 * seconds)
 
 
-def test_the_payloads_of_a_node_take_turns_on_its_line() -> None:
+def test_the_payloads_of_a_node_queue_for_its_uplink() -> None:
     case, plan = Case.model_validate(LINE | {"slots_per_node": 2}), Plan(((0,), (1,)), ((0, 1),) * 2)
     shared = case.model_copy(update={"uplink_s": (2.5, 0.1), "downlink_s": (0.1, 0.1)})
     # The first transfer begins at 1 s. The second waits until 3.25 s, when the first needs another 0.25 s. They share
-    # the line, so the first ends at 3.75 s and arrives 0.5 s later. The second ends at 6 s.
+    # the uplink, so the first ends at 3.75 s and arrives 0.5 s later. The second ends at 6 s.
     found = starts(shared, plan)
     assert (found[0, 1], found[1, 1]) == pytest.approx((4.25, 6.5))
     wide = case.model_copy(update={"uplink_s": (0.0, 0.0), "downlink_s": (0.0, 0.0)})
@@ -56,7 +56,7 @@ def test_the_payloads_of_a_node_take_turns_on_its_line() -> None:
 
 def test_a_transfer_gets_the_bandwidth_that_another_one_cannot_use() -> None:
     """Node 0 sends to the nodes 2 and 3 at the same time. Node 2 can only receive at a quarter of the speed of node 0.
-    Its turn ends after 0.9 s, and then three quarters are left for node 3."""
+    It releases the uplink after 0.9 s, and then three quarters are left for node 3."""
     case = Case.model_validate(
         LINE
         | {
@@ -91,14 +91,14 @@ def test_an_iteration_in_which_microbatches_wait_for_each_other_never_ends() -> 
     assert referee.replay(CROSSED, plan.to_json()) is None
 
 
-@pytest.mark.parametrize("shares_lines", [False, True])
+@pytest.mark.parametrize("shares_bandwidth", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_simulations_in_c_and_python_give_the_same_times_as_the_second_implementation(
-    seed: int, shares_lines: bool
+    seed: int, shares_bandwidth: bool
 ) -> None:
     """The second implementation does not support shared lines."""
     case = drawn_case(seed)
-    if shares_lines:
+    if shares_bandwidth:
         uplink_s = tuple(0.3 + 0.01 * node for node in range(case.num_nodes))
         case = case.model_copy(update={"uplink_s": uplink_s, "downlink_s": (0.2,) * case.num_nodes})
     plan = construct(case, seed=seed)
@@ -109,6 +109,6 @@ def test_the_simulations_in_c_and_python_give_the_same_times_as_the_second_imple
     assert Simulator(case).run(paths, cutoff_s=0.99 * seconds, ends=np.zeros(len(paths))) == math.inf
     assert sorted(simulate(case, plan)[1]) == sorted(tasks)
     assert seconds == math.inf or ends[0].tolist() == ends[1].tolist()
-    if not shares_lines:
+    if not shares_bandwidth:
         expected = referee.replay(case_fields(seed), plan.to_json())
         assert seconds == (math.inf if expected is None else pytest.approx(expected, abs=1e-9))

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from model.formats.weights import encode_weights
-from node.checkpoints.archive import read_copy
+from node.checkpoints.stage_backup import read_copy
 from protocol.blobs.store import BlobStore
-from tests.node.checkpoints.archives import CONTROL, archive, kept, publish
+from tests.node.checkpoints.stage_backups import CONTROL, back_up, kept, publish
 
 
 @pytest.fixture
@@ -23,16 +23,16 @@ def test_a_newer_copy_replaces_the_older_one_also_after_a_restart(
     store: BlobStore, donor: BlobStore, tmp_path: Path
 ) -> None:
     old, new = publish(donor, 1, round=3), publish(donor, 1, round=8, value=1.0)
-    assert archive(store, tmp_path, [old], donor=donor) == ["stage_archived"]
-    assert archive(store, tmp_path, [old], donor=donor) == []
-    assert archive(store, tmp_path, [new], donor=donor) == ["stage_archived"]
+    assert back_up(store, tmp_path, [old], donor=donor) == ["stage_archived"]
+    assert back_up(store, tmp_path, [old], donor=donor) == []
+    assert back_up(store, tmp_path, [new], donor=donor) == ["stage_archived"]
     assert kept(store, old, new) == [False, True]
     assert read_copy(tmp_path, 1, CONTROL) == new.snapshots[0]
     assert read_copy(tmp_path, 2, CONTROL) is None
 
 
 def test_a_copy_from_before_a_rollback_is_not_used(store: BlobStore, donor: BlobStore, tmp_path: Path) -> None:
-    assert archive(store, tmp_path, [publish(donor, 1, round=3)], donor=donor) == ["stage_archived"]
+    assert back_up(store, tmp_path, [publish(donor, 1, round=3)], donor=donor) == ["stage_archived"]
     assert read_copy(tmp_path, 1, CONTROL.model_copy(update={"num_rollbacks": 1})) is None
 
 
@@ -41,9 +41,9 @@ def test_a_snapshot_of_a_future_round_is_ignored_or_soon_replaced(
 ) -> None:
     others = [publish(donor, stage, round=4) for stage in (0, 2)]
     false, true = publish(donor, 1, round=10**9 - 1, value=1.0), publish(donor, 1, round=4)
-    assert archive(store, tmp_path, [*others, false], donor=donor) == []
-    assert archive(store, tmp_path, [false], donor=donor) == ["stage_archived"], "no other peer contradicts it"
-    assert archive(store, tmp_path, [*others, true], donor=donor) == ["stage_archived"]
+    assert back_up(store, tmp_path, [*others, false], donor=donor) == []
+    assert back_up(store, tmp_path, [false], donor=donor) == ["stage_archived"], "no other peer contradicts it"
+    assert back_up(store, tmp_path, [*others, true], donor=donor) == ["stage_archived"]
     assert kept(store, false, true) == [False, True]
 
 
@@ -53,7 +53,7 @@ def test_a_snapshot_of_another_model_is_refused_and_deleted_unless_the_blob_was_
 ) -> None:
     """This node may need the blob for something else."""
     other = publish(store if was_here else donor, 1, round=3, data=encode_weights({"x": torch.zeros(3)}))
-    assert archive(store, tmp_path, [other, other], donor=donor) == ["state_refused"]
+    assert back_up(store, tmp_path, [other, other], donor=donor) == ["state_refused"]
     assert kept(store, other) == [was_here]
 
 
@@ -61,9 +61,11 @@ def test_if_the_file_that_names_the_copy_cannot_be_written_the_old_copy_stays(
     store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, newer = publish(donor, 1, round=4), publish(donor, 1, round=5, value=1.0)
-    archive(store, tmp_path, [old], donor=donor)
-    monkeypatch.setattr("node.checkpoints.archive.write_state", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
-    assert "disk_error" in archive(store, tmp_path, [newer], donor=donor)
+    back_up(store, tmp_path, [old], donor=donor)
+    monkeypatch.setattr(
+        "node.checkpoints.stage_backup.write_state", mock.Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    )
+    assert "disk_error" in back_up(store, tmp_path, [newer], donor=donor)
     assert read_copy(tmp_path, 1, CONTROL) == old.snapshots[0]
     assert kept(store, old) == [True]
 
@@ -72,8 +74,8 @@ def test_the_end_of_a_disk_error_is_reported(
     store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = mock.Mock(side_effect=[OSError(errno.ENOSPC, "full"), None, None])
-    monkeypatch.setattr("node.checkpoints.archive.write_state", write)
-    emitted = archive(store, tmp_path, [publish(donor, 1, round=n, value=n) for n in range(3)], donor=donor)
+    monkeypatch.setattr("node.checkpoints.stage_backup.write_state", write)
+    emitted = back_up(store, tmp_path, [publish(donor, 1, round=n, value=n) for n in range(3)], donor=donor)
     assert [event for event in emitted if event.startswith("disk")] == ["disk_error", "disk_recovered"]
 
 
@@ -82,8 +84,8 @@ def test_a_peer_that_moves_to_another_stage_deletes_the_old_copy_unless_it_uses_
     store: BlobStore, donor: BlobStore, tmp_path: Path, is_in_use: bool
 ) -> None:
     records = [publish(donor, stage, round=4) for stage in (1, 2)]
-    archive(store, tmp_path, records, donor=donor)
-    archive(store, tmp_path, records, donor=donor, stage=2, in_use=[records[0].snapshots[0].root] * is_in_use)
+    back_up(store, tmp_path, records, donor=donor)
+    back_up(store, tmp_path, records, donor=donor, stage=2, in_use=[records[0].snapshots[0].root] * is_in_use)
     assert kept(store, *records) == [is_in_use, True]
 
 
@@ -91,6 +93,6 @@ def test_a_peer_does_not_delete_the_checkpoints_of_a_bootstrap_node_with_the_sam
     store: BlobStore, donor: BlobStore, tmp_path: Path
 ) -> None:
     approved = publish(store, 1, round=4)
-    emitted = archive(store, tmp_path, [approved, publish(donor, 1, round=5, value=1.0)], donor=donor)
+    emitted = back_up(store, tmp_path, [approved, publish(donor, 1, round=5, value=1.0)], donor=donor)
     assert emitted == ["stage_archived"] * 2
     assert kept(store, approved) == [True]

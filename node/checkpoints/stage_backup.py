@@ -1,6 +1,6 @@
-"""A stage peer's copy of the next stage's weights, from which that stage is rebuilt if it loses all its peers.
+"""The stage backup: a peer's copy of the next stage's weights, from which that stage is rebuilt if it loses all its peers.
 
-Other nodes ask for such copies on streams `/llm-node/stage-state/1` (node/learners/pipeline/rebuild.py). The organiser's node
+Other nodes ask for such copies on streams `/llm-node/stage-state/1` (node/learners/pipeline/rebuild.py). The bootstrap node
 answers with its own (bootstrap/checkpoints/approval.py).
 """
 
@@ -17,7 +17,7 @@ from model.formats.weights import Buffer, decode_weights, encode_chunks
 from model.training.initial_model import model_shapes
 from node.checkpoints.offers import vouched_snapshots
 from node.checkpoints.snapshot_store import SnapshotStore
-from node.events.weights import SnapshotArchived, SnapshotRefused
+from node.events.weights import SnapshotRefused, StageBackedUp
 from node.swarm.service import Resources
 from protocol.blobs.transfer import fetch_blob
 from protocol.discovery.directory import Directory
@@ -106,7 +106,7 @@ def _read(folder: Path | None) -> _Copy | None:
     return None
 
 
-class Archive:
+class StageBackup:
     """Keeps a copy of the newest snapshot of one stage. It replaces the copy of any other stage."""
 
     def __init__(
@@ -180,4 +180,4 @@ class Archive:
                 events.note_disk(folder / COPY_FILE, error)
             else:
                 events.note_disk(folder / COPY_FILE, None)
-        events.emit(SnapshotArchived(stage=self._stage, round=ref.round, root=ref.root[:12]))
+        events.emit(StageBackedUp(stage=self._stage, round=ref.round, root=ref.root[:12]))

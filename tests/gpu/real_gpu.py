@@ -1,4 +1,4 @@
-"""Gives a real card a memory limit and counters, so that the scenarios of the stand-in also run on it."""
+"""Gives a real GPU a memory limit and counters, so that the scenarios of the emulated GPU also run on it."""
 
 import multiprocessing.util
 import threading
@@ -13,7 +13,7 @@ _POLL_S = 0.02
 
 
 def limit_memory(device: torch.device, limit_bytes: int) -> None:
-    """Let this process use only so much memory, and let the card report no more as free."""
+    """Let this process use only so much memory, and let the GPU report no more as free."""
     module: Any = torch.get_device_module(device)
     set_fraction = module.set_per_process_memory_fraction
     total_bytes = module.get_device_properties(device).total_memory
@@ -34,7 +34,7 @@ def watch(device: torch.device, meter: Meter) -> None:
     """Keep the meter's figures about memory up to date. Torch does not count launches, so allocations count instead."""
 
     def update() -> None:
-        if statistics := torch.accelerator.memory_stats(device):  # empty until the card is used
+        if statistics := torch.accelerator.memory_stats(device):  # empty until the GPU is used
             meter.num_launches = statistics["allocation.all.allocated"]
             meter.allocated_bytes = statistics["allocated_bytes.all.current"]
             meter.reserved_bytes = statistics["reserved_bytes.all.current"]

@@ -1,32 +1,32 @@
-"""The properties of a stand-in GPU."""
+"""The properties of an emulated GPU."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal
 
-KIND = "standin"
+KIND = "emulated"
 """The device type, like `cuda`."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Card:
-    """A stand-in GPU.
+class GpuSpec:
+    """An emulated GPU.
 
     Attributes:
-        is_integrated: whether the card reports that it uses main memory.
+        is_integrated: whether the GPU reports that it uses main memory.
         has_bf16: without it, matrix products and attention in bf16 raise an error, as on a T4.
         has_float64: without it, creating such a tensor raises an error, as on Apple's GPUs.
-        has_fused_attention: without it, attention keeps its weights for the backward pass, as on some AMD cards.
+        has_fused_attention: without it, attention keeps its weights for the backward pass, as on some AMD GPUs.
         has_values: without them nothing is computed or stored, so that large models can be counted. Numbers that are
-            read from the card are then 1 or True.
+            read from the GPU are then 1 or True.
         wrong_in: matrix products in this dtype have wrong results.
         compiler: what `torch.compile` does (compiler.py).
-        others: the cards with the numbers 1 and up. They only report their name, memory and support for bf16. All
-            tensors are on card 0.
+        others: the GPUs with the numbers 1 and up. They only report their name, memory and support for bf16. All
+            tensors are on GPU 0.
     """
 
-    name: str = "Stand-in"
+    name: str = "Emulated"
     memory_bytes: int = 8 << 30
     is_integrated: bool = False
     has_bf16: bool = True
@@ -35,4 +35,4 @@ class Card:
     has_values: bool = True
     wrong_in: Literal["int8", "bf16", "fp16", "fp32"] | None = None
     compiler: Literal["works", "fails", "wrong"] = "works"
-    others: tuple[Card, ...] = ()
+    others: tuple[GpuSpec, ...] = ()

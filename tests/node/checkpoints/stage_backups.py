@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import cast
 
 from node.checkpoints.approved import KeptCheckpoint, write_approved
-from node.checkpoints.archive import Archive
+from node.checkpoints.stage_backup import StageBackup
 from node.swarm.service import Resources
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
@@ -39,7 +39,7 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
     return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
 
 
-def archive(
+def back_up(
     store: BlobStore,
     folder: Path,
     records: Sequence[PeerRecord],
@@ -48,14 +48,14 @@ def archive(
     stage: int = 1,
     in_use: Collection[str] = (),
 ) -> list[str]:
-    """Start an archive, and let it poll once for each of these records of the stage's peer.
+    """Start a stage backup, and let it poll once for each of these records of the stage's peer.
 
     Args:
         records: of any stages. Those of other stages are in the directory all the time.
         donor: the store of the stage's peer.
 
     Returns:
-        The names of the archive's events.
+        The names of the backup's events.
     """
     events, recorded = recording()
 
@@ -64,7 +64,7 @@ def archive(
         async with MemoryTransport(network, peer_id(9)) as own, MemoryTransport(network, peer_id(stage + 1)) as other:
             serve_blobs(other, donor)
             resources = Resources(identity=identity(9), transport=own, store=store, events=events, folder=folder)
-            made = Archive(MANIFEST, resources, cast(Directory, view), stage=stage, control=lambda: CONTROL)
+            made = StageBackup(MANIFEST, resources, cast(Directory, view), stage=stage, control=lambda: CONTROL)
             for newest in [each for each in records if each.stage == stage]:
                 view.records[other.peer_id] = newest
                 await made.poll(in_use=in_use)
