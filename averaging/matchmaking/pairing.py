@@ -61,8 +61,8 @@ def _swaps_attempts(terms: Terms, attempt: int) -> bool:
     always odd for odd slices, which would never mix between fast and slow peers. So every other period swaps the attempts.
     A peer that takes part in every k-th round sees both kinds of period, because k is then odd (uplink_capacity.py).
 
-    Version 1.0 never swaps. To rule out cycles with such peers, a proposer in a swapped round counts as one of the
-    receiver's most similar candidates. So only a higher priority can keep it waiting, and all versions agree on those.
+    Version 1.0 never swaps. To rule out cycles with such peers, a proposal in a swapped round has the gap 0 for its
+    receiver. So the receiver never ranks the pair lower than the proposer does.
     """
     period = terms.round_of(attempt) // terms.num_slices
     return terms.num_slices % 2 == 0 and period % 2 == 1
@@ -167,8 +167,9 @@ class Matcher:
         self._seed = terms.run.encode()
         self._invitations = invitations or {}
         self._terms = terms
-        self._is_swapped = _swaps_attempts(terms, attempt)
         self._candidates = {peer: _Candidate(attempt, gap) for peer, gap in candidates.items() if peer != me}
+        has_unequal_gaps = len({each.speed_gap for each in self._candidates.values()}) > 1
+        self._is_swapped = has_unequal_gaps and _swaps_attempts(terms, attempt)
         self._proposers: set[PeerId] = set()
         """Candidates whose proposals we hold."""
         self._sent: _Sent | None = None
@@ -234,7 +235,7 @@ class Matcher:
         if not self._is_swapped:
             candidate.speed_gap = min(candidate.speed_gap, speed_gap)
         elif expected_attempt == self.attempt:  # other proposals are not held for this attempt
-            candidate.speed_gap = min(each.speed_gap for each in self._candidates.values())
+            candidate.speed_gap = 0
         if self.phase in (Phase.MATCHED, Phase.OVER):
             waits_for_next_attempt = attempt > self.attempt and expected_attempt == self.attempt + 1
             reason: RejectReason = "matched" if self.phase is Phase.MATCHED else "busy"
