@@ -44,7 +44,7 @@ class RuleConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmSizeConfig:
-    """The effective size of the swarm, and the higher learning rates that it allows (rule/swarm_size.py)."""
+    """The effective size of the swarm, and the larger updates that it allows (rule/swarm_size.py)."""
 
     max_learning_rate_factor: float = 2.0
     """The learning rate grows with the square root of the size, up to this factor.

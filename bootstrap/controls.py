@@ -76,7 +76,7 @@ class Controls:
             yield book
 
     def _published_revocations(self) -> list[str]:
-        """The revoked keys in the control records of all runs that this home leads."""
+        """The revoked keys in the control records of all runs that this home controls."""
         keys: list[str] = []
         for folder in self._home.runs():
             with contextlib.suppress(UserError):  # a run of an older version
@@ -209,7 +209,7 @@ class Controls:
             return target
 
     def name_successor(self, successor: str | None) -> None:
-        """Allow the node with this peer id to take over; None allows no node. The organiser then leads the run (again)."""
+        """Allow the node with this peer id to take over; None allows no node. The organiser then controls the run (again)."""
         if self._identity.peer_id != self.manifest.organiser:
             raise UserError(f"only the organiser of {self.manifest.name} can name a successor; use its --home")
         if successor is not None and (not is_peer_id(successor) or successor == self._identity.peer_id):

@@ -95,7 +95,7 @@ async def serve_run(
         source: the organiser's manifest file, or the manifest of a run that this node takes over as its successor.
 
     Raises:
-        UserError: the manifest is invalid, its data is missing, the port is taken, or another node leads the run.
+        UserError: the manifest is invalid, its data is missing, the port is taken, or another node controls the run.
     """
     with hold_identity(home.identity):
         identity = Identity.load_or_create(home.identity)

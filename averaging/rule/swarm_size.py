@@ -1,7 +1,7 @@
-"""The effective size of the swarm, and the higher learning rates that it allows.
+"""The effective size of the swarm, and the larger updates that it allows.
 
 The mean of many replicas has less noise than one replica, but it moves no further. So a swarm learns faster than a single
-peer only if its peers use higher learning rates. `Gains` says how much higher.
+peer only if its peers make larger updates, by their learning rate and outer momentum. `Gains` says how much larger.
 
 A peer estimates the size from the partners that it has averaged with in the last rounds, each with the weight w that it
 had in the mean: size = (Σ w)² / Σ w², including the peer itself. So slow partners count as a fraction of a peer. The

@@ -123,5 +123,5 @@ def check_invitation(node: RunNode, wanted: Wanted, member: Identity) -> tuple[F
     except UserError as error:
         return Finding.of_problem("invitation", "failure", error), None
     if certificate is None:
-        return Finding("invitation", "ok", "none is needed, because this home leads the run"), None
+        return Finding("invitation", "ok", "none is needed, because this home controls the run"), None
     return Finding("invitation", "ok", f"valid, {certificate.invitation.kind}"), certificate

@@ -61,7 +61,7 @@ def step_settings(
     slow_peer_factor = factors.slow_peer if is_muon else 1.0
     batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * slow_peer_factor, MAX_BATCH_FACTOR)
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
-    # The higher learning rate of a swarm would otherwise shrink the weights faster.
+    # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (swarm_factor * (1.0 + 2.0 * factors.momentum_step))
     return StepSettings(
         learning_rate=inner.lr * factors.schedule * batch_factor * swarm_factor * loss_factor,

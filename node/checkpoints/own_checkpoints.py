@@ -10,6 +10,7 @@ tries a full one, and saves a weights-only one if that fails.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from node.events.disk import CheckpointFailed, CheckpointSaved
 from node.events.log import EventLog
 from node.rounds.training_state import TrainingState
 from node.runtime.compute import Compute
-from protocol.errors import CheckpointError, UserError
+from protocol.errors import CheckpointError, OutOfMemoryError, UserError
 
 MAX_UNSAVED_S = 3600.0
 """The most training that a crash can cost. It takes priority over the two budgets below."""
@@ -48,6 +49,8 @@ class Checkpoints:
         """Loop time before which nothing is saved."""
         self._overdue_at_s: float | None = None
         """Loop time at which a checkpoint is saved even within a round."""
+        self._num_saved_changes = -1
+        """`TrainingState.num_changes` of the newest checkpoint."""
         self._full_bytes: int | None = None
         """The size of the last full checkpoint; None until one has been saved."""
         self._weights_only_until_s = float("-inf")
@@ -80,6 +83,7 @@ class Checkpoints:
             raise UserError(
                 f"the checkpoint in {self._folder} does not fit this run ({error}); rename that folder to start afresh"
             ) from None
+        self._num_saved_changes = state.num_changes
 
     def is_overdue(self) -> bool:
         """Whether a full save has just failed, or the last attempt was MAX_UNSAVED_S ago. The first call starts the clock."""
@@ -100,7 +104,11 @@ class Checkpoints:
         if folder is None or (loop.time() < self._next_at_s and not final):
             return True
         if final:
-            return await self._write(state, folder, is_full=True) or await self._write(state, folder, is_full=False)
+            with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
+                if await self._write(state, folder, is_full=True):
+                    return True
+            # The same weights alone must not replace a checkpoint that may have the optimizer's state too.
+            return self._num_saved_changes == state.num_changes or await self._write(state, folder, is_full=False)
         full_bytes = self._full_bytes or FULL_BYTES_PER_WEIGHT * len(state.flat.theta)
         is_small_enough = full_bytes / BYTES_PER_S <= MAX_UNSAVED_S
         return await self._write(state, folder, is_full=is_small_enough and loop.time() >= self._weights_only_until_s)
@@ -114,6 +122,7 @@ class Checkpoints:
             started_s = time.perf_counter()
             tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
             save_checkpoint(folder, tensors, meta, generation=generation)
+            self._num_saved_changes = state.num_changes
             return time.perf_counter() - started_s, sum(tensor.nbytes for tensor in tensors.values())
 
         self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile

@@ -19,8 +19,8 @@ NUM_OTHER_RUNS = 2
 def remove_old_runs(home: Home, *, current: RunId, own: PeerId, events: EventLog) -> None:
     """Delete all runs except the current one and the two others that were used last. Errors are only logged.
 
-    Runs that `own` organises or leads are never deleted. Neither is a symbolic link, which shows that the user has moved the
-    folder to keep it.
+    Runs that `own` organises or has taken over are never deleted. Neither is a symbolic link, which shows that the user
+    has moved the folder to keep it.
 
     Call this while holding the home's identity, and after `keep_manifest` for the current run.
     """
@@ -39,7 +39,7 @@ def remove_run(home: Home, wanted: str, *, force: bool) -> OldRunRemoved:
 
     Args:
         wanted: its name, or the beginning of its id.
-        force: also delete a trained model, or a run that this home leads.
+        force: also delete a trained model, or a run that this home serves as bootstrap node.
 
     Raises:
         UserError: not exactly one run fits, it is in use, or `force` is needed.

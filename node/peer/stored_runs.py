@@ -32,7 +32,7 @@ class StoredRun:
     organiser: str | None = None
 
     def is_led_by(self, own: PeerId | None) -> bool:
-        """Whether `own` organises or leads this run. A run with a damaged manifest may be its own."""
+        """Whether `own` organises or has taken over this run. A run with a damaged manifest may be its own."""
         return self.organiser in (own, None) or (self.folder / "approved.json").exists()
 
     def size_bytes(self) -> int:

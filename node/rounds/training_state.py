@@ -74,6 +74,9 @@ class TrainingState:
         self.round = 0
         self.steps_in_round = 0
         self.tokens = 0
+        self.num_changes = 0
+        """Grows whenever the weights change."""
+        self._has_ended = False
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
         self.losses = LossHistory()
@@ -88,6 +91,8 @@ class TrainingState:
 
     def end_training(self) -> None:
         """Add the training since each slice's last exchange to `base`. Call this when the last exchange is over."""
+        self._has_ended = True
+        self.num_changes += 1
         self._learner.read_weights(ALL_WEIGHTS)
         if math.isfinite(float(torch.linalg.vector_norm(self.flat.theta))):
             self.replica.base.copy_(self.flat.theta)
@@ -124,6 +129,7 @@ class TrainingState:
 
     def count_step(self, tokens: int) -> None:
         """Note that an inner step on this many tokens has changed the weights."""
+        self.num_changes += 1
         self.steps_in_round += 1
         self.replica.count_tokens(tokens)
         self.tokens += tokens
@@ -141,6 +147,7 @@ class TrainingState:
         except FloatingPointError:
             self._undo_training()
             update = self._pack(round)
+        self.num_changes += 1
         self.round = next_round
         self.steps_in_round = 0
         return update
@@ -165,6 +172,7 @@ class TrainingState:
         current = replica.slice_of(own.round)
         with contextlib.nullcontext() if current.has_added(partners) else self._learner.changing(span):
             outcome = current.apply(own, partners)
+        self.num_changes += 1
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
         if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
             ema = self.config.ema
@@ -208,6 +216,7 @@ class TrainingState:
         if self._ema is not None:
             self._ema.copy_(self.replica.base)
         self._learner.restart()
+        self.num_changes += 1
         self.round = round
 
     def checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -223,7 +232,7 @@ class TrainingState:
     def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Like `checkpoint`, but the only tensor is θ. A peer continues from it as from another peer's snapshot."""
         self._learner.read_weights(ALL_WEIGHTS)
-        theta = self.flat.theta
+        theta = self.result if self._has_ended else self.flat.theta  # θ may have only 16 bits
         return {"theta": theta if theta.sum().isfinite() else self.replica.base}, self._saved_values()
 
     def _saved_values(self) -> dict[str, Any]:

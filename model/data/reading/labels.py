@@ -32,7 +32,9 @@ class Labels:
         self._report = report
         filtered = {condition.column for condition in where}
         self._ignored = filtered.union(classes)
-        self._needs_hint = LABEL_KEYS.isdisjoint(filtered)
+        self._hinted = filtered
+        self._idle = set(where)
+        """The conditions that have excluded nothing so far."""
 
     def check(self, record: dict[str, Any], *, answers: Sequence[dict[str, Any]] | None) -> None:
         """Raises UnusableRecordError if the whole record is left out. `answers` is None for a plain text."""
@@ -49,9 +51,16 @@ class Labels:
         """Whether a field is read. Lists, such as a weight for each token, are not."""
         return (key in LABEL_KEYS or key.lower() in self._ignored) and not isinstance(value, list | dict)
 
+    def note_idle_conditions(self) -> None:
+        """Call this after the last record. A misspelt condition would otherwise pass unnoticed."""
+        for column in sorted({each.column for each in self._idle}):
+            hint = "it compares one plain column with one value, and reads no lists or nested fields"
+            self._report.note(f"--where has excluded nothing by {quoted(column)}; {hint}", self._name)
+
     def _why_filtered(self, *parts: dict[str, Any]) -> str:
-        failed = next((condition for condition in self._where if not condition.holds(*parts)), None)
-        return f"its {quoted(failed.column)} does not pass --where; to keep it, change that option" if failed else ""
+        problems = {each: problem for each in self._where if (problem := each.problem(*parts))}
+        self._idle -= problems.keys()
+        return next(iter(problems.values()), "")
 
     def _why_marked(self, fields: dict[str, Any], *, is_answer: bool) -> str:
         for key in sorted(key for key in fields if key.lower() in LABEL_KEYS and key not in preference_columns(fields)):
@@ -59,8 +68,8 @@ class Labels:
             is_bad = _is_bad(name, fields[key]) if is_answer and name not in self._ignored else None
             if is_bad:
                 return f"marked as bad by {quoted(key)}; remove that field to train on all answers"
-            if is_bad is None and self._needs_hint and comparable(fields[key]) != "":
-                self._needs_hint = False
+            if is_bad is None and name not in self._hinted and comparable(fields[key]) != "":
+                self._hinted.add(name)
                 option = f'--where "{key}{">=NUMBER" if name in _RATINGS else "=VALUE"}"'
                 hint = f"records are used whatever their {quoted(key)} is; to keep only good ones, add {option}"
                 self._report.note(hint, self._name)

@@ -17,6 +17,8 @@ _ORDERINGS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": opera
 def comparable(value: Any) -> float | str:
     """A number or lower-case text, because CSV files have only strings. Booleans are 1 and 0, and a missing value is ""."""
     text = str(value).strip().lower() if isinstance(value, str | int | float) else ""
+    if re.fullmatch(r"-?[0-9]{1,40}", text):  # long ids have more digits than a float
+        return int(text)
     try:
         number = float({"true": "1", "false": "0"}.get(text, text))
     except ValueError:
@@ -40,18 +42,29 @@ class Condition:
                 f'--where {quoted(text)} is not one condition; write it in quotes, like --where "rating>=4"'
             )
         value = comparable(match[4].strip(" '\""))
+        if value == "":
+            raise UserError(f"--where {quoted(text)} has no value; to keep data without one, put ? after the column")
         if match[3] in _ORDERINGS and isinstance(value, str):
             raise UserError(f"--where {quoted(text)} needs a number after {match[3]}; compare text with = or !=")
         return cls(match[1].strip().lower(), bool(match[2]), match[3], value)
 
-    def holds(self, *parts: Mapping[str, Any]) -> bool:
-        """The value comes from the first of `parts` that has one."""
+    def value_in(self, *parts: Mapping[str, Any]) -> float | str:
+        """The column's value in the first of `parts` that has a number or a text there; otherwise ""."""
         values = (comparable(part[key]) for part in parts for key in part if key.lower() == self.column)
-        if (found := next((value for value in values if value != ""), None)) is None:
-            return self.is_optional
-        if self.relation in _ORDERINGS:
-            return isinstance(found, float) and _ORDERINGS[self.relation](found, float(self.value))
-        return (found == self.value) != (self.relation == "!=")
+        return next((value for value in values if value != ""), "")
+
+    def problem(self, *parts: Mapping[str, Any]) -> str:
+        """The reason for the report if the condition does not hold; otherwise empty."""
+        column = quoted(self.column)
+        if (found := self.value_in(*parts)) == "":
+            return "" if self.is_optional else f"it has no {column} for --where; to keep it, put ? after that name"
+        if self.relation not in _ORDERINGS:
+            holds = (found == self.value) != (self.relation == "!=")
+        elif isinstance(found, str):
+            return f"its {column} is not a number, which --where needs"
+        else:
+            holds = _ORDERINGS[self.relation](found, float(self.value))
+        return "" if holds else f"its {column} does not pass --where; to keep it, change that option"
 
 
 @dataclass(frozen=True, slots=True)

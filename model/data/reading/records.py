@@ -58,6 +58,7 @@ def read_records(
         else:
             report.num_records += 1
             yield from documents
+    labels.note_idle_conditions()
 
 
 def _note_ignored_columns(records: list[dict[str, Any]], name: str, report: ReadReport, *, is_chosen: bool) -> None:

@@ -7,14 +7,17 @@ import itertools
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from llm_node.results.assemble import weights_in_checkpoint
+from model.architectures.layers.precision import Precision
 from model.formats.checkpoint import load_newest, save_checkpoint
+from model.training.savings import Savings
 from node.checkpoints.own_checkpoints import BYTES_PER_S, MAX_UNSAVED_S, Checkpoints
-from protocol.errors import CheckpointError
+from protocol.errors import CheckpointError, OutOfMemoryError
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm, recording
@@ -172,3 +175,29 @@ async def test_a_killed_peer_keeps_its_work_even_if_no_round_has_ended(
             await swarm.until(name, "step")
             assert swarm.events(name, "resumed")[0]["tokens"] > 0
         swarm.stop()
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+@virtual
+async def test_without_memory_the_last_save_has_the_weights_unless_a_full_checkpoint_has_them(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_trained: bool
+) -> None:
+    state = learner_of(run[0].manifest, run[1]).state
+    checkpoints = Checkpoints(tmp_path, compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0])
+    await checkpoints.save(state)
+    if has_trained:
+        state.count_step(64)
+    monkeypatch.setattr(state, "checkpoint", Mock(side_effect=OutOfMemoryError("no memory")))
+    assert await checkpoints.save(state, final=True)
+    assert (saved := load_newest(tmp_path)) is not None
+    assert (saved.meta["tokens"], "replica.base" in saved.tensors) == ((64, False) if has_trained else (0, True))
+
+
+def test_a_weights_only_checkpoint_of_the_final_model_is_not_rounded(run: Run) -> None:
+    state = learner_of(
+        run[0].manifest, run[1], savings=Savings(small_weights=True), precision=Precision(torch.bfloat16)
+    ).state
+    state.end_training()
+    final = state.result + 1e-5
+    state.adopt(state.flat.views(final), 6)
+    assert torch.equal(state.weights_only_checkpoint()[0]["theta"], final)

@@ -136,3 +136,20 @@ def test_a_label_that_names_a_class_excludes_no_answer(tmp_path: Path, key: str,
     conversations, report = read(tmp_path)
     assert len(conversations) == 2 * len(labels)
     assert f"whatever their '{key}' is" in report
+
+
+@pytest.mark.parametrize(
+    ("where", "note"),
+    [
+        ("ratng?>=4", "excluded nothing by 'ratng'"),
+        ("tags?!=spam", "excluded nothing by 'tags'"),
+        ("rating>=4", "whatever their 'label' is"),
+        ("rating>=4", "its 'rating' is not a number"),
+        ("label!=1", "it has no 'label'"),
+        ("id=1234567890123456789", "its 'id' does not pass"),
+    ],
+)
+def test_the_report_says_what_a_filter_has_missed(tmp_path: Path, where: str, note: str) -> None:
+    first = {"text": "one", "rating": 5, "label": 0, "tags": ["spam"], "id": 1234567890123456789}
+    second = {"text": "two", "rating": "n/a", "id": 1234567890123456788}
+    assert note in read(written(tmp_path / "a.jsonl", jsonl(first, second)), where=[where])[1]
