@@ -23,12 +23,12 @@ from tests.bootstrap.stories import (
     public_ticket,
     story,
     swarm_of,
-    until,
 )
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import flip_bit, ticket, virtual
+from tests.waiting import eventually
 
 TOTAL = 7
 
@@ -55,7 +55,7 @@ async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path,
     async with swarm.organiser(), story() as tasks:
         await sybils.revoke()
         peers = [tasks.create_task(swarm.live(name, step_s=STEP_S)) for name in "ab"]
-        await until(lambda: approved_round(swarm) >= 1)
+        await eventually(lambda: approved_round(swarm) >= 1)
         async with sybils.claiming(claims):
             await asyncio.wait(peers)
     assert_one_model(swarm, "a", "b")
@@ -81,7 +81,7 @@ async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers
 
     async with swarm.organiser(allows_public_start=True), story() as tasks:
         peers = [tasks.create_task(swarm.live(name, step_s=STEP_S, invited=public_ticket(swarm))) for name in "ab"]
-        await until(lambda: kept(swarm))
+        await eventually(lambda: kept(swarm))
         old = decode_stage(
             swarm.signed.manifest, 0, swarm.store("organiser").read(BlobId(kept(swarm)[0].approved.parts[0].root))
         )
@@ -103,7 +103,7 @@ async def test_the_last_record_of_a_revoked_peer_vouches_for_nothing(run: Run, t
     async with story() as tasks:
         async with swarm.organiser():
             peers = [tasks.create_task(swarm.live(name, step_s=STEP_S)) for name in "ab"]
-            await until(lambda: approved_round(swarm) >= 3)
+            await eventually(lambda: approved_round(swarm) >= 3)
             weights = planted(swarm)
             claims = {"round": TOTAL, "snapshots": [trusted.snapshot(TOTAL, weights)]}
             async with trusted.claiming(lambda: claims | {"state": "leaving"}):
@@ -198,7 +198,7 @@ async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way
         await sybils.revoke()
         started_s = swarm.network.now_s()
         swarm.start(tasks, "a", **options)
-        await until(lambda: approved_round(swarm) >= 1)
+        await eventually(lambda: approved_round(swarm) >= 1)
         async with sybils.claiming(claims):
             await asyncio.sleep(ROUND_S)
             swarm.start(tasks, "late", **options)
@@ -245,7 +245,7 @@ async def test_a_public_peer_cannot_supply_the_model_before_the_first_trusted_pe
         assert not kept(swarm)
         assert len(swarm.events("organiser", "trusted_peer_needed")) == 1
         swarm.start(tasks, "a", step_s=STEP_S)
-        await until(lambda: kept(swarm))
+        await eventually(lambda: kept(swarm))
         swarm.stop()
     assert kept(swarm)[0].is_from_trusted
     assert not swarm.events("a", "state_adopted")

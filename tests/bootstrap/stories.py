@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -34,11 +34,6 @@ async def story() -> AsyncIterator[asyncio.TaskGroup]:
     """A task group for the peers, with a limit in virtual time."""
     async with asyncio.timeout(LIMIT_S), asyncio.TaskGroup() as tasks:
         yield tasks
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.25)
 
 
 def key_of(name: str) -> Identity:

@@ -34,12 +34,12 @@ from tests.bootstrap.stories import (
     seen_by,
     story,
     swarm_of,
-    until,
 )
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm, recording
 from tests.protocol.samples import ORGANISER, ticket, virtual
+from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("what", ["invitation", "peer"])
@@ -51,7 +51,7 @@ async def test_revoked_peers_are_gone_within_two_rounds_and_are_told_why(run: Ru
         swarm.start(tasks, "a", "b", step_s=STEP_S)
         names = ["x", "y"] if what == "invitation" else ["x"]
         errors = [tasks.create_task(error_of(swarm, name, invited=invited)) for name in names]
-        await until(lambda: all(len(seen_by(swarm, name)) == 1 + len(names) for name in "ab"))
+        await eventually(lambda: all(len(seen_by(swarm, name)) == 1 + len(names) for name in "ab"))
         swarm.controls().revoke("neighbours" if what == "invitation" else key_of("x").peer_id)
         await asyncio.sleep(2 * ROUND_S)
         assert seen_by(swarm, "a") == {key_of("b").peer_id}
@@ -71,7 +71,7 @@ async def test_a_peer_leaves_when_its_invitation_expires(run: Run, tmp_path: Pat
         invited = swarm.controls().invite(kind="trusted", days=20.0 / 86_400)
         swarm.start(tasks, "a", step_s=STEP_S)
         error = tasks.create_task(error_of(swarm, "x", invited=invited))
-        await until(lambda: seen_by(swarm, "a"))
+        await eventually(lambda: seen_by(swarm, "a"))
         assert "expired" in await error
         await asyncio.sleep(ROUND_S)
         assert not seen_by(swarm, "a")
@@ -93,7 +93,7 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", "c", step_s=STEP_S)
-        await until(lambda: approved_round(swarm) >= 3)
+        await eventually(lambda: approved_round(swarm) >= 3)
         before = rates[-1]
         swarm.controls().finish(in_s=4 * ROUND_S)
     assert_one_model(swarm, "a", "b", "c")
@@ -117,19 +117,19 @@ async def test_after_a_rollback_all_peers_continue_from_the_older_checkpoint(run
     async with story() as tasks:
         async with swarm.organiser():
             swarm.start(tasks, "a", "b", "c", step_s=STEP_S)
-            await until(lambda: approved_round(swarm) >= 7)
+            await eventually(lambda: approved_round(swarm) >= 7)
             swarm.stop("c")
-            await until(lambda: "c" in swarm.summaries)
+            await eventually(lambda: "c" in swarm.summaries)
             target = swarm.controls().roll_back(kept(swarm)[0].approved.round).approved.round
-            await until(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
+            await eventually(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
             for name in "ab":
                 assert swarm.events(name, "rollback") == [{"round": target}]
                 assert swarm.events(name, "state_adopted")[-1]["round"] == target
                 assert swarm.events(name, "training")[-1]["round"] <= target + 1
-            await until(lambda: approved_round(swarm) > target)
+            await eventually(lambda: approved_round(swarm) > target)
             assert approved_round(swarm) <= target + 4
         swarm.start(tasks, "c", step_s=STEP_S)
-        await until(lambda: len(swarm.events("c", "training")) == 2 and len(seen_by(swarm, "a")) == 2)
+        await eventually(lambda: len(swarm.events("c", "training")) == 2 and len(seen_by(swarm, "a")) == 2)
         assert not swarm.events("c", "resumed")
         assert swarm.events("c", "state_adopted")
         swarm.stop()
@@ -173,16 +173,16 @@ async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, 
     swarm = swarm_of(split, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=1.0)
-        await until(lambda: len(kept(swarm)) >= 3)
+        await eventually(lambda: len(kept(swarm)) >= 3)
         target = swarm.controls().roll_back(kept(swarm)[0].approved.round).approved
         for name in "ab":
             swarm.recorded[name].clear()
-        await until(lambda: all(swarm.events(name, "training") for name in "ab"))
+        await eventually(lambda: all(swarm.events(name, "training") for name in "ab"))
         for name in "ab":
             (loaded,) = swarm.events(name, "state_adopted") + swarm.events(name, "stage_rebuilt")
             assert loaded["round"] in {part.round for part in target.parts}
             assert loaded.get("source", "snapshot") == "snapshot"
-        await until(lambda: approved_round(swarm) > target.round)
+        await eventually(lambda: approved_round(swarm) > target.round)
         swarm.controls().finish(in_s=0.0)
     assert approved_round(swarm) == swarm.controls().file.read().last_round
     assert all(has_weights(swarm, name, exported(swarm)) for name in "ab")
@@ -194,7 +194,7 @@ async def test_a_stage_that_ruins_the_full_model_is_not_approved(split: Run, tmp
     swarm = swarm_of(split, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=1.0)
-        await until(lambda: len(kept(swarm)) >= 2)
+        await eventually(lambda: len(kept(swarm)) >= 2)
         (learner,) = [peer.learner for peer in swarm.peers.values() if peer.session.announcement.stage == 1]
         assert learner is not None
         honest = learner.state.result.clone()
@@ -213,7 +213,7 @@ async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model
     swarm = swarm_of(run, tmp_path, total_rounds=14)
     async with swarm.organiser(allows_public_start=True), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=STEP_S, invited=public_ticket(swarm))
-        await until(lambda: approved_round(swarm) >= 3)
+        await eventually(lambda: approved_round(swarm) >= 3)
         swarm.start(tasks, "late", step_s=STEP_S, invited=public_ticket(swarm))
     assert_one_model(swarm, "a", "b", "late")
     assert swarm.events("late", "state_adopted")[0]["round"] < 14
@@ -233,7 +233,7 @@ async def test_a_peer_joins_and_the_run_ends_while_the_organiser_is_offline(
     async with story() as tasks:
         async with swarm.organiser(allows_public_start=True):
             swarm.start(tasks, "a", "b", step_s=STEP_S, invited=invited)
-            await until(lambda: approved_round(swarm) >= 3)
+            await eventually(lambda: approved_round(swarm) >= 3)
             await asyncio.sleep(ROUND_S)
         swarm.start(tasks, "late", step_s=STEP_S, invited=invited)
     assert swarm.events("late", "training")[0]["round"] >= 4
@@ -282,21 +282,21 @@ async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run
     async with story() as tasks:
         async with swarm.organiser():
             swarm.start(tasks, "a", "b", step_s=STEP_S)
-            await until(lambda: approved_round(swarm) >= 1)
+            await eventually(lambda: approved_round(swarm) >= 1)
             swarm.controls().name_successor(heir.peer_id)
             await asyncio.sleep(ROUND_S)
         shutil.copy(swarm.folder("a") / "control.bin", controls.folder)  # as if it had joined once
         controls.take_over()
         serving = tasks.create_task(serve_as_successor(swarm, controls, home))
-        await until(lambda: (approved := swarm.peers["a"].session.run.control.approved) and approved.round >= 5)
+        await eventually(lambda: (approved := swarm.peers["a"].session.run.control.approved) and approved.round >= 5)
         assert swarm.peers["a"].service.membership.bootstrap_node == heir.peer_id
         error = tasks.create_task(error_of(swarm, "guest", invited=controls.invite(kind="trusted")))
-        await until(lambda: key_of("guest").peer_id in seen_by(swarm, "a"))
+        await eventually(lambda: key_of("guest").peer_id in seen_by(swarm, "a"))
         swarm.controls().name_successor(None)
         async with swarm.organiser():
             await serving
             assert "not from the organiser" in await error
-            await until(lambda: approved_round(swarm) >= 7)
+            await eventually(lambda: approved_round(swarm) >= 7)
             assert seen_by(swarm, "a") == {key_of("b").peer_id}
         swarm.stop("a", "b")
 
@@ -320,7 +320,7 @@ async def test_the_status_document_has_no_link_and_no_secret(run: Run, tmp_path:
         await swarm.until("organiser", "serving")
         invited = swarm.controls().publish()
         swarm.start(tasks, "a", step_s=STEP_S, invited=invited)
-        await until(lambda: approved_round(swarm) >= 1)
+        await eventually(lambda: approved_round(swarm) >= 1)
         async with MemoryTransport(swarm.network, key_of("stranger").peer_id) as transport:
             nodes = [ORGANISER.peer_id, key_of("a").peer_id]
             texts = [

@@ -17,7 +17,8 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.node.runs import Run
 from tests.protocol.nodes import transport_in
-from tests.protocol.samples import ORGANISER, eventually, virtual
+from tests.protocol.samples import ORGANISER, virtual
+from tests.waiting import eventually
 
 CASES = [
     (["10.0.0.5"], [], True),

@@ -18,12 +18,13 @@ from node.events.event import NodeEvent
 from node.events.log import EventLog
 from protocol.run.control import Approved
 from protocol.run.records import SnapshotRef
-from tests.bootstrap.stories import STEP_S, story, swarm_of, until
+from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.llm_node.cli.runner import refused
 from tests.node.runs import Run
 from tests.node.status.samples import custom_manifest, document_of, manifest, record
 from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import virtual
+from tests.waiting import eventually
 
 
 def swarm(round: int, loss: float = 3.0) -> Any:
@@ -111,7 +112,7 @@ async def test_the_bootstrap_node_writes_the_curves_of_its_peers(
     peers = swarm_of(run, tmp_path, total_rounds=4)
     async with story(), peers.organiser():
         await peers.live("ann", step_s=STEP_S)
-        await until(lambda: "loss/approved" in curves(folder))
+        await eventually(lambda: "loss/approved" in curves(folder))
     assert {"loss/training", "loss/held_out", "swarm/tokens"} <= set(curves(folder))
 
 

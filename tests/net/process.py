@@ -125,6 +125,14 @@ def _run(
     program()
 
 
+def has_ended(process: psutil.Process) -> bool:
+    """Whether a process has ended, even if its parent has not waited for it."""
+    try:
+        return bool(process.status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
+
+
 def has_averaged(exchange: Event) -> bool:
     """Whether the peer averaged with its partner in this `exchange` event."""
     return exchange["outcome"] in ("averaged", "clipped")

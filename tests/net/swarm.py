@@ -8,7 +8,6 @@ import itertools
 import json
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ from urllib.request import urlopen
 
 from tests.net.process import PATIENCE_S, ROOT, Fork, NodeProcess, command_line, environment, main_with_pauses
 from tests.node.runs import TINY, write_corpus
+from tests.waiting import eventually_blocking
 
 RUN_SETTINGS = TINY | {
     "inner.sequence_tokens": 64,
@@ -180,17 +180,19 @@ def status_until(node: NodeProcess, condition: Callable[[dict[str, Any]], bool])
     """The first status document of the node's status page that satisfies `condition`.
 
     Raises:
-        AssertionError: PATIENCE_S passed before such a document came.
+        AssertionError: no such document came in time.
         OSError: the connection broke.
     """
-    deadline_s = time.monotonic() + PATIENCE_S
-    while True:
+    document: dict[str, Any] = {}
+
+    def holds() -> bool:
+        nonlocal document
         with urlopen(f"{node.page.rstrip('/')}/api/v1/status", timeout=PATIENCE_S) as answer:
-            document: dict[str, Any] = json.load(answer)
-        if condition(document):
-            return document
-        assert time.monotonic() < deadline_s, f"the status of {node.name} is still {document}"
-        time.sleep(0.2)
+            document = json.load(answer)
+        return condition(document)
+
+    eventually_blocking(holds, poll_s=0.2)
+    return document
 
 
 def peer_in(document: dict[str, Any], peer_id: str) -> dict[str, Any] | None:

@@ -23,6 +23,7 @@ from tests.net.process import ROOT, command_line, environment, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm
 from tests.protocol.nodes import free_port
 from tests.protocol.samples import identity
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.net
 
@@ -113,9 +114,13 @@ async def test_a_revoked_invitation_is_a_failure(swarm: RealSwarm, tmp_path: Pat
     shown = swarm.command("invite", "--for=mallory", home).stdout
     link = next(word.strip("`") for word in shown.split() if word.startswith("llmnode1"))
     assert swarm.command("revoke", "mallory", home).returncode == 0
-    while (found := await examined(tmp_path, link))["invitation"].level == "ok":  # until the node's next heartbeat
-        pass
-    assert "revoked" in found["invitation"].text
+
+    async def is_revoked() -> bool:
+        finding = (await examined(tmp_path, link))["invitation"]
+        assert finding.level == "ok" or "revoked" in finding.text
+        return finding.level != "ok"
+
+    await eventually(is_revoked)  # with the node's next heartbeat
 
 
 @pytest.mark.parametrize(("ahead_s", "level", "text"), [(600, "failure", "10 min ahead"), (-50, "warning", "s behind")])

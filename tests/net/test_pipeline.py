@@ -5,7 +5,6 @@ import itertools
 import json
 import math
 import signal
-import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -29,6 +28,7 @@ from tests.net.process import Event, NodeProcess
 from tests.net.swarm import LISTEN, RealSwarm
 from tests.node.learners.pipeline.stages import Pipeline, whole_gradients
 from tests.node.runs import TINY
+from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
 
@@ -198,8 +198,7 @@ def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, st
     shown = swarm.command("plan", f"--peer={swarm.bootstrap().address}")
     assert f"…{plan['planner'][-8:]}" in shown.stdout, shown.stderr
     give_order(swarm.folder / f"stage-{stage}.orders", what, how)
-    while not (failed := [peer for peer in held[stage] if has_failed(peer)]):
-        time.sleep(0.05)
+    failed = eventually_blocking(lambda: [peer for peer in held[stage] if has_failed(peer)])
     (victim,) = failed
     others = {peer: number for number, peers in held.items() for peer in peers if peer is not victim}
     frozen = [psutil.Process(victim.process.pid), *victim.children()] if how == signal.SIGSTOP else []
@@ -232,7 +231,6 @@ def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm, source
         (listed,) = keeper.home.glob("runs/*/copy.json")
         (listed.parent / "blobs" / json.loads(listed.read_text())["ref"]["root"]).unlink()
     others = [*held[0], *held[2]]
-    while not (rebuilt := [event for peer in others for event in events(peer, "stage_rebuilt")]):
-        time.sleep(0.1)
+    rebuilt = eventually_blocking(lambda: [event for peer in others for event in events(peer, "stage_rebuilt")])
     assert [(event["stage"], event["source"]) for event in rebuilt] == [(1, source)]
     wait_for_iterations(others)

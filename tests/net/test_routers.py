@@ -1,7 +1,6 @@
 """Real nodes behind home routers, and with only one IP version (tests/net/internet.py)."""
 
 import json
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,8 +10,9 @@ import pytest
 from protocol.run.invitation_link import InvitationLink
 from tests.net.internet import HostKind, Internet, obstacle
 from tests.net.namespaces import run
-from tests.net.process import PATIENCE_S, NodeProcess, command_line, has_averaged, main_with_pauses
+from tests.net.process import NodeProcess, command_line, has_averaged, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm
+from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
 
@@ -31,10 +31,14 @@ class Hosts:
     def wait_for_status(self, condition: Callable[[dict[str, int]], bool]) -> None:
         """Wait for a condition on `num_relayed` of the nodes, by peer id."""
         status = (*self.internet.inside(0), *command_line("status", f"--peer={self.bootstrap.address}", "--json"))
-        deadline_s = time.monotonic() + PATIENCE_S
-        while not condition(found := {p["peer"]: p["num_relayed"] for p in json.loads(run(*status))["peers"]}):
-            assert time.monotonic() < deadline_s, found
-            time.sleep(1.0)
+        found: dict[str, int] = {}
+
+        def holds() -> bool:
+            nonlocal found
+            found = {p["peer"]: p["num_relayed"] for p in json.loads(run(*status))["peers"]}
+            return condition(found)
+
+        eventually_blocking(holds, poll_s=1.0)
 
     def connections(self, index: int) -> str:
         """The TCP connections of a host, one per line."""

@@ -1,12 +1,10 @@
 """Processes end in an orderly way when they get a signal, or when their terminal is closed."""
 
-import contextlib
 import functools
 import json
 import os
 import signal
 import sys
-import time
 from unittest.mock import patch
 
 import psutil
@@ -15,8 +13,9 @@ import pytest
 from llm_node.cli.child_nodes import ChildNode, ending_all_children
 from node.events.network import Connecting, RunPublished
 from protocol.errors import UserError
-from tests.net.process import Fork, main_with_pauses
+from tests.net.process import Fork, has_ended, main_with_pauses
 from tests.net.swarm import LISTEN, RealSwarm, peer_in, status_until
+from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
 
@@ -116,10 +115,8 @@ def test_child_nodes_end_with_their_command(swarm: RealSwarm, number: int) -> No
         (child,) = psutil.Process(command.pid).children()
         command.send_signal(number)
         assert command.wait() != 0
-    with contextlib.suppress(psutil.NoSuchProcess):
-        while child.status() != psutil.STATUS_ZOMBIE:
-            assert number == signal.SIGKILL, "after other signals, the command waits for its children"
-            time.sleep(0.05)
+    assert number == signal.SIGKILL or has_ended(child), "after other signals, the command waits for its children"
+    eventually_blocking(lambda: has_ended(child))
 
 
 def interrupted_at_a_start() -> None:

@@ -45,12 +45,13 @@ from protocol.run.manifest import Manifest
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from tests.bootstrap.stories import LIMIT_S, ROUND_S, STEP_S, key_of, until
+from tests.bootstrap.stories import LIMIT_S, ROUND_S, STEP_S, key_of
 from tests.node.limits.fakes import FakeSensors
 from tests.node.peer.test_published_models import SETTINGS, published
 from tests.node.runs import TINY, write_corpus
 from tests.node.virtual_swarm import StepCompute
 from tests.protocol.samples import ORGANISER
+from tests.waiting import eventually
 
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
@@ -108,7 +109,7 @@ class Machine:
         manifest = self.home.root.parent / "run.toml"
         async with asyncio.TaskGroup() as tasks:
             serving = tasks.create_task(serve_run(self.home, manifest, config, ServeOptions(), events=self.log))
-            await until(lambda: self.found("serving"))
+            await eventually(lambda: self.found("serving"))
             yield InvitationLink.decode(self.found("serving")[-1].link)
             serving.cancel()
 
@@ -127,7 +128,7 @@ class Machine:
             tasks.create_task(
                 join(self.home, config, options, link=link, events=self.log, monitor=monitor, on_start=on_start)
             )
-            await until(lambda: self.found("training"))
+            await eventually(lambda: self.found("training"))
             yield monitor
             peers[0].stop()
 
@@ -208,7 +209,7 @@ def intact(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Homes:
             async with asyncio.timeout(LIMIT_S), organiser.bootstrap() as link, volunteer.joined(link):
                 organiser.controls().invite(kind="trusted", name="gone")
                 organiser.controls().revoke("gone")
-                await until(lambda: len(organiser.found("approved")) >= 3)
+                await eventually(lambda: len(organiser.found("approved")) >= 3)
                 await asyncio.sleep(ROUND_S)
 
     run_virtual(story())
@@ -316,7 +317,7 @@ async def train_stages(homes: Homes, machines: list[Machine], *, is_first: bool)
     async def train(machine: Machine, link: InvitationLink | None, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         async with machine.joined(link):
-            await until(lambda: len(organiser.found("approved")) >= (3 if is_first else 1))
+            await eventually(lambda: len(organiser.found("approved")) >= (3 if is_first else 1))
 
     async with organiser.bootstrap() as link:
         await asyncio.gather(*(train(each, link if is_first else None, 5.0 * n) for n, each in enumerate(machines)))
@@ -430,7 +431,7 @@ def test_the_advice_for_lost_shards_brings_them_back(
 
     async def story() -> None:
         async with later(), organiser.bootstrap():
-            await until(lambda: "repeat the `llm-node init`" in caplog.text)
+            await eventually(lambda: "repeat the `llm-node init`" in caplog.text)
 
     run_virtual(story())
     init(organiser.home, corpus)
@@ -451,7 +452,7 @@ def test_the_organiser_gets_a_damaged_shard_back_from_a_volunteer(homes: Homes) 
 
     async def story() -> None:
         async with later(), organiser.bootstrap(), volunteer.joined():
-            await until(lambda: shard.exists() and shard.read_bytes() == content)
+            await eventually(lambda: shard.exists() and shard.read_bytes() == content)
 
     run_virtual(story())
 

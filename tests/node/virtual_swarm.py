@@ -35,6 +35,7 @@ from protocol.simulated.virtual_time import run_virtual
 from tests.node.limits.fakes import FakeSensors
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, certificate, identity, record, ticket
+from tests.waiting import eventually
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -211,8 +212,7 @@ class VirtualSwarm:
 
     async def until(self, name: str, event: str, **fields: Any) -> None:
         """Wait until a peer has emitted an event with these values among its fields."""
-        while not any(fields.items() <= recorded.items() for recorded in self.events(name, event)):  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+        await eventually(lambda: any(fields.items() <= each.items() for each in self.events(name, event)), poll_s=0.1)
 
     def events(self, name: str, event: str) -> list[dict[str, Any]]:
         """The fields of all events of one kind that a peer emitted."""

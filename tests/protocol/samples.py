@@ -4,7 +4,7 @@ import asyncio
 import functools
 import hashlib
 import os
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, ParamSpec
 
@@ -225,12 +225,6 @@ def offenders(caplog: Log) -> list[object]:
 def now_s() -> float:
     """The time of the event loop."""
     return asyncio.get_running_loop().time()
-
-
-async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until `condition` holds. It has no deadline, since it is for conditions that depend on other processes."""
-    while not await condition():  # noqa: ASYNC110  # another process has no event to wait for
-        await asyncio.sleep(0.02)
 
 
 def leaves_of(data: bytes) -> LeafList:

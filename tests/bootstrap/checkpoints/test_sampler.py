@@ -11,11 +11,12 @@ from node.status.document import MAX_SAMPLE_SETS, SampleSet, ask_for_status
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
-from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of, until
+from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of
 from tests.node.runs import Run, changed
 from tests.node.status.samples import sample_set
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
+from tests.waiting import eventually
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +34,7 @@ async def organisers_status(swarm: VirtualSwarm) -> dict[str, Any]:
 async def train_until_approved(swarm: VirtualSwarm, round: int) -> None:
     async with story() as tasks:
         swarm.start(tasks, "a", step_s=STEP_S)
-        await until(lambda: approved_round(swarm) >= round)
+        await eventually(lambda: approved_round(swarm) >= round)
         swarm.stop()
 
 
@@ -63,7 +64,7 @@ async def test_a_run_on_local_data_has_no_samples(run: Run, tmp_path: Path) -> N
     swarm = swarm_of(changed(run, data__kind="local", data__index=None, data__train_tokens=0), tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", step_s=STEP_S, local_data=run[1].root.parent / "corpus")
-        await until(lambda: approved_round(swarm) >= 1)
+        await eventually(lambda: approved_round(swarm) >= 1)
         swarm.stop()
         assert (await organisers_status(swarm))["samples"] == []
 

@@ -6,7 +6,6 @@ import math
 import os
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing import Pipe
 from pathlib import Path
@@ -26,6 +25,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest import CustomSpec, InitialStateSpec, Manifest
 from tests.protocol.samples import ORGANISER
+from tests.waiting import eventually_blocking
 
 Story = Callable[[ScriptLearner, ScriptChannel], None]
 """What the peer does after the script has joined. When it returns, the run has ended."""
@@ -103,5 +103,4 @@ def wait_for_steps(learner: ScriptLearner, num_samples: int) -> None:
     """Return when the script has trained on this many more samples."""
     counters = learner._counters
     wanted = counters.num_samples + num_samples
-    while counters.num_samples < wanted:
-        time.sleep(0.001)
+    eventually_blocking(lambda: counters.num_samples >= wanted, poll_s=0.001)

@@ -20,8 +20,9 @@ from node.runtime.home import Home
 from protocol.run.invitation_link import InvitationLink
 from tests.llm_node.api.real_run import RealRun, real_run
 from tests.llm_node.cli.runner import done
-from tests.net.process import Fork
+from tests.net.process import Fork, has_ended
 from tests.net.swarm import LISTEN, RealSwarm, status_until
+from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
 
@@ -66,10 +67,14 @@ class Script:
         return self.model.weight.item()
 
     def train_until(self, condition: Callable[[], object]) -> None:
-        while not condition():
-            time.sleep(0.02)  # the computation
+        def check_or_step() -> bool:
+            if condition():
+                return True
             self.model.weight.data += 1
             self.swarm.step(1, loss=-self.weight)
+            return False
+
+        eventually_blocking(check_or_step)
 
 
 def peer_processes(script: int | None = None) -> list[psutil.Process]:
@@ -80,12 +85,7 @@ def peer_processes(script: int | None = None) -> list[psutil.Process]:
 
 
 def wait_until_gone(processes: list[psutil.Process]) -> None:
-    for process in processes:
-        try:
-            while process.status() != psutil.STATUS_ZOMBIE:
-                time.sleep(0.05)
-        except psutil.NoSuchProcess:
-            pass
+    eventually_blocking(lambda: all(map(has_ended, processes)))
 
 
 def invited(run: RealRun, name: str) -> str:
@@ -203,8 +203,8 @@ def test_llm_node_join_names_the_python_api(run: RealRun, tmp_path: Path) -> Non
 @pytest.mark.very_slow
 def test_ctrl_c_during_joining_leaves_no_process_behind(run: RealRun, tmp_path: Path) -> None:
     script = run.script("-c", SCRIPT, run.bootstrap.link, tmp_path)
-    while len(processes := psutil.Process(script.pid).children(recursive=True)) < 2:
-        time.sleep(0.01)
+    parent = psutil.Process(script.pid)
+    processes = eventually_blocking(lambda: found if len(found := parent.children(recursive=True)) >= 2 else None)
     script.send_signal(signal.SIGINT)
     assert "KeyboardInterrupt" in script.communicate()[0]
     wait_until_gone(processes)

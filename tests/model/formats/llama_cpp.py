@@ -5,7 +5,6 @@ import re
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
@@ -17,6 +16,7 @@ import pytest
 import torch
 
 from model.architectures.transformer import Transformer
+from tests.waiting import eventually_blocking
 
 needs_llama_cpp = pytest.mark.skipif(
     shutil.which("llama-server") is None,
@@ -49,10 +49,9 @@ def llama_server(model: Path) -> Iterator[Request]:
             ["llama-server", "-m", model, "--host", address, *options], stdout=log, stderr=log
         ) as server:
             try:
-                while not _is_ready(request):
-                    log.seek(0)
-                    assert server.poll() is None, log.read().decode(errors="replace")[-2000:]
-                    time.sleep(0.02)
+                eventually_blocking(lambda: server.poll() is not None or _is_ready(request))
+                log.seek(0)
+                assert server.poll() is None, log.read().decode(errors="replace")[-2000:]
                 yield request
             finally:
                 server.kill()

@@ -6,7 +6,6 @@ import re
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -15,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests.waiting import eventually_blocking
 
 needs_ollama = pytest.mark.skipif(
     shutil.which("ollama") is None, reason="ollama is not on PATH; .ci/run shows how to install it from conda-forge"
@@ -56,9 +57,10 @@ def ollama_server(home: Path) -> Iterator[OllamaClient]:
         subprocess.Popen(["ollama", "serve"], env=environment, stdout=file, stderr=file, process_group=0) as server,
     ):
         try:
-            while not (found := re.search(r"Listening on (\S+) ", log.read_text())):
-                assert server.poll() is None, log.read_text()[-2000:]
-                time.sleep(0.02)
+            listening = re.compile(r"Listening on (\S+) ")
+            eventually_blocking(lambda: server.poll() is not None or listening.search(log.read_text()))
+            found = listening.search(log.read_text())
+            assert found, log.read_text()[-2000:]
             yield OllamaClient(environment | {"OLLAMA_HOST": found[1]})
         finally:
             if server.poll() is None:

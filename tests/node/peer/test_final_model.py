@@ -12,11 +12,12 @@ from model.formats.checkpoint import load_newest, save_checkpoint
 from node.checkpoints.approved import read_approved
 from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError, first_leaf
-from tests.bootstrap.stories import approved_round, exported, has_weights, kept, story, swarm_of, until
+from tests.bootstrap.stories import approved_round, exported, has_weights, kept, story, swarm_of
 from tests.node.peer.outcomes import NAMES, assert_one_model
 from tests.node.runs import Run, changed, in_slices
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
+from tests.waiting import eventually
 
 
 @pytest.mark.slow
@@ -87,7 +88,7 @@ async def test_after_a_sudden_finish_the_peers_and_the_organiser_have_the_same_a
     swarm = swarm_of(run, tmp_path, inner__lr=0.1)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b")
-        await until(lambda: approved_round(swarm) >= 12)
+        await eventually(lambda: approved_round(swarm) >= 12)
         swarm.controls().finish(in_s=1.0)
     assert_one_model(swarm, "a", "b")
     assert has_weights(swarm, "a", exported(swarm))

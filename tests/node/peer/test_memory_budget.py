@@ -24,6 +24,7 @@ from tests.model.hardware.fake_gpus import GIB
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm
 from tests.protocol.samples import virtual
+from tests.waiting import eventually
 
 
 class Memory:
@@ -103,8 +104,7 @@ async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(
         swarm.start(tasks, "a", "b", step_s=0.2)
         await swarm.until("a", "iteration", complete=True)
         memory.runs_out(StageWorker, name)
-        while len(memory.planned_bytes) < 3:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+        await eventually(lambda: len(memory.planned_bytes) >= 3, poll_s=0.1)
         swarm.recorded["a"].clear()
         await swarm.until("a", "iteration", complete=True)
         await swarm.until("a", "iteration", complete=True, number=swarm.peers["a"].progress.iteration + 2)

@@ -15,6 +15,7 @@ from protocol.simulated.network import MemoryNetwork
 from tests.node.runs import Run, changed, in_slices, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
+from tests.waiting import eventually
 
 
 def swarm_with_limits(run: Run, folder: Path, **settings: object) -> tuple[VirtualSwarm, Home]:
@@ -201,8 +202,7 @@ async def test_a_peer_that_is_stopped_while_it_leaves_for_its_quota_does_not_com
         swarm.start(tasks, "a", "b")
         await swarm.until("a", "exchange", outcome="averaged")
         change_limits(home.limits, {"monthly_gb": 1e-6})
-        while swarm.peers["a"].session.announcement.state != "leaving":  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+        await eventually(lambda: swarm.peers["a"].session.announcement.state == "leaving", poll_s=0.001)
         swarm.stop()
     assert not swarm.summaries["a"].is_out_of_quota
 

@@ -14,11 +14,12 @@ from node.rounds.schedule import Schedule
 from protocol.errors import UserError
 from protocol.run.ledger import Ledger
 from protocol.run.records import MAX_BLOCK, LedgerState
-from tests.bootstrap.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of, until
+from tests.bootstrap.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of
 from tests.node.learners.learners import learner_of
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
+from tests.waiting import eventually
 
 STEP_TOKENS = 64
 
@@ -32,7 +33,7 @@ def ledger_of(swarm: VirtualSwarm, name: str) -> Ledger:
 
 
 async def until_used(swarm: VirtualSwarm, name: str, share: float) -> None:
-    await until(lambda: name in swarm.peers and ledger_of(swarm, name).used_share >= share)
+    await eventually(lambda: name in swarm.peers and ledger_of(swarm, name).used_share >= share)
 
 
 def common_end(swarm: VirtualSwarm, *names: str) -> int:
@@ -92,7 +93,7 @@ async def test_a_newcomer_in_an_empty_swarm_goes_on_from_the_approved_checkpoint
     swarm = swarm_for(run, tmp_path, num_steps=60)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a")
-        await until(lambda: approved_round(swarm) >= 3)
+        await eventually(lambda: approved_round(swarm) >= 3)
         swarm.stop()
         await asyncio.sleep(200.0)
         done = Ledger(ledger_of(swarm, "a").units)
@@ -108,10 +109,10 @@ async def test_a_rollback_takes_back_the_progress_and_the_end(run: Run, tmp_path
     swarm = swarm_for(run, tmp_path, num_steps=60)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=2.0)
-        await until(lambda: swarm.controls().file.read().data_end_round)
+        await eventually(lambda: swarm.controls().file.read().data_end_round)
         steps_before = steps_of(swarm, "a", "b")
         swarm.controls().roll_back(kept(swarm)[0].approved.round)
-        await until(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
+        await eventually(lambda: all(len(swarm.events(name, "training")) == 2 for name in "ab"))
         for name in "ab":
             assert ledger_of(swarm, name).used_share < 0.5
             assert not swarm.peers[name].session.run.total_rounds
@@ -125,7 +126,7 @@ async def test_finish_ends_a_run_before_its_tokens_are_used(run: Run, tmp_path: 
     swarm = swarm_for(run, tmp_path, num_steps=1000)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", step_s=2.0)
-        await until(lambda: approved_round(swarm) >= 1)
+        await eventually(lambda: approved_round(swarm) >= 1)
         swarm.controls().finish(in_s=2 * ROUND_S)
     assert common_end(swarm, "a") == swarm.controls().file.read().last_round
 
@@ -156,9 +157,9 @@ async def test_a_new_peer_does_not_repeat_the_warm_up(run: Run, tmp_path: Path) 
     swarm = swarm_of(run, tmp_path, inner__warmup_steps=12)
     async with story() as tasks:
         swarm.start(tasks, "a", "b", step_s=2.0)
-        await until(lambda: steps_of(swarm, "a") == 8)
+        await eventually(lambda: steps_of(swarm, "a") == 8)
         assert Schedule(swarm.peers["a"].session.run).begin_step() == 9 / 12, "steps of several peers do not add up"
-        await until(lambda: steps_of(swarm, "a") == 14)
+        await eventually(lambda: steps_of(swarm, "a") == 14)
         swarm.start(tasks, "c", step_s=2.0)
         await swarm.until("c", "training")
         assert Schedule(swarm.peers["c"].session.run).begin_step() == 1.0

@@ -16,6 +16,7 @@ import torch
 
 from node.runtime.compute import NICENESS, ThreadCompute
 from protocol.errors import OutOfMemoryError, ProtocolError, is_out_of_memory
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -134,8 +135,7 @@ async def test_run_in_process_uses_another_process_which_ends_when_the_caller_is
         await compute.run_in_process(divmod, 1, 0)
     slow = asyncio.create_task(compute.run_in_process(time.sleep, 3600))
     children = multiprocessing.active_children
-    while not children():  # noqa: ASYNC110 - a process has no event to wait for
-        await asyncio.sleep(0.01)
+    await eventually(children)
     (child,) = children()
     slow.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -17,7 +17,7 @@ from node.status.metrics import encode_metrics
 from node.status.summary import swarm_status
 from node.status.web import serve_web
 from tests.node.status.samples import NOW_S, busy_store, custom_document, manifest, peer_id, staged_document
-from tests.protocol.samples import eventually
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.net
 

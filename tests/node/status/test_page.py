@@ -29,7 +29,7 @@ from tests.node.status.samples import (
     sample_set,
     staged_document,
 )
-from tests.protocol.samples import eventually
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.net, pytest.mark.asyncio(loop_scope="module"), NEEDS_CHROMIUM]  # all tests share one browser
 

@@ -8,9 +8,10 @@ import pytest
 from protocol.discovery.directory import GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.simulated.dht import MemoryDht
-from tests.bootstrap.stories import error_of, key_of, seen_by, story, swarm_of, until
+from tests.bootstrap.stories import error_of, key_of, seen_by, story, swarm_of
 from tests.node.runs import Run
 from tests.protocol.samples import virtual
+from tests.waiting import eventually
 
 
 @virtual
@@ -27,7 +28,7 @@ async def test_revoked_peers_that_see_only_each_other_learn_why(
     async with story() as tasks, swarm.organiser():
         invited = swarm.controls().invite(kind="trusted", name="neighbours")
         errors = [tasks.create_task(error_of(swarm, name, invited=invited)) for name in "xy"]
-        await until(lambda: seen_by(swarm, "x") and seen_by(swarm, "y"))
+        await eventually(lambda: seen_by(swarm, "x") and seen_by(swarm, "y"))
         monkeypatch.setattr(swarm.network, "nearest", nearest)
         swarm.controls().revoke("neighbours")
         async with asyncio.timeout(GONE_AFTER_S + 25.0):

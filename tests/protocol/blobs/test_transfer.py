@@ -32,7 +32,8 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import Value, pack, read_message, write_bulk, write_frame, write_message
 from protocol.wire.transport import Handler, Stream
 from tests.protocol.full_disk import largest_file
-from tests.protocol.samples import Log, bomb, eventually, leaves_of, now_s, offenders, set_link, stall, virtual
+from tests.protocol.samples import Log, bomb, leaves_of, now_s, offenders, set_link, stall, virtual
+from tests.waiting import eventually
 
 NUM_LEAVES = 6
 DATA = random.Random(7).randbytes((NUM_LEAVES - 1) * LEAF_BYTES + 1234)
@@ -79,7 +80,7 @@ class Donors:
         async def is_here() -> bool:
             return self.joiner.traffic.received_bytes >= num_bytes
 
-        await eventually(is_here)
+        await eventually(is_here, poll_s=0.02)
 
 
 @pytest.fixture

@@ -16,7 +16,8 @@ from protocol.libp2p.dht import Libp2pDht
 from protocol.libp2p.hivemind import P2PDaemonError, PeerID, dht_pb2
 from protocol.wire.transport import Traffic
 from tests.protocol.nodes import ECHO, answers, daemon_of, free_port, transport_in
-from tests.protocol.samples import eventually, identity, virtual
+from tests.protocol.samples import identity, virtual
+from tests.waiting import eventually
 
 PEER = identity(1).peer_id
 

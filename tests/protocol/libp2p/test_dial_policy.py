@@ -12,7 +12,8 @@ import pytest
 
 from protocol.libp2p.transport import Libp2pTransport
 from tests.protocol.nodes import transport_in
-from tests.protocol.samples import eventually, identity
+from tests.protocol.samples import identity
+from tests.waiting import eventually
 
 STRANGER, ORGANISER = identity(666).peer_id, identity(1).peer_id
 PUBLIC = ["ip4/8.8.8.8", "ip6/2606:4700::1111"]

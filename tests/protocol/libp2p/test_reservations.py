@@ -12,7 +12,7 @@ from protocol.libp2p.relay import HOP
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire.transport import Stream
 from tests.protocol.nodes import answers, free_port, transport_in
-from tests.protocol.samples import eventually
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.net
 NOWHERE = ["/ip4/127.0.0.1/tcp/1"]

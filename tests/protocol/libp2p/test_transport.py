@@ -10,7 +10,8 @@ import pytest
 from protocol.errors import UserError
 from protocol.identity import PeerId
 from tests.protocol.nodes import answers, free_port, transport_in
-from tests.protocol.samples import eventually, identity, virtual
+from tests.protocol.samples import identity, virtual
+from tests.waiting import eventually
 
 PEER = identity(1).peer_id
 

@@ -14,10 +14,11 @@ from protocol.identity import Identity, hold_identity
 from protocol.run.control import Control
 from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.virtual_time import run_virtual
-from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of, until
+from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import Run, changed
 from tests.protocol.samples import ORGANISER, identity, ticket
+from tests.waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +30,7 @@ def trained(run: Run, tmp_path_factory: pytest.TempPathFactory) -> Path:
         async with swarm.organiser(), story() as tasks:
             await swarm.until("organiser", "serving")
             swarm.start(tasks, "anna", step_s=STEP_S, invited=swarm.controls().invite(kind="trusted", name="club"))
-            await until(lambda: len(kept(swarm)) == 3)
+            await eventually(lambda: len(kept(swarm)) == 3)
             swarm.stop()
 
     run_virtual(train())
