@@ -4,10 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.conftest import _run_ids_that_stay_the_same, heldout, learner, run, store
 from tests.node.runs import write_corpus
-
-__all__ = ["_run_ids_that_stay_the_same", "heldout", "learner", "run", "store"]
 
 
 @pytest.fixture(scope="module")

@@ -3,15 +3,12 @@
 import pytest
 
 from node.runtime.home import Home
-from tests.node.conftest import _run_ids_that_stay_the_same, heldout, learner, run, store
 from tests.node.homes import left_home
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import tiny_run, write_conversations
 
-__all__ = ["_run_ids_that_stay_the_same", "heldout", "learner", "run", "store"]
 
-
-@pytest.fixture(scope="module")  # tests/gpu uses it too, where runs have other ids (tests/node/conftest.py)
+@pytest.fixture(scope="module")  # tests/gpu uses it too, where runs have other ids (tests/run_fixtures.py)
 def chat_home(tmp_path_factory: pytest.TempPathFactory) -> Home:
     folder = tmp_path_factory.mktemp("chat")
     data = write_conversations(folder / "chats.jsonl")

@@ -1,44 +1,69 @@
-"""A tiny run that all tests of the node share, because creating one takes seconds."""
+"""A tiny run that all tests share, because creating one takes seconds.
+
+The fixtures import torch only when they are used, so that other tests start quickly.
+"""
+
+from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
 
-from model.data.shards import Tokens, decode_tokens
-from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.run.manifest import Manifest
-from tests.node.learners.learners import device_learner
-from tests.node.runs import Run, tiny_run
+
+if TYPE_CHECKING:
+    from model.data.shards import Tokens
+    from node.learners.full_model_learner import FullModelLearner
+    from tests.node.runs import Run
+
+_FOLDERS_WITH_STABLE_IDS = (
+    "attacks",
+    "bootstrap",
+    "llm_node/cli",
+    "llm_node/doctor",
+    "llm_node/results",
+    "llm_node/simulation",
+    "llm_node/status_client",
+    "model/training",
+    "node",
+)
+"""Other tests need the real ids, because they share runs with real processes or with stored files."""
 
 
-@pytest.fixture(scope="package", autouse=True)
-def _run_ids_that_stay_the_same() -> Iterator[None]:
+@pytest.fixture(scope="module", autouse=True)
+def _run_ids_that_stay_the_same(request: pytest.FixtureRequest) -> Iterator[None]:
     """The id of a run determines all random draws. It is a hash of the manifest, so each new setting would change them. In
-    these tests, it depends only on settings that differ from their defaults."""
+    these folders, it depends only on settings that differ from their defaults."""
 
     def run_id(manifest: Manifest) -> RunId:
         settings = manifest.model_dump_json(exclude_defaults=True, exclude={"data", "tokenizer", "initial_state"})
         return RunId(hashlib.sha256(settings.encode()).hexdigest())
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Manifest, "run_id", property(run_id))
+        if any(request.path.is_relative_to(Path(__file__).parent / each) for each in _FOLDERS_WITH_STABLE_IDS):
+            patch.setattr(Manifest, "run_id", property(run_id))
         yield
 
 
 @pytest.fixture(scope="session")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     """A signed manifest, and a store with the run's blobs. Tests must not change them."""
+    from tests.node.runs import tiny_run
+
     return tiny_run(tmp_path_factory.mktemp("run"))
 
 
 @pytest.fixture(scope="session")
 def heldout(run: Run) -> Tokens:
     """The run's held-out tokens [T]."""
+    from model.data.shards import decode_tokens
+
     signed, store = run
     data = store.read(BlobId(signed.manifest.data.heldout))
     return np.array(decode_tokens(data, signed.manifest.model.vocab_size))
@@ -53,4 +78,6 @@ def store(tmp_path: Path) -> BlobStore:
 @pytest.fixture
 def learner(run: Run, heldout: Tokens) -> FullModelLearner:
     """A trainer in the run's initial state."""
+    from tests.node.learners.learners import device_learner
+
     return device_learner(run[0].manifest, heldout=heldout)
