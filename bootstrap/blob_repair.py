@@ -65,7 +65,7 @@ class BlobRepair:
         if not self._is_all_checked:
             self._is_all_checked = True
             await check_large_files(self._store, self._folder, checked=self._checked)
-        if (index := self._manifest.data.index) is not None:
+        if not self._manifest.custom and (index := self._manifest.data.index) is not None:
             await self._download(self._damaged(await asyncio.to_thread(listed_shards, self._store, BlobId(index))))
         await asyncio.sleep(RETRY_S)
 
