@@ -164,4 +164,6 @@ class Libp2pStream(Stream):
         except (OSError, TimeoutError):
             pass
         finally:
-            self._writer.transport.abort()
+            # With an empty buffer the socket closes by itself, and asyncio's `abort` can raise an AttributeError.
+            if self._writer.transport.get_write_buffer_size():
+                self._writer.transport.abort()

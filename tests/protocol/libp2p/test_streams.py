@@ -6,7 +6,9 @@ import socket
 
 import pytest
 
-from protocol.libp2p.streams import READ_BUFFER_BYTES, DirectReader
+from protocol.identity import PeerId
+from protocol.libp2p.streams import READ_BUFFER_BYTES, DirectReader, Libp2pStream
+from protocol.wire.transport import Traffic
 
 
 def buffer(num_bytes: int) -> memoryview:
@@ -85,3 +87,17 @@ async def test_no_data_is_lost_when_reading_is_paused() -> None:
     assert out == data
     transport.close()
     theirs.close()
+
+
+async def test_a_stream_that_is_closed_with_unsent_bytes_sends_them() -> None:
+    ours, theirs = socket.socketpair()
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    _, writer = await asyncio.open_connection(sock=ours)
+    reader, their_writer = await asyncio.open_connection(sock=theirs)
+    stream = Libp2pStream(PeerId("other"), DirectReader(), writer, Traffic())
+    await stream.write(bytes(50_000))
+    assert writer.transport.get_write_buffer_size()
+    await stream.close()
+    assert await reader.read() == bytes(50_000)
+    their_writer.close()
+    await their_writer.wait_closed()
