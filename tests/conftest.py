@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.run_fixtures"]
+pytest_plugins = ["tests.run_fixtures", "tests.strict.plugin"]
 
 # Computing the small matrices of tests takes longer with several threads. This must be set before torch is imported.
 # Processes that tests start inherit it.

@@ -16,16 +16,17 @@ import pytest
 
 from tests.net.process import ROOT
 from tests.net.swarm import LISTEN, RUN_SETTINGS, init_arguments
+from tests.strict.plugin import STARTUP
 
 PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
 EXTENSIONS = {
     name + sysconfig.get_config_var("EXT_SUFFIX")
     for name in ("kernels/_outer_step", "kernels/_int8", "node/learners/pipeline/planning/_simulate")
 }
-VARIABLES = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+VARIABLES = os.environ | {"PYTHONPATH": STARTUP}  # without the checkout
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.expects_warning("ext-modules.* is still .experimental")]
 
 
 def run(*command: object, folder: Path, **variables: str) -> str:

@@ -142,6 +142,7 @@ async def test_attackers_cannot_replace_the_organisers_copy_while_no_volunteer_i
     assert has_weights(swarm, "b", exported(swarm))
 
 
+@pytest.mark.expects_warning("was damaged; it is not used")
 @virtual
 async def test_bad_and_unfinished_snapshots_of_public_peers_do_not_stay_on_the_organisers_disk(
     run: Run, tmp_path: Path
@@ -182,6 +183,7 @@ def files_in(store: BlobStore) -> set[Path]:
         ("public", "public", 1000),
     ],
 )
+@pytest.mark.expects_warning("has revoked the invitation", "the invitation is not from the organiser")
 @virtual
 async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way, honest: str, total: int) -> None:
     """They claim that the run is over, or that it has reached the largest possible round."""

@@ -76,6 +76,7 @@ async def test_a_volunteer_has_no_blob_of_another_run_even_if_the_manifest_names
     assert peer.call_args.args[1].store.blobs() == []
 
 
+@pytest.mark.expects_warning("was damaged; it is not used")
 def test_init_can_repair_a_blob_that_was_found_damaged_in_a_run(tmp_path: Path) -> None:
     prepared, store = BlobStore(tmp_path / "prepared"), blobs_of(tmp_path)
     blob = prepared.put(b"shard")

@@ -72,6 +72,7 @@ class TestPartners:
             "nested",
         ],
     )
+    @pytest.mark.expects_warning("broke the protocol /llm-node/exchange")
     @virtual
     async def test_a_partner_that_forges_a_message_is_refused_and_logged(
         self, role: str, lie: str, caplog: Log

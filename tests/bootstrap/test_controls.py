@@ -43,6 +43,7 @@ from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("what", ["invitation", "peer"])
+@pytest.mark.expects_warning("has excluded this peer", "has revoked the invitation")
 @virtual
 async def test_revoked_peers_are_gone_within_two_rounds_and_are_told_why(run: Run, tmp_path: Path, what: str) -> None:
     swarm = swarm_of(run, tmp_path)
@@ -64,6 +65,7 @@ async def test_revoked_peers_are_gone_within_two_rounds_and_are_told_why(run: Ru
     assert all(reason in line and "\n" not in line for line in lines)
 
 
+@pytest.mark.expects_warning("the invitation has expired")
 @virtual
 async def test_a_peer_leaves_when_its_invitation_expires(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)

@@ -136,6 +136,7 @@ async def test_join_asks_to_upgrade_only_for_the_wanted_run(tmp_path: Path) -> N
         assert await scene.join(link=link_to(SIGNED, scene.at_volunteer, scene.at_organiser)) == SIGNED
 
 
+@pytest.mark.expects_warning("the run needs a newer version")
 @virtual
 async def test_a_peer_stays_in_its_run_if_the_next_one_needs_a_newer_version(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

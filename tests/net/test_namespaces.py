@@ -26,7 +26,8 @@ with socket.create_server(("0.0.0.0", 5000)) as server:
 """
 CLIENT = """
 import socket, sys
-socket.create_connection((sys.argv[1], 5000)).sendall(bytes(i % 251 for i in range(100_000)))
+with socket.create_connection((sys.argv[1], 5000)) as connection:
+    connection.sendall(bytes(i % 251 for i in range(100_000)))
 """
 
 

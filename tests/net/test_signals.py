@@ -130,6 +130,7 @@ def interrupted_at_a_start() -> None:
         with_sleeping_child()
 
 
+@pytest.mark.expects_warning("ResourceWarning: (subprocess|unclosed file)")  # the signal interrupts `Popen`
 def test_a_child_that_is_just_starting_ends_with_its_command(swarm: RealSwarm) -> None:
     assert not psutil.pid_exists(int(swarm.command("demo", program=interrupted_at_a_start).stdout))
 

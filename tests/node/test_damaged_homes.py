@@ -53,6 +53,8 @@ from tests.node.virtual_swarm import StepCompute
 from tests.protocol.samples import ORGANISER
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.expects_warning("was damaged; ")
+
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
     "cut short": lambda data: data[: len(data) // 2].removesuffix(b"\n"),
@@ -404,6 +406,7 @@ def test_revocations_reach_the_next_run_even_if_the_invitation_book_is_lost(home
 # ---- blobs that only the organiser has
 
 
+@pytest.mark.expects_warning("the newest model is damaged")
 def test_export_uses_the_newest_intact_checkpoint(homes: Homes, caplog: pytest.LogCaptureFixture) -> None:
     organiser = homes.machine("organiser")
     *_, older, newest = (each.approved for each in read_approved(organiser.controls().folder))
@@ -420,6 +423,7 @@ def shards_of(machine: Machine) -> list[Path]:
     return [machine.blob(blob) for blob, _ in ShardIndex.unpack(index).entries]
 
 
+@pytest.mark.expects_warning("a file of this run is lost")
 def test_the_advice_for_lost_shards_brings_them_back(
     homes: Homes, corpus: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -51,6 +51,7 @@ class TestProposals:
                 await swarm.averagers[0].__aexit__(None, None, None)
             assert held.result().reason == (await ask(swarm, 1)).reason == "busy"
 
+    @pytest.mark.expects_warning("broke the protocol /llm-node/exchange")
     @virtual
     async def test_malformed_bytes_instead_of_a_proposal_are_a_violation(self, caplog: Log) -> None:
         async with open_swarm(2, num_silent=1) as swarm:
@@ -70,6 +71,7 @@ class TestProposals:
                     await stream.read_exactly(1)
             assert asyncio.get_running_loop().time() == pytest.approx(10.0, abs=0.5)
 
+    @pytest.mark.expects_warning("broke the protocol /llm-node/exchange")
     @virtual
     async def test_an_offer_before_our_answer_is_a_violation(self, caplog: Log) -> None:
         async with open_swarm(2, num_silent=1) as swarm:

@@ -28,6 +28,7 @@ from protocol.run.manifest import Manifest
 from tests.node.homes import left_home, newest_checkpoint
 from tests.node.runs import Run
 from tests.protocol.samples import flip_bit
+from tests.strict.plugin import STARTUP
 
 Refusal = Callable[..., str]
 ROOT = Path(program.__file__).parents[2]
@@ -64,7 +65,7 @@ def separately(*arguments: object, code: str = "", path: Path | None = None) -> 
         path: a folder from which modules are imported instead of the installed ones.
     """
     script = f"import sys; {code or 'pass'}; sys.argv[0] = 'llm-node'; from llm_node.cli.main import main; main()"
-    folders = [*([str(path)] if path else []), str(ROOT)]
+    folders = [*([str(path)] if path else []), str(ROOT), STARTUP]
     return subprocess.run(
         [sys.executable, "-c", script, *map(str, arguments)],
         env=os.environ | {"PYTHONPATH": os.pathsep.join(folders)},
@@ -190,6 +191,7 @@ def test_an_unusable_key_file_is_reported_and_never_overwritten(
 # ---- checkpoints
 
 
+@pytest.mark.expects_warning("checkpoint was damaged")
 def test_a_damaged_checkpoint_is_a_warning_if_an_earlier_one_can_be_used(
     run: Run,
     learner: FullModelLearner,

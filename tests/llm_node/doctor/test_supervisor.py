@@ -11,6 +11,7 @@ import pytest
 from llm_node.doctor import supervisor
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import refused
+from tests.strict.plugin import STARTUP
 
 pytestmark = pytest.mark.net
 
@@ -27,7 +28,7 @@ def test_a_broken_torch_is_a_failure_without_a_traceback(tmp_path: Path, source:
     root = Path(__file__).parents[3]
     done = subprocess.run(
         [sys.executable, "-m", "llm_node", "doctor", "--json", f"--home={tmp_path / 'home'}"],
-        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(root)])},
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(root), STARTUP])},
         capture_output=True,
         text=True,
     )

@@ -112,6 +112,7 @@ def test_a_checkpoint_copied_from_a_run_with_another_model_is_refused(home: Home
 
 
 @pytest.mark.parametrize("damage", [flip_bit, Path.unlink], ids=["damaged", "lost"])
+@pytest.mark.expects_warning("was damaged; it is not used")
 def test_a_damaged_or_lost_tokenizer_is_an_error_with_a_remedy(
     home: Home, run: Run, damage: Callable[[Path], object]
 ) -> None:

@@ -113,6 +113,7 @@ def replace_by_folder(path: Path) -> None:
         lambda path: path.write_bytes(path.read_bytes() + b"\0"),
     ],
 )
+@pytest.mark.expects_warning("checkpoint was damaged", "using the one before it")
 def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: Callable[[Path], object]
 ) -> None:
@@ -135,6 +136,7 @@ def test_the_next_save_removes_damaged_and_unfinished_checkpoints(tmp_path: Path
     assert checkpoint.meta["is_new"]
 
 
+@pytest.mark.expects_warning("checkpoint was damaged")
 def test_if_all_checkpoints_are_damaged_each_is_reported_once_and_kept(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

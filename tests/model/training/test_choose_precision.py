@@ -64,6 +64,7 @@ def test_the_fastest_precision_is_chosen(
         (["bf16", "compiled"], "fp32", 5),
     ],
 )
+@pytest.mark.expects_warning("so that mode is not used")
 def test_a_wrong_setting_is_left_one_step_at_a_time(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -77,6 +78,7 @@ def test_a_wrong_setting_is_left_one_step_at_a_time(
     assert caplog.messages[0].startswith("cuda fails in int8 and bf16, compiled (it is wrong), so that mode")
 
 
+@pytest.mark.expects_warning("so that mode is not used")
 def test_a_device_that_is_wrong_even_in_fp32_does_not_train() -> None:
     with pytest.raises(UserError, match=r"cuda cannot train \(it is wrong\); update its driver"):
         chosen(MadeUpTrial("cuda", (1, 1, 1, 1), ["fp"]), "fp16")

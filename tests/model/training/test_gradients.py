@@ -27,6 +27,7 @@ def test_threads_that_compute_different_sequences_give_the_same_gradient(tmp_pat
         torch.testing.assert_close(backend_of(learner).gradients.vector, gradient)
 
 
+@pytest.mark.expects_warning("memory ran out")
 def test_if_memory_runs_out_the_micro_batch_size_is_halved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

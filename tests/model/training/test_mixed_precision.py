@@ -60,6 +60,7 @@ def test_after_an_overflow_the_gradient_is_computed_again_with_a_smaller_scale(
     assert backend_of(rough)._mixed.loss_scale == 2 * lowered
 
 
+@pytest.mark.expects_warning("too large for fp16")
 def test_a_model_whose_activations_exceed_fp16_goes_on_in_fp32(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     exact, rough = pair(run, FP16)
     for learner in (exact, rough):

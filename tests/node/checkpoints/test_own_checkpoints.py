@@ -110,6 +110,7 @@ def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *argument
     save_checkpoint(folder, tensors, *arguments, **options)
 
 
+@pytest.mark.expects_warning("checkpoint_failed")
 @virtual
 async def test_the_last_save_falls_back_to_the_weights(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -123,6 +124,7 @@ async def test_the_last_save_falls_back_to_the_weights(
     assert torch.equal(saved.tensors["theta"], learner.flat.theta)
 
 
+@pytest.mark.expects_warning("checkpoint_failed")
 @virtual
 async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

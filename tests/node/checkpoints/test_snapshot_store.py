@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from node.checkpoints.snapshot_store import SnapshotStore
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 
 
+@pytest.mark.expects_warning("snapshots.json was damaged")
 def test_the_next_session_deletes_old_snapshots_but_no_other_blobs(tmp_path: Path) -> None:
     blobs = BlobStore(tmp_path / "blobs")
     first = SnapshotStore(blobs, tmp_path)

@@ -71,6 +71,7 @@ async def test_a_partial_download_is_deleted_when_no_peer_lists_the_snapshot_any
             assert part.exists() == bool(listed)
 
 
+@pytest.mark.expects_warning("snapshot_failed")
 @virtual
 async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
     run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -57,6 +57,7 @@ def test_a_snapshot_of_another_model_is_refused_and_deleted_unless_the_blob_was_
     assert kept(store, other) == [was_here]
 
 
+@pytest.mark.expects_warning("disk_error")
 def test_if_the_file_that_names_the_copy_cannot_be_written_the_old_copy_stays(
     store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +71,7 @@ def test_if_the_file_that_names_the_copy_cannot_be_written_the_old_copy_stays(
     assert kept(store, old) == [True]
 
 
+@pytest.mark.expects_warning("disk_error")
 def test_the_end_of_a_disk_error_is_reported(
     store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

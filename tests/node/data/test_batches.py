@@ -122,6 +122,7 @@ async def test_shards_are_downloaded_before_they_are_needed(tmp_path: Path, monk
     assert not shelf.recorded
 
 
+@pytest.mark.expects_warning("prefetch_failed")
 @virtual
 async def test_while_shards_are_missing_training_goes_on_and_their_data_is_used_later(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)

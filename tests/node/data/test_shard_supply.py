@@ -26,6 +26,7 @@ async def test_a_shard_that_is_shorter_than_a_sequence_is_never_used(shelf: Shel
 
 
 @pytest.mark.parametrize("error", [TransportError("no peer has the shard"), UserError("No space left on device")])
+@pytest.mark.expects_warning("prefetch_failed")
 @virtual
 async def test_while_a_shard_is_missing_another_one_is_used(shelf: Shelf, error: Exception) -> None:
     shelf.have(1)
@@ -54,6 +55,7 @@ async def test_training_waits_only_once_and_briefly_for_a_slow_download(shelf: S
 
 @pytest.mark.parametrize("is_organiser", [False, True])
 @pytest.mark.parametrize(("limit", "value"), [("MAX_SHARDS", 2), ("MAX_STORED_BYTES", 2.5 * SHARD_BYTES)])
+@pytest.mark.expects_warning("prefetch_failed")
 @virtual
 async def test_only_the_newest_shards_stay_on_disk(
     shelf: Shelf, monkeypatch: pytest.MonkeyPatch, is_organiser: bool, limit: str, value: int
@@ -94,6 +96,7 @@ async def test_stalled_downloads_do_not_pile_up(shelf: Shelf) -> None:
     assert len(asyncio.all_tasks()) == num_tasks
 
 
+@pytest.mark.expects_warning("prefetch_failed")
 @virtual
 async def test_without_any_shard_training_waits_until_a_download_succeeds(shelf: Shelf) -> None:
     shelf.failing = TransportError("no peer has the shard")
@@ -105,12 +108,14 @@ async def test_without_any_shard_training_waits_until_a_download_succeeds(shelf:
     assert await choosing == shelf.blobs[0]
 
 
+@pytest.mark.expects_warning("prefetch_failed")
 @virtual
 async def test_a_new_peer_whose_first_shard_is_lost_for_good_takes_another(shelf: Shelf) -> None:
     shelf.lost = set(shelf.blobs[:2])
     assert await asyncio.wait_for(shelf.supply.choose(0), timeout=10 * RETRY_S) == shelf.blobs[2]
 
 
+@pytest.mark.expects_warning("was damaged; it is not used")
 @virtual
 async def test_a_shard_that_is_damaged_on_disk_is_downloaded_again(
     shelf: Shelf, caplog: pytest.LogCaptureFixture

@@ -25,6 +25,7 @@ def test_events_reach_listeners_and_disk(tmp_path: Path) -> None:
     assert line["t"] > 1.7e9
 
 
+@pytest.mark.expects_warning("disk_error")
 def test_a_log_file_that_cannot_be_written_is_reported_once(tmp_path: Path) -> None:
     folder = tmp_path / "run"  # missing at first, so that every write fails
     log, events = recording()

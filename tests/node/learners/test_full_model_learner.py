@@ -16,6 +16,7 @@ from tests.node.virtual_swarm import StepCompute
 from tests.protocol.samples import virtual
 
 
+@pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_check_is_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

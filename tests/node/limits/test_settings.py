@@ -28,6 +28,7 @@ def test_the_owner_can_edit_and_delete_the_file(tmp_path: Path, caplog: pytest.L
     assert not caplog.messages
 
 
+@pytest.mark.expects_warning("limits.toml was damaged")
 def test_a_change_after_a_crash_keeps_the_other_limits(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "limits.toml"
     change_limits(path, {"duty": 50})
@@ -36,6 +37,7 @@ def test_a_change_after_a_crash_keeps_the_other_limits(tmp_path: Path, caplog: p
     assert caplog.text.count("your limits stay") == 1
 
 
+@pytest.mark.expects_warning("limits.toml was damaged")
 def test_the_owner_is_told_once_about_an_empty_file_without_a_copy(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -38,6 +38,7 @@ def with_stages(manifest: Manifest) -> Manifest:
     )
 
 
+@pytest.mark.expects_warning("this peer does not use cuda")
 def test_several_gpus_train_together_except_with_noise_or_stages(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend_gpus(monkeypatch, *[FakeGpu()] * 4)
     manifest = run[0].manifest
@@ -48,6 +49,7 @@ def test_several_gpus_train_together_except_with_noise_or_stages(run: Run, monke
 @pytest.mark.parametrize(
     ("num_gpus", "gib", "expected"), [(16, 4, ("cuda:0", 16)), (1, 4, ("cpu", 1)), (2, 7, ("cuda:0", 1))]
 )
+@pytest.mark.expects_warning("needs too much memory with", "this peer does not use cuda")
 def test_a_large_model_trains_where_it_fits(
     run: Run, monkeypatch: pytest.MonkeyPatch, num_gpus: int, gib: float, expected: tuple[str, int]
 ) -> None:
@@ -56,6 +58,7 @@ def test_a_large_model_trains_where_it_fits(
     assert choice(run[0].manifest.model_copy(update={"optional_model": PRESETS["1b"]})) == expected
 
 
+@pytest.mark.expects_warning("needs too much memory with")
 def test_a_gpu_that_is_too_small_is_not_used(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -69,6 +72,7 @@ def test_a_gpu_that_another_program_fills_is_still_chosen(run: Run, monkeypatch:
     assert choice(run[0].manifest) == ("cuda", 1)
 
 
+@pytest.mark.expects_warning("this peer does not use cuda")
 def test_a_gpu_that_is_left_out_is_named(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

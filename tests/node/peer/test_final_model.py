@@ -117,6 +117,7 @@ def test_without_averaging_each_peer_keeps_its_own_model(run: Run, tmp_path: Pat
     assert all(summary.exchanges_ok == 0 for summary in swarm.summaries.values())
 
 
+@pytest.mark.expects_warning("checkpoint_failed")
 def test_the_final_model_is_saved_as_soon_as_there_is_space(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

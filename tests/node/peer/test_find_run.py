@@ -53,6 +53,7 @@ def test_cached_peers_are_tried_only_if_the_run_was_joined_through_the_same_addr
 
 
 @pytest.mark.parametrize("garbage", ["", "{", "7", '{"a": 1}', "[1, null, {}]", "\0"])
+@pytest.mark.expects_warning("peers.json was damaged", "via.json was damaged")
 def test_damaged_cache_files_are_ignored(tmp_path: Path, run: Run, garbage: str) -> None:
     home = Home.at(tmp_path)
     folder = remember(home, run[0], (FIRST,))

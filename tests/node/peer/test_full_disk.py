@@ -80,6 +80,7 @@ def life(run: Run, tmp_path: Path) -> PeerSessions:
 # ---- a full disk
 
 
+@pytest.mark.expects_warning("checkpoint_failed", "snapshot_failed")
 def test_training_goes_on_when_nothing_can_be_saved(life: PeerSessions) -> None:
     life.session(1)
     assert life.saved_round() == 1
@@ -116,6 +117,7 @@ def fill(disk: Path) -> None:
             file.write(bytes(4096))
 
 
+@pytest.mark.expects_warning("checkpoint_failed", "disk_error", "events.jsonl was damaged", "snapshot_failed")
 def test_training_goes_on_on_a_full_disk_and_is_saved_once_there_is_space(run: Run, small_disk: Path) -> None:
     life = PeerSessions(run, small_disk)
     life.session(1)
@@ -135,6 +137,7 @@ def test_training_goes_on_on_a_full_disk_and_is_saved_once_there_is_space(run: R
 # ---- damaged files
 
 
+@pytest.mark.expects_warning("checkpoint was damaged")
 def test_training_continues_from_the_previous_checkpoint_if_the_newest_is_damaged(
     life: PeerSessions, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -147,6 +150,7 @@ def test_training_continues_from_the_previous_checkpoint_if_the_newest_is_damage
     assert life.saved_round() == resumed["round"] + 1
 
 
+@pytest.mark.expects_warning("checkpoint was damaged")
 def test_a_peer_starts_afresh_if_all_its_checkpoints_are_damaged(
     life: PeerSessions, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -158,6 +162,7 @@ def test_a_peer_starts_afresh_if_all_its_checkpoints_are_damaged(
 
 
 @pytest.mark.parametrize("what", ["index", "heldout", "tokenizer"])
+@pytest.mark.expects_warning("was damaged; it is not used")
 def test_a_peer_does_not_train_on_damaged_data(
     life: PeerSessions, what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -173,6 +178,7 @@ def test_a_peer_does_not_train_on_damaged_data(
     assert caplog.text.count(f"{blob} was damaged") == 1
 
 
+@pytest.mark.expects_warning("disk_error")
 def test_training_goes_on_if_the_event_log_cannot_be_written(life: PeerSessions) -> None:
     (life.folder / "events.jsonl").mkdir()
     assert life.session(1).rounds == 1

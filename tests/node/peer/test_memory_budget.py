@@ -77,6 +77,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
         (TrainingState, "keep_better_result"),
     ],
 )
+@pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_a_peer_finishes_the_run_wherever_memory_runs_out(
     run: Run, tmp_path: Path, memory: Memory, caplog: pytest.LogCaptureFixture, owner: type, name: str

@@ -75,6 +75,7 @@ def test_a_run_of_an_earlier_format_is_removed_but_one_with_a_damaged_manifest_s
     assert history.clean("current") == {"damaged", "a", "b", "current"}
 
 
+@pytest.mark.expects_warning("could not remove old runs")
 def test_a_run_that_cannot_be_removed_only_causes_a_warning(
     history: History, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

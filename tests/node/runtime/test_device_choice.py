@@ -15,6 +15,7 @@ def test_a_device_that_torch_cannot_use_is_refused(device: str) -> None:
         usable_device(device)
 
 
+@pytest.mark.expects_warning("torch cannot use the GPU")
 def test_a_gpu_that_torch_cannot_use_is_reported_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

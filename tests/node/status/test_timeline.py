@@ -3,6 +3,8 @@
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
 from node.status.document import MAX_MARKS, MAX_POINTS
 from node.status.store import SeenRecord
 from node.status.timeline import Timeline, encode_csv
@@ -63,6 +65,7 @@ def test_a_restart_keeps_the_curve_and_marks_only_peers_that_do_not_return(tmp_p
     assert marks(after)[2:] == ["peer-2 left"]
 
 
+@pytest.mark.expects_warning("timeline.json was damaged")
 def test_a_damaged_file_gives_an_empty_curve(tmp_path: Path) -> None:
     (tmp_path / "timeline.json").write_bytes(b'{"points": \xff')
     assert Timeline(tmp_path / "timeline.json").curve() == {"points": [], "marks": []}

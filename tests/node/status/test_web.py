@@ -124,6 +124,7 @@ async def test_large_headers_are_refused(url: str) -> None:
     assert answer.split(b" ")[1] in (b"400", b"414")
 
 
+@pytest.mark.expects_warning("a bug of ours")
 async def test_malformed_requests_are_not_logged_but_our_own_errors_are(caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> dict[str, Any]:
         raise RuntimeError("a bug of ours")

@@ -35,6 +35,7 @@ async def test_heartbeats_go_on_while_a_callback_runs(run: Run, tmp_path: Path) 
         assert here.nodes[0].peer in here.services[1].directory.peers
 
 
+@pytest.mark.expects_warning("ZeroDivisionError: first line")
 @virtual
 async def test_a_failing_callback_is_reported_and_runs_again_after_the_next_heartbeat(run: Run, tmp_path: Path) -> None:
     """So a bug that a record of another peer triggers does not end this peer."""
@@ -103,6 +104,7 @@ async def test_a_peer_reports_that_it_is_alone_until_a_network_partition_ends(ru
         assert here.named("alone", "no_longer_alone") == ["alone", "no_longer_alone"]
 
 
+@pytest.mark.expects_warning("disk_error")
 @virtual
 async def test_the_addresses_of_the_others_are_cached_and_a_write_error_is_reported_once(
     run: Run, tmp_path: Path

@@ -92,6 +92,7 @@ def test_a_stored_blob_can_be_read_and_removed(store: BlobStore, size_bytes: int
 
 
 @pytest.mark.parametrize("damage", ["flip", "truncate", "extend"])
+@pytest.mark.expects_warning("was damaged; it is not used")
 def test_a_damaged_blob_is_detected_and_repaired_by_replacing_one_leaf(store: BlobStore, damage: str) -> None:
     data = some_bytes(3 * LEAF_BYTES)
     blob = store.put(data)
@@ -116,6 +117,7 @@ def test_a_damaged_blob_is_detected_and_repaired_by_replacing_one_leaf(store: Bl
 
 
 @pytest.mark.parametrize("content", [None, b"", b"x" * 64, b"x" * 33])
+@pytest.mark.expects_warning("leaves was damaged")
 def test_a_missing_or_wrong_leaf_list_is_computed_again(store: BlobStore, content: bytes | None) -> None:
     data = some_bytes(LEAF_BYTES + 1)
     blob = store.put(data)

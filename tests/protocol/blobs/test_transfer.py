@@ -164,6 +164,7 @@ async def test_faster_donors_send_more_of_a_blob(net: Donors) -> None:
     assert now_s() < 1.2 * len(data) / 4e7 + 0.3
 
 
+@pytest.mark.expects_warning("was damaged; it is not used")
 @virtual
 async def test_a_donor_without_an_intact_copy_is_replaced(net: Donors) -> None:
     net.donor(A)
@@ -312,6 +313,7 @@ async def test_a_fetch_succeeds_over_a_link_that_often_breaks(net: Donors) -> No
 # ---- malicious donors ----
 
 
+@pytest.mark.expects_warning("broke the blob protocol")
 @virtual
 async def test_donors_that_send_wrong_leaves_are_asked_once_and_the_leaves_are_not_kept(net: Donors) -> None:
     liars = [PeerId(f"liar-{index}") for index in range(2 * MAX_DONORS)]
@@ -341,6 +343,7 @@ async def test_donors_that_send_wrong_leaves_are_asked_once_and_the_leaves_are_n
         (None, b""),
     ],
 )
+@pytest.mark.expects_warning("broke the blob protocol")
 @virtual
 async def test_after_a_wrong_leaf_list_no_leaf_is_requested(net: Donors, size_bytes: int | None, hashes: bytes) -> None:
     net.donor(A, handler=scripted(honest, size_bytes=size_bytes, hashes=hashes))
@@ -393,6 +396,7 @@ async def write_slowly(stream: Stream, data: bytes) -> None:
         await asyncio.sleep(7)
 
 
+@pytest.mark.expects_warning("broke the protocol /llm-node/blob")
 @virtual
 async def test_an_invalid_request_is_a_violation(net: Donors, caplog: Log) -> None:
     donor = net.donor(A)

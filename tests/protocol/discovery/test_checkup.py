@@ -92,6 +92,7 @@ async def test_each_invitation_has_a_limited_number_of_checkups_in_a_while() -> 
         assert await status(caller) == "ok"
 
 
+@pytest.mark.expects_warning("broke the protocol /llm-node/checkup")
 @virtual
 async def test_asking_for_too_many_bytes_is_a_violation(caplog: Log) -> None:
     async with (

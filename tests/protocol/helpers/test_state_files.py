@@ -19,6 +19,7 @@ def test_a_file_and_its_copy_are_private(path: Path) -> None:
     assert {stat.S_IMODE(each.stat().st_mode) for each in (path, copy_of(path))} == {0o600}
 
 
+@pytest.mark.expects_warning("count was damaged")
 def test_damage_that_looks_valid_is_reported_once_and_kept(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path.write_bytes(b"10")
     assert read_state(path) == b"100"
@@ -30,6 +31,7 @@ def test_damage_that_looks_valid_is_reported_once_and_kept(path: Path, caplog: p
     assert caplog.messages == [f"{path} was damaged; it was restored from its copy"]
 
 
+@pytest.mark.expects_warning("count was damaged")
 def test_a_write_does_not_hide_damage(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path.write_bytes(b"")
     write_state(path, b"200")
@@ -37,6 +39,7 @@ def test_a_write_does_not_hide_damage(path: Path, caplog: pytest.LogCaptureFixtu
     assert read_state(path) == path.read_bytes() == b"200"
 
 
+@pytest.mark.expects_warning("count was missing")
 def test_a_file_that_was_moved_away_comes_back(path: Path) -> None:
     path.unlink()
     repair_state(path)
@@ -50,6 +53,7 @@ def test_a_disk_with_room_for_only_one_of_the_two_changes_neither(path: Path) ->
     assert set(path.parent.iterdir()) == {path, copy_of(path)}
 
 
+@pytest.mark.expects_warning("count was damaged")
 def test_the_loss_of_both_is_reported_once(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for each in (path, copy_of(path)):
         each.write_bytes(b"")

@@ -35,6 +35,7 @@ async def test_a_stream_that_arrives_while_the_transport_closes_is_closed(tmp_pa
 
 
 @pytest.mark.net
+@pytest.mark.expects_warning("p2pd has ended")
 async def test_a_killed_p2pd_is_restarted_with_the_same_address(tmp_path: Path) -> None:
     async with transport_in(tmp_path / "a") as a:
         known = await a.addresses()
@@ -69,6 +70,7 @@ async def test_a_killed_p2pd_is_restarted_with_the_same_address(tmp_path: Path) 
             await eventually(shares_records_again)
 
 
+@pytest.mark.expects_warning("could not start p2pd again", "p2pd has ended")
 @virtual
 async def test_the_pauses_between_attempts_to_start_p2pd_again_grow() -> None:
     """Each failure is shown, and another program may keep the port for hours."""
@@ -85,6 +87,7 @@ async def test_the_pauses_between_attempts_to_start_p2pd_again_grow() -> None:
 
 
 @pytest.mark.net
+@pytest.mark.expects_warning("p2pd has ended")
 async def test_p2pd_may_die_while_the_transport_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     errors: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))

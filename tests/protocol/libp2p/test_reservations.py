@@ -71,6 +71,7 @@ async def test_a_candidate_that_never_answers_does_not_delay_the_next(
             await eventually(lambda: uses(node, good))
 
 
+@pytest.mark.expects_warning("checking the relays has failed")
 async def test_an_unexpected_error_does_not_end_the_search_for_relays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

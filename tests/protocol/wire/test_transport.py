@@ -192,6 +192,7 @@ async def test_a_peer_can_be_reached_by_its_address(world: Transports) -> None:
             assert await ask(stream, b"hi") == b"hi"
 
 
+@pytest.mark.expects_warning("ZeroDivisionError: a bug", "broke the protocol /llm-node/fail")
 async def test_a_failing_handler_does_not_stop_the_transport(world: Transports, caplog: Log) -> None:
     a, b = await world.pair()
     errors: list[Exception] = [ProtocolError("bad frame"), ZeroDivisionError("a bug"), StreamClosedError("gone")]

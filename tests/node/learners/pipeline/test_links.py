@@ -71,6 +71,7 @@ async def test_probes_transfer_a_payload_only_until_the_speed_of_the_link_is_kno
     assert max(sent) < PAYLOAD_BYTES + 1000
 
 
+@pytest.mark.expects_warning("broke the protocol /llm-node/probe")
 @virtual
 async def test_a_probe_that_asks_for_too_many_bytes_is_a_violation(caplog: Log) -> None:
     async with (

@@ -129,6 +129,7 @@ def test_sending_to_the_next_peer_takes_one_latency_and_not_a_round_trip() -> No
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 1e30])
+@pytest.mark.expects_warning("broke the protocol /llm-node/stage")
 @virtual
 async def test_activations_with_impossible_values_are_refused_and_count_as_violations(
     value: float, caplog: Log
@@ -144,6 +145,7 @@ async def test_activations_with_impossible_values_are_refused_and_count_as_viola
 
 
 @pytest.mark.parametrize("num_bytes", [1, 1 << 30])
+@pytest.mark.expects_warning("broke the protocol /llm-node/stage")
 @virtual
 async def test_a_payload_of_the_wrong_size_is_refused_and_counts_as_a_violation(num_bytes: int, caplog: Log) -> None:
     async with Pipeline(2) as pipeline:

@@ -1,0 +1,110 @@
+"""Appends the warnings and background failures of this process to a file that tests/strict/plugin.py reads.
+
+Python imports `sitecustomize` when it starts, and the plugin puts this folder on PYTHONPATH. So this reaches every Python
+process below a test. It imports only the standard library, and the process prints the same as without it.
+"""
+
+import contextlib
+import json
+import logging
+import os
+import sys
+import threading
+import traceback
+import warnings
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any
+
+VARIABLE = "TEST_WARNINGS_FILE"  # without the prefix LLM_NODE_, which `train` does not pass to its children
+"""Holds the path of the file. Each line is a JSON list: the warning, and where it came from."""
+
+_LOGGERS = {"averaging", "bootstrap", "kernels", "llm_node", "model", "node", "protocol", "asyncio", "concurrent"}
+_FAILURE_EVENTS = {"checkpoint_failed", "disk_error", "prefetch_failed", "snapshot_failed"}
+"""Failures of a node's own background work. Other events, such as `alone` or `hop_failed`, describe the swarm."""
+_HIDDEN_BY_DEFAULT = (DeprecationWarning, PendingDeprecationWarning, ImportWarning, ResourceWarning)
+
+
+def _record(source: str, text: str, error: BaseException | None = None) -> None:
+    origin = f"in process {os.getpid()}: {' '.join(sys.argv)[:200]}\n"
+    if error is not None:
+        text += f" {type(error).__name__}: {error}"
+        origin += "".join(traceback.format_exception(error))
+    # A process may outlive pytest, which deletes the folder. A single write keeps the lines of processes apart.
+    with contextlib.suppress(OSError), open(os.environ.get(VARIABLE, os.devnull), "ab", buffering=0) as file:
+        file.write(b"\n" + json.dumps([f"{source}: {text}", origin]).encode() + b"\n")
+
+
+def watch_logging() -> None:
+    """Record logged warnings. This adds no handler, because that would turn off `logging.lastResort`."""
+    call_handlers = logging.Logger.callHandlers
+
+    def record_and_call(self: logging.Logger, record: logging.LogRecord) -> None:
+        if record.levelno >= logging.WARNING and record.name.partition(".")[0] in _LOGGERS:
+            _record(record.name, record.getMessage(), record.exc_info[1] if record.exc_info else None)
+        call_handlers(self, record)
+
+    logging.Logger.callHandlers = record_and_call  # type: ignore[method-assign]
+
+
+def watch_events(event_log: Any) -> None:
+    """Record the failure events that pass the class `EventLog`."""
+    emit = event_log.emit
+
+    def record_and_emit(self: object, event: Any) -> None:
+        if event.NAME in _FAILURE_EVENTS:
+            _record(event.NAME, event.reason)
+        emit(self, event)
+
+    event_log.emit = record_and_emit
+
+
+class _EventLogImporter(SourceFileLoader):
+    """Calls `watch_events` if the process imports the event log. Some processes must not import our packages."""
+
+    @classmethod
+    def find_spec(cls, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == "node.events.log" else None
+        if spec is not None:
+            spec.loader = cls(name, str(spec.origin))
+        return spec
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        watch_events(module.EventLog)
+
+
+def _watch_interpreter() -> None:
+    """Record Python's warnings, and exceptions in threads and finalizers. pytest does that in its own process."""
+    show_warning = warnings.showwarning
+    thread_hook = threading.excepthook
+    unraisable_hook = sys.unraisablehook
+
+    def on_warning(message: Warning | str, category: type[Warning], filename: str, lineno: int, *rest: Any) -> None:
+        if category is ResourceWarning and sys.is_finalizing():  # the system closes all files of an ending process
+            return
+        _record(category.__name__, f"{message} ({filename}:{lineno})")
+        if not issubclass(category, _HIDDEN_BY_DEFAULT):
+            show_warning(message, category, filename, lineno, *rest)
+
+    def on_thread_error(failure: threading.ExceptHookArgs) -> None:
+        if failure.exc_type is not SystemExit:
+            _record("threading", "a thread failed:", failure.exc_value)
+        thread_hook(failure)
+
+    def on_unraisable(failure: Any) -> None:
+        if failure.exc_type not in (KeyboardInterrupt, SystemExit):  # a signal can arrive anywhere
+            _record("sys", "an exception was ignored:", failure.exc_value)
+        unraisable_hook(failure)
+
+    warnings.simplefilter("default")
+    warnings.showwarning = on_warning  # type: ignore[assignment]
+    threading.excepthook = on_thread_error
+    sys.unraisablehook = on_unraisable
+
+
+if __name__ == "sitecustomize":
+    watch_logging()
+    sys.meta_path.insert(0, _EventLogImporter)
+    _watch_interpreter()
