@@ -8,8 +8,8 @@ export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: demo test test-slow test-all test-gpu check bench clean
 
-# pip would compile all Python files, one after the other, which takes as long as the rest of the installation. For running,
-# Python compiles the files that it needs. For tests, all cores compile all files.
+# pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
+# Python compiles the files that it needs.
 PIP = $(BIN)/python -m pip install --no-compile --disable-pip-version-check --constraint constraints.txt --editable
 LOG := .venv/install.log
 # `install_quietly WHAT` prints a dot for each package, and writes pip's output to $(LOG). A pipe would hide pip's exit code.
@@ -19,47 +19,52 @@ INSTALL = install_quietly() { \
 	    Collecting*) printf .;; "Installing collected"*) printf '\n  unpacking';; esac; done; \
 	  echo; test -f $(LOG).ok; }; install_quietly
 SHOW_LOG = { cat $(LOG); echo "The installation failed. pip's output is above, and in $(LOG)"; exit 1; }
-.venv/running: pyproject.toml constraints.txt kernels/outer_step.c kernels/int8.c node/learners/pipeline/planning/simulate.c
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
+SOURCES := pyproject.toml constraints.txt kernels/outer_step.c kernels/int8.c node/learners/pipeline/planning/simulate.c
+define CREATE_VENV
+	@test -x $(BIN)/pip || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "llm-node needs Python 3.11 or newer, but $(PYTHON) is `$(PYTHON) --version`; name another: make PYTHON=python3.11"; exit 1; }
 	@echo "Installing into .venv: a minute if pip has the packages in its cache, a few minutes if it must download them"
-	@$(PYTHON) -m venv .venv
+	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv
+endef
+
+.venv/running: $(SOURCES)
+	$(CREATE_VENV)
 	@$(INSTALL) '.[status]' || { echo "That failed; trying without py-libp2p, which is optional and needs a C compiler and GMP"; \
 	  install_quietly . || $(SHOW_LOG); }
 	@touch $@
 
-.venv/testing: .venv/running
-	@echo "Installing the packages for tests"
-	@$(INSTALL) '.[dev]' || $(SHOW_LOG)
-	@$(BIN)/python -m compileall -qq -j 0 .venv/lib || true  # some packages contain files for other versions of Python
-	@touch $@
+# Installs the program with one extra of pyproject.toml. Each of these extras includes `test`.
+.venv/extra-%: $(SOURCES)
+	$(CREATE_VENV)
+	@$(INSTALL) '.[$*]' || $(SHOW_LOG)
+	@touch $@ .venv/extra-test .venv/running
 
-demo: .venv/running            ## one bootstrap node and three peers train a small model on this machine
+demo: .venv/running              ## one bootstrap node and three peers train a small model on this machine
 	@$(BIN)/llm-node demo $(ARGS)
 
 # More processes than cores on small machines, because many tests wait for other processes. The tests of a file run in one
 # process, since they share what takes long to start. The order of the files is set in tests/conftest.py.
-PARALLEL := -n 4 --dist=loadfile --no-loadscope-reorder
-test: .venv/testing            ## all tests except the slow ones and those for a GPU; some minutes on 2 cores
-	@$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
+PARALLEL := --dist=loadfile --no-loadscope-reorder
+test: .venv/extra-test           ## all tests except the slow ones and those for a GPU; some minutes on 2 cores
+	@$(BIN)/python -m pytest -n 3 $(PARALLEL) $(ARGS)
 
-test-slow: .venv/testing       ## the tests marked slow; 20 minutes on 2 cores
-	@$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (very_slow or gpu)' $(ARGS)
+test-slow: .venv/extra-test-slow ## the tests marked slow; 20 minutes on 2 cores
+	@$(BIN)/python -m pytest -n 4 $(PARALLEL) -m 'slow and not (very_slow or gpu)' $(ARGS)
 
-test-all: .venv/testing        ## the slow and the very slow tests too
+test-all: .venv/extra-test-slow  ## the slow and the very slow tests too
 	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
 
-test-gpu: .venv/testing        ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
+test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
 	@$(BIN)/python -m pytest -m gpu $(ARGS)
 
-check: .venv/testing           ## code style, types, and imports between packages
+check: .venv/extra-check         ## code style, types, and imports between packages
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
 NAMES ?= attack churn compression data epochs finetune gpu_step library limits outcomes partial pipeline precision scale schedule speedup sync training utilisation web
-bench: .venv/testing           ## the benchmarks, or some: make bench NAMES="sync scale"
+bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync scale"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
 clean:

@@ -114,6 +114,7 @@ def test_the_wheel_has_every_file_and_the_extensions_below_one_name(wheel: Path)
     assert files_in(wheel) == sources("llm_node") | {f"llm_node/_program/{name}" for name in program}
 
 
+@pytest.mark.slow
 def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, tmp_path: Path) -> None:
     plain = build("wheel", copy_of_sources(tmp_path), CC="no-such-compiler")
     assert files_in(plain) == {name for name in files_in(wheel) if not name.endswith(".so")}

@@ -184,6 +184,7 @@ def files_in(store: BlobStore) -> set[Path]:
     ],
 )
 @pytest.mark.expects_warning("has revoked the invitation", "the invitation is not from the organiser")
+@pytest.mark.slow
 @virtual
 async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way, honest: str, total: int) -> None:
     """They claim that the run is over, or that it has reached the largest possible round."""

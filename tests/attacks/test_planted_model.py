@@ -50,6 +50,7 @@ def victim_and_planted(run: Run) -> tuple[FullModelLearner, Update, torch.Tensor
 
 
 @pytest.mark.parametrize("num_partners", [1, 50])
+@pytest.mark.slow
 def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_the_way(
     run: Run, num_partners: int
 ) -> None:

@@ -62,7 +62,7 @@ def _with_pause(step: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
 
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["pytest", "torch._dynamo", "llm_node.cli.app", "llm_node.cli.terminal"])
+FORKS.set_forkserver_preload(["tests.net.preloaded"])
 
 
 class Fork:

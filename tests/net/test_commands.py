@@ -45,6 +45,7 @@ def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_pac
     assert not names & FORBIDDEN
 
 
+@pytest.mark.slow
 def test_the_status_table_of_a_trainer_names_the_peers(swarm: RealSwarm) -> None:
     asked, other = swarm.trainers(2)[:2]
     status_until(asked, lambda d: peer_in(d, other.peer_id) is not None)

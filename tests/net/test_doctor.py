@@ -109,6 +109,7 @@ async def test_a_missing_invitation_is_a_failure(swarm: RealSwarm, tmp_path: Pat
     assert "reachable" not in found
 
 
+@pytest.mark.slow
 async def test_a_revoked_invitation_is_a_failure(swarm: RealSwarm, tmp_path: Path) -> None:
     home = f"--home={swarm.bootstrap().home}"
     shown = swarm.command("invite", "--for=mallory", home).stdout

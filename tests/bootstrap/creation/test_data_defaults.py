@@ -32,6 +32,7 @@ def test_one_conversation_is_refused(tmp_path: Path) -> None:
         prepare(tmp_path, write_records(tmp_path / "chats.jsonl", pairs(1)))
 
 
+@pytest.mark.slow
 def test_large_text_has_both_held_out_sets_and_long_sequences_unless_the_run_is_short(tmp_path: Path) -> None:
     (book := tmp_path / "book.txt").write_text("".join(f"this is line {each}\n" for each in range(40_000)))
     made = prepare(tmp_path, book)

@@ -25,6 +25,7 @@ def book(path: Path, num_lines: int) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_sample_suffices_and_is_even_and_repeatable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = book(tmp_path / "long.txt", 550_000)
     sizes: list[int] = []
@@ -46,6 +47,7 @@ def test_a_sample_suffices_and_is_even_and_repeatable(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize(("weights", "share"), [(("", ""), 0.25), ((":0.7", ":0.3"), 0.7)])
+@pytest.mark.slow
 def test_samples_keep_the_shares_of_their_sources(tmp_path: Path, weights: tuple[str, str], share: float) -> None:
     small = f"{book(tmp_path / 'a.txt', 20_000)}{weights[0]}"
     large = f"{book(tmp_path / 'b.txt', 60_000)}{weights[1]}"

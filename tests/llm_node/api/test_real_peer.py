@@ -190,6 +190,7 @@ def test_a_signal_to_the_peer_is_not_mistaken_for_the_end_of_the_run(run: RealRu
     wait_until_gone(processes)
 
 
+@pytest.mark.slow
 def test_llm_node_join_names_the_python_api(run: RealRun, tmp_path: Path) -> None:
     errors = tmp_path / "errors"
     arguments = "join", f"--peer={run.bootstrap.link}", LISTEN, f"--home={tmp_path}"

@@ -1,13 +1,20 @@
 """Runs commands in the process of the test."""
 
+import functools
+from unittest import mock
+
+from typer.main import get_command
 from typer.testing import CliRunner, Result
 
 from llm_node.cli.app import app
 from protocol.errors import UserError
 
+_get_command = functools.cache(get_command)  # typer would build the options of all commands again for each call
+
 
 def invoke(*arguments: object) -> Result:
-    return CliRunner().invoke(app, [str(argument) for argument in arguments])
+    with mock.patch("typer.testing._get_command", _get_command):
+        return CliRunner().invoke(app, [str(argument) for argument in arguments])
 
 
 def done(*arguments: object) -> str:

@@ -60,6 +60,7 @@ def test_without_an_approved_model_no_command_is_advised_that_would_load_another
     assert "Try it" not in shown
 
 
+@pytest.mark.slow
 def test_the_failure_of_a_child_is_reported(tmp_path: Path) -> None:
     errors: Queue[str] = Queue()
     ChildNode(

@@ -59,6 +59,7 @@ def test_noise_and_drawn_sequences_depend_on_a_key_of_256_bits(monkeypatch: pyte
     assert not any(map(torch.equal, outcome(12345), outcome(12345 + (1 << bit))))
 
 
+@pytest.mark.slow
 def test_epsilon_is_an_upper_bound_and_close_to_the_exact_value() -> None:
     """If each step uses all sequences, δ is known exactly for each ε (Balle and Wang, arXiv 1805.06530, theorem 8)."""
     num_steps, noise = 25, 10.0

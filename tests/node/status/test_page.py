@@ -127,6 +127,7 @@ async def test_the_page_cannot_run_inline_scripts_or_connect_to_other_servers(br
         await page.close()
 
 
+@pytest.mark.slow
 async def test_the_stages_of_a_pipeline_are_shown(browser: BrowserContext) -> None:
     shown = [staged_document()]
     async with opened(browser, lambda: shown[-1]) as page:
@@ -207,6 +208,7 @@ async def test_a_swarm_of_several_peers_fits_on_the_page(browser: BrowserContext
 
 
 @pytest.mark.parametrize("case", ["empty", "one", "liars"])
+@pytest.mark.slow
 async def test_empty_swarms_and_huge_numbers_fit_on_the_page(browser: BrowserContext, case: str) -> None:
     lone = record(
         1, name="", round=1, train_loss=None, step=3, val_loss=6.94, val_round=0, exchanges_ok=0, exchanges_failed=0

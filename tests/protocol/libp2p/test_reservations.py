@@ -39,6 +39,7 @@ async def uses(node: Libp2pTransport, *relays: Libp2pTransport) -> bool:
     return used == {relay.peer_id for relay in relays}
 
 
+@pytest.mark.slow
 async def test_a_node_keeps_the_best_two_relays_that_work(tmp_path: Path) -> None:
     async with contextlib.AsyncExitStack() as stack:
         hidden = await stack.enter_async_context(transport_in(tmp_path / "h", relay_service=True, announce=NOWHERE))

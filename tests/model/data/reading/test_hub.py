@@ -91,10 +91,12 @@ def test_the_split_train_is_read_unless_another_split_or_a_config_is_named(resul
     assert results["o/two,config=de"] == ["de"]
 
 
+@pytest.mark.slow
 def test_conversations_are_read_from_parquet(results: Any) -> None:
     assert results["o/chats"] == [CHAT]
 
 
+@pytest.mark.slow
 def test_a_wrong_name_is_refused_with_the_choices(results: Any) -> None:
     assert results["o/texts,split=dev"].endswith("add ,split=NAME to its name, with one of: train, test")
     assert results["o/two"].endswith("add ,config=NAME to its name, with one of: en, de")

@@ -68,6 +68,7 @@ def losses(swarm: VirtualSwarm) -> list[float]:
     return [loss for loss in reported if loss is not None]
 
 
+@pytest.mark.slow
 def test_peers_train_in_stages_follow_plans_and_end_with_the_same_model(staged: Run, tmp_path: Path) -> None:
     swarm = VirtualSwarm(staged, tmp_path)
     swarm.train(*NAMES, step_s=PASS_S)
