@@ -234,8 +234,8 @@ class InnerSpec(Section):
     optimizer: Literal["adamw", "muon"] = "muon"
     """muon learns most per token."""
     lr: float = Field(gt=0.0, le=1.0)
-    """Peak learning rate of a peer that trains alone, with steps of step_sequences. Peers raise it by themselves for larger
-    steps, and when others join."""
+    """Peak learning rate of a peer that trains alone, with batches of step_sequences. Peers raise it by themselves for larger
+    batches, and when others join."""
     warmup_steps: int = Field(default=16, ge=0, le=1_000_000)
     """Steps over which the learning rate warms up to lr, but at most a tenth of the run. In the last two fifths of a run with
     an end, it decays to a tenth of lr."""
@@ -246,8 +246,7 @@ class InnerSpec(Section):
     sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
     """Tokens per training sequence."""
     step_sequences: int = Field(ge=1, le=65_536)
-    """Sequences per training step on a slow peer. Not used in a pipeline, where `pipeline.microbatches` sets the size of a
-    step."""
+    """Batch size of a slow peer, in sequences. Not used in a pipeline, where `pipeline.microbatches` sets the batch size."""
     steps_grow: bool = False
     """Whether each peer fits the batch size to its speed and its share of the run. `init` turns this on, unless
     step_sequences is set."""
