@@ -66,6 +66,7 @@ async def _fetch(request: FetchRequest) -> bytes | Exception:
                 outcome = await _read_frame(stream, request.max_bytes)
             except (LlmNodeError, *_NETWORK_ERRORS) as error:
                 outcome = error
+            await host.close()  # leaving `host.run` does not close the socket
     return outcome
 
 
