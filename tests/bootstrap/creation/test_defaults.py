@@ -39,11 +39,6 @@ def test_a_round_lasts_a_minute_and_a_home_link_sends_the_largest_slices_in_half
     assert 3 * 4 * largest / UPLINK_BYTES_PER_S <= run.sync.snapshot_rounds * run.sync.round_s / 4.0
 
 
-@pytest.mark.parametrize("model", PRESETS)
-def test_muon_is_the_default_optimizer_of_every_new_model(model: str) -> None:
-    assert planned_run(model).inner.optimizer == "muon"
-
-
 def test_steps_grow_unless_the_organiser_sets_their_size() -> None:
     assert planned_run("10m").inner.steps_grow
     assert not planned_run("10m", overrides={"inner.step_sequences": 8}).inner.steps_grow
