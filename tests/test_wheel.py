@@ -121,6 +121,7 @@ def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warning("Editable installation")
 def test_an_editable_installation_has_one_name_and_the_extensions(tmp_path: Path) -> None:
     source = copy_of_sources(tmp_path)
     programs = install(build("editable", source), tmp_path / "environment")

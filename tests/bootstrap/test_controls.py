@@ -273,6 +273,9 @@ async def serve_as_successor(swarm: VirtualSwarm, controls: Controls, home: Home
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warning(
+    "only the leader of a run", "this run needs an invitation", "the invitation is not from the organiser"
+)
 @virtual
 async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run: Run, tmp_path: Path) -> None:
     swarm, heir = swarm_of(run, tmp_path), key_of("heir")

@@ -34,6 +34,7 @@ def test_a_sound_gpu_passes_in_every_precision(gpu: Gpu) -> None:
 
 
 @on(GpuSpec(wrong_in="int8"), GpuSpec(wrong_in="bf16"))
+@pytest.mark.expects_warning("so that mode is not used")
 @in_own_process
 def test_a_precision_with_wrong_results_is_not_used(gpu: Gpu) -> None:
     assert gpu.spec.wrong_in is not None
@@ -43,6 +44,7 @@ def test_a_precision_with_wrong_results_is_not_used(gpu: Gpu) -> None:
 
 
 @on(GpuSpec(compiler="wrong"))
+@pytest.mark.expects_warning("so that mode is not used")
 @in_own_process
 def test_a_compiler_with_wrong_results_is_not_used(gpu: Gpu) -> None:
     choice, (warning,) = choice_and_warnings(gpu, "bf16", compiles=True)

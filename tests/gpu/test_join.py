@@ -63,6 +63,7 @@ def test_a_paused_peer_frees_all_memory_of_the_gpu(swarm: RealSwarm, gpu: Gpu) -
 
 
 @on(GpuSpec(), GpuSpec(compiler="fails"))
+@pytest.mark.expects_warning("compiling failed")
 def test_a_peer_trains_with_compiled_layers_or_warns_once(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu, "--compile", "--precision=bf16") as peer:
         assert_trains_on(gpu, peer)
@@ -90,6 +91,7 @@ def test_a_gpu_with_the_limits_of_a_mac_finishes_a_round(swarm: RealSwarm, gpu: 
 
 
 @on(TOO_SMALL)
+@pytest.mark.expects_warning("needs too much memory with")
 def test_the_cpu_trains_if_the_gpu_is_too_small_and_the_peer_says_so(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu) as peer:
         assert peer.wait_for("training")["device"] == "cpu"
@@ -116,6 +118,7 @@ def test_a_peer_waits_for_a_gpu_that_is_full_at_the_start(swarm: RealSwarm, gpu:
 
 
 @on(GpuSpec(), real=False)
+@pytest.mark.expects_warning("memory ran out", "not enough memory to train")
 def test_a_peer_survives_when_another_program_fills_the_gpu(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu) as peer:
         assert_trains_on(gpu, peer)

@@ -152,6 +152,7 @@ async def ends(stream: Stream) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warning("broke the protocol /llm-node/exchange")
 async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: RealSwarm, tmp_path: Path) -> None:
     bootstrap = await asyncio.to_thread(swarm.bootstrap)
     victim, partner = await asyncio.to_thread(swarm.only, 2)

@@ -253,6 +253,7 @@ def files_and_damages(machine: Machine, variant: int) -> list[tuple[Path, str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.expects_warning("new peers start from")
 def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes, tmp_path: Path, variant: int) -> None:
     """No other peer is online, so a newcomer depends on the organiser's home alone."""
     before = intact.machine("organiser")

@@ -25,8 +25,15 @@ from tests.strict.startup import sitecustomize
 STARTUP = str(Path(sitecustomize.__file__).parent)
 """A test that replaces PYTHONPATH must keep this folder in it."""
 
-_DEPEND_ON_THE_MACHINE = (
-    "there is little free memory, so this peer uses",  # other programs may use most of the memory
+_ALWAYS_ALLOWED = (
+    # Other programs may use most of the memory.
+    "there is little free memory, so this peer uses",
+    # On a busy machine, a script's step can take longer than the short rounds of tests.
+    "the script has not called Swarm.step",
+    # The Python API repeats its peer's messages, such as being alone. Failures are recorded in the peer's own process.
+    "^llm_node: (?!the last checkpoint)",
+    # Other packages call deprecated functions. We cannot change that, and Python does not show it to users.
+    r"(?s)^\w*DeprecationWarning: .*/site-packages/(?!llm_node/)",
 )
 _RECORDS = pytest.StashKey[BinaryIO]()
 
@@ -84,7 +91,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def _unexpected(item: pytest.Item) -> str:
     """The new warnings that the test does not expect, each once."""
-    patterns = [*_DEPEND_ON_THE_MACHINE, *(each for mark in item.iter_markers("expects_warning") for each in mark.args)]
+    patterns = [*_ALWAYS_ALLOWED, *(each for mark in item.iter_markers("expects_warning") for each in mark.args)]
     records = item.config.stash[_RECORDS]
     lines = records.readlines()
     if lines and not lines[-1].endswith(b"\n"):  # a process is still writing it

@@ -24,7 +24,8 @@ from tests.net.process import Fork, has_ended
 from tests.net.swarm import LISTEN, RealSwarm, status_until
 from tests.waiting import eventually_blocking
 
-pytestmark = pytest.mark.net
+# The tests share a bootstrap node, which sees the record of a revoked peer until it expires.
+pytestmark = [pytest.mark.net, pytest.mark.expects_warning("has revoked the invitation")]
 
 SCRIPT = """
 import signal, sys, time, torch, llm_node
@@ -163,6 +164,7 @@ async def test_an_exception_inside_a_running_event_loop_saves_a_checkpoint_and_e
         (signal.SIGINT, "hivemind"),
     ],
 )
+@pytest.mark.expects_warning("checkpoint_failed: the script has ended")
 def test_a_signal_to_the_script_leaves_no_process_behind(run: RealRun, tmp_path: Path, number: int, extra: str) -> None:
     script = run.script("-c", SCRIPT, run.bootstrap.link, tmp_path, extra)
     assert script.stdout is not None

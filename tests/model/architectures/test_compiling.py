@@ -76,6 +76,7 @@ def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warning("compiling failed")
 def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     """The layers are compiled, and then compiling fails for the loss."""
     backends = iter([torch._dynamo.lookup_backend("aot_eager")])
@@ -91,6 +92,7 @@ def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeyp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failing", ["fw_compiler", "bw_compiler"])
+@pytest.mark.expects_warning("compiling failed")
 def test_if_compiling_fails_training_goes_on_with_one_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: str
 ) -> None:

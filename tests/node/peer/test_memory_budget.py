@@ -96,6 +96,7 @@ async def test_a_peer_finishes_the_run_wherever_memory_runs_out(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["infer", "loss", "backward", "commit"])
+@pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(
     run: Run, tmp_path: Path, memory: Memory, caplog: pytest.LogCaptureFixture, name: str
@@ -134,6 +135,7 @@ async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_a_peer_that_never_trains_ends_with_one_line(run: Run, tmp_path: Path, memory: Memory) -> None:
     failed = memory.runs_out(InnerOptimizer, "step", when=lambda: True)
@@ -145,6 +147,7 @@ async def test_a_peer_that_never_trains_ends_with_one_line(run: Run, tmp_path: P
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_a_peer_that_has_trained_keeps_trying_slowly(run: Run, tmp_path: Path, memory: Memory) -> None:
     swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
