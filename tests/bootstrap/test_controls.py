@@ -274,7 +274,9 @@ async def serve_as_successor(swarm: VirtualSwarm, controls: Controls, home: Home
 
 @pytest.mark.slow
 @pytest.mark.expects_warning(
-    "only the leader of a run", "this run needs an invitation", "the invitation is not from the organiser"
+    "only the signer of the control record has a bootstrap node",
+    "this run needs an invitation",
+    "the invitation is not from the organiser",
 )
 @virtual
 async def test_a_successor_takes_over_until_the_organiser_takes_the_run_back(run: Run, tmp_path: Path) -> None:
