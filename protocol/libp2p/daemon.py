@@ -29,7 +29,7 @@ from protocol.libp2p.hivemind import (
     write_pbmsg,
 )
 from protocol.libp2p.process import MAX_MESSAGE_BYTES, DaemonProcess
-from protocol.libp2p.streams import DirectReader, Libp2pStream
+from protocol.libp2p.streams import DirectReader, Libp2pStream, abort
 from protocol.wire.transport import Stream, Traffic
 
 logger = logging.getLogger(__name__)
@@ -141,7 +141,7 @@ class Daemon(RestartableP2P):
             server.close()
             await server.wait_closed()
         for writer in self._accepted:
-            writer.transport.abort()
+            abort(writer)
         self._accepted = []
         self._process.release_directory()
 
@@ -192,13 +192,13 @@ class Daemon(RestartableP2P):
         try:
             yield reader, writer
         except BaseException:
-            writer.transport.abort()
+            abort(writer)
             raise
 
     async def _ask(self, request: Any) -> Any:
         async with self._control() as (reader, writer):
             response = await _exchange(request, reader, writer)
-            writer.transport.abort()
+            abort(writer)
             return response
 
     async def connect(self, peer: PeerId, addresses: list[str], *, timeout_s: float) -> None:
@@ -279,7 +279,7 @@ class Daemon(RestartableP2P):
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert isinstance(reader, DirectReader)
         if self._server is None:  # we are shutting down
-            writer.transport.abort()
+            abort(writer)
             return
         self._accepted = [other for other in self._accepted if not other.is_closing()] + [writer]
         self._tasks.spawn(self._start_stream(reader, writer))
@@ -296,9 +296,9 @@ class Daemon(RestartableP2P):
                 stream.origin = str(Multiaddr(info.addr))
             self._on_stream(info.proto, stream)
         except (TimeoutError, *_CONTROL_ERRORS):
-            writer.transport.abort()
+            abort(writer)
         except BaseException:
-            writer.transport.abort()
+            abort(writer)
             raise
 
 

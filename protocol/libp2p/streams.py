@@ -15,6 +15,13 @@ _LINGER_S = 2.0
 """Time that a closed stream has to pass its last bytes to p2pd."""
 
 
+def abort(writer: asyncio.StreamWriter) -> None:
+    """Close a socket at once, and drop its unsent bytes. It may be closed already."""
+    # asyncio raises an AttributeError for a socket that was closed with unsent bytes and has sent them since.
+    if not writer.is_closing() or writer.transport.get_write_buffer_size():
+        writer.transport.abort()
+
+
 class DirectReader(asyncio.StreamReader):
     """An asyncio stream reader that can also read directly into the caller's buffer.
 
@@ -164,6 +171,4 @@ class Libp2pStream(Stream):
         except (OSError, TimeoutError):
             pass
         finally:
-            # With an empty buffer the socket closes by itself, and asyncio's `abort` can raise an AttributeError.
-            if self._writer.transport.get_write_buffer_size():
-                self._writer.transport.abort()
+            abort(self._writer)
