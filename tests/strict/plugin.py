@@ -30,6 +30,8 @@ _ALWAYS_ALLOWED = (
     "there is little free memory, so this peer uses",
     # On a busy machine, a script's step can take longer than the short rounds of tests.
     "the script has not called Swarm.step",
+    # A test's signal can stop a node just while it starts p2pd, which then ends with the node.
+    "^ResourceWarning: unclosed resource <UVProcessTransport",
     # The Python API repeats its peer's messages, such as being alone. Failures are recorded in the peer's own process.
     "^llm_node: (?!the last checkpoint)",
     # Other packages call deprecated functions. We cannot change that, and Python does not show it to users.

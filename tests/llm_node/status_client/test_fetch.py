@@ -117,7 +117,6 @@ def test_invalid_answers_and_missing_ones_are_reported_in_one_line(ask: Ask) -> 
 
 
 @net
-@pytest.mark.slow
 def test_servers_that_are_not_libp2p_peers_are_reported_in_one_line(ask: Ask) -> None:
     greetings = {"http": b"HTTP/1.1 400 Bad Request\r\n\r\n", "zeros": b"\x00" * 4000, "silent": b""}
     with ExitStack() as stack:
