@@ -58,7 +58,8 @@ def ask(missing: list[str]) -> Iterator[Ask]:
     yield lambda *addresses, timeout_s=300.0: client.ask([timeout_s, *addresses])
     loaded, errors = client.process.communicate()
     assert errors == ""
-    assert json.loads(loaded) == (["hivemind"] if missing else []), "the client must not import slow packages"
+    allowed = {"hivemind"} if missing else set()  # it is loaded only if a test gets as far as dialling
+    assert set(json.loads(loaded)) <= allowed, "the client must not import slow packages"
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from node.checkpoints.joining import Joining, Start
 from node.learners.pipeline.balance import Balance
 from node.learners.pipeline.codec import FloatFormat
 from node.learners.pipeline.planning.live_planner import LivePlanner
-from node.learners.pipeline.stage_learner import StageLearner
+from node.learners.pipeline.stage_trainer import StageTrainer
 from node.learners.pipeline.steps import heldout_microbatches
 from protocol.errors import TransportError
 from protocol.identity import BlobId
@@ -191,7 +191,7 @@ async def test_a_peer_that_was_measured_in_a_slow_moment_gets_microbatches_later
     two_stages: Run, tmp_path: Path
 ) -> None:
     swarm = VirtualSwarm(changed(two_stages, sync__total_rounds=10), tmp_path)
-    with mock.patch.object(StageLearner, "measure_forward", side_effect=[PASS_S, PASS_S, 1000.0, 5.0]):
+    with mock.patch.object(StageTrainer, "measure_forward", side_effect=[PASS_S, PASS_S, 1000.0, 5.0]):
         async with asyncio.TaskGroup() as tasks:
             for name in NAMES[:4]:
                 tasks.create_task(swarm.live(name, step_s=PASS_S))
