@@ -75,6 +75,8 @@ class Averager:
         )
         self._is_uplink_free = asyncio.Event()
         """Not set while the main pool has its head start."""
+        self.payload_s = 0.0
+        """See `PeerRecord`. For a trusted peer, only trusted partners count, so that public ones cannot move the pace."""
         self.is_uplink_too_slow = False
         """Whether the exchanges have timed out in many rounds in a row."""
 
@@ -132,6 +134,8 @@ class Averager:
         else:
             results = await self._both_at_once(main, mixed)
         self.is_uplink_too_slow = (self._main if main.gaps or not mixed.gaps else self._mixed).capacity.is_too_slow
+        measured_s = self._main.capacity.payload_s if main.gaps else 0.0
+        self.payload_s = measured_s and max(measured_s, update.payload.nbytes / max(limits.bytes_per_s, 1e-9))
         return [each for each in results if each.partner is not None] or results[:1]
 
     def _divide(self, work: PoolRound) -> tuple[PoolRound, PoolRound]:
@@ -139,6 +143,8 @@ class Averager:
         is_trusted = work.is_trusted(self.transport.peer_id)
         alike = {peer: gap for peer, gap in work.gaps.items() if work.is_trusted(peer) == is_trusted}
         others = {peer: gap for peer, gap in work.gaps.items() if peer not in alike}
+        for pool in (self._main, self._mixed):
+            pool.capacity.begin_round(round_s=work.limits.round_s, pace=work.limits.pace)
         allowed = work.limits.bytes_per_s * work.limits.round_s / work.update.payload.nbytes
         num_main, num_mixed = (
             pool.capacity.num_partners(work.update.round, allowed_payloads=allowed, is_sending=pool.is_sending)

@@ -1,12 +1,13 @@
 """The clock that tells peers which round it is.
 
-Every round lasts the same time. At its end all peers exchange their weights, no matter how much they have trained, so
-no peer waits for a slower one. The peers only need to agree on the moment at which round 0 began. That moment moves later
+A round lasts a fixed time (protocol/run/round_times.py). At its end all peers exchange their weights,
+so no peer waits for a slower one. The peers only need to agree on the moment at which round 0 began. That moment moves later
 whenever the run pauses, so it cannot simply be fixed by the organiser, who may be offline.
 
 - The control record has the last moment that the bootstrap node knew. No peer ever counts from an earlier one.
 - Trusted peers publish their moment, and all peers use the median, counted per invitation. A peer whose system clock is
-  wrong notices this from the times at which trusted nodes sent their records.
+  wrong notices this from the times at which trusted nodes sent their records. For the last seconds of the error, it uses
+  the median of a few trusted system clocks (node/swarm/clock_sync.py). Corrections never add up, so the swarm cannot drift.
 - Public peers vouch for nothing. Without a trusted trainer, they follow the control record.
 
 An even number of values has two medians. In a run without end, all peers use the earlier moment, so that two peers that
@@ -17,14 +18,18 @@ own. But a peer that started without a network takes over the time of the others
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.records import PeerRecord
+from protocol.run.round_times import RoundTimes
 from protocol.wire.slots import Member
 
 USUAL_DELAY_S = 12.0
 """A record may be this old when it is read. A larger difference means that a clock is wrong."""
+MAX_REFINEMENT_S = 2 * USUAL_DELAY_S
+"""The records can hide an error of this size. A measured clock that is further from their time is ignored."""
 MAX_CLOCK_ERROR_S = 7200.0
 """A larger difference is not corrected, so that even trusted peers cannot move this peer far into the future."""
 SUSPENDED_S = 600.0
@@ -37,11 +42,19 @@ Claims = Sequence[tuple[str, float]]
 """Values that peers have published, each after the key of its peer's invitation."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClockReading:
+    """A trusted node's system clock minus ours, and that node's own `RoundClock.correction_s`."""
+
+    offset_s: float
+    correction_s: float
+
+
 class RoundClock:
     """One peer's clock of the rounds.
 
     Args:
-        round_s: length of a round.
+        times: returns the lengths of the rounds. Tolerances are in base rounds.
         has_end: whether the manifest gives the run a length.
         unix_time: returns the time of the machine's clock.
         own: this peer's membership; by default it has a trusted invitation of its own.
@@ -51,7 +64,7 @@ class RoundClock:
     def __init__(
         self,
         *,
-        round_s: float,
+        times: Callable[[], RoundTimes],
         has_end: bool,
         unix_time: Callable[[], float],
         own: Member | None = None,
@@ -59,13 +72,17 @@ class RoundClock:
     ) -> None:
         self.started_at_s: float | None = None
         """When round 0 began, in Unix time as corrected from the other peers; None until it is known."""
-        self._round_s = round_s
+        self.readings: Sequence[ClockReading] = ()
+        """The measured clocks, in the same order on all peers."""
+        self._times = times
+        self._base_s = times().base_s
         self._has_end = has_end
         self._unix_time = unix_time
         self._own = own or Member(invitation="", is_trusted=True)
         self._control = control
         self._is_certain = False
-        self._correction_s = 0.0
+        self._coarse_s = 0.0
+        """The correction of the system clock that follows from the records."""
         self._sequences: dict[PeerId, int] = {}
         self._differences_s: dict[PeerId, float] = {}
         """For each trusted node, its clock minus ours in seconds, measured when its record was new."""
@@ -80,7 +97,7 @@ class RoundClock:
         self.started_at_s = None
         self.follow(nodes)
         if self.started_at_s is None:
-            own_s = max(0.0, self._now_s() - round * self._round_s)
+            own_s = max(0.0, self._now_s() - self._times().elapsed_s(round))
             public_s = [start_s for start_s in self._starts_s(nodes).values() if self._is_near(start_s, own_s)]
             self.started_at_s = max(statistics.median_low(public_s or [own_s]), self._earliest_s)
             self._is_certain = is_online
@@ -100,7 +117,7 @@ class RoundClock:
         """The current round according to the control record; None if none of these trainers confirms that it still holds."""
         if not self._is_confirmed(trainers):
             return None
-        return int(max(0.0, self._now_s() - self._earliest_s) / self._round_s)
+        return int(self._times().position(max(0.0, self._now_s() - self._earliest_s)))
 
     def _correct_system_clock(self, trusted: Records) -> None:
         for peer, record in trusted.items():
@@ -113,25 +130,25 @@ class RoundClock:
             difference_s = self._median_with_own(0.0, of_trainers, tolerance=USUAL_DELAY_S)
         else:
             difference_s = median_per_invitation(of_trainers) if of_trainers else sum(self._differences_s.values())
-        self._correction_s = difference_s if USUAL_DELAY_S < abs(difference_s) <= MAX_CLOCK_ERROR_S else 0.0
+        self._coarse_s = difference_s if USUAL_DELAY_S < abs(difference_s) <= MAX_CLOCK_ERROR_S else 0.0
 
     def _is_outvoted(self, differences_s: list[float]) -> bool:
         """Whether to use the clock on which all other trusted trainers agree, even if they have only one invitation. A
         joiner does so because it takes over their start time too, and goes on for as long as they agree."""
-        if not differences_s or (self.started_at_s is not None and not self._correction_s):
+        if not differences_s or (self.started_at_s is not None and not self._coarse_s):
             return False
         return max(differences_s) - min(differences_s) <= USUAL_DELAY_S and self._is_near(max(differences_s), 0.0)
 
     def _follow_trusted(self, starts_s: Claims) -> None:
         if self.started_at_s is not None and self._is_certain and self._own.is_trusted:
             control = self._control()
-            has_end = self._has_end or (control is not None and control.last_round > 0)
-            tolerance_s = self._round_s if has_end else math.inf
+            has_end = self._has_end or (control is not None and bool(control.last_round or control.length_changes))
+            tolerance_s = self._base_s if has_end else math.inf
             self.started_at_s = self._median_with_own(self.started_at_s, starts_s, tolerance=tolerance_s)
         else:
             own_s, self.started_at_s = self.started_at_s, median_per_invitation(starts_s)
             # If two peers have no confirmed start time, each copies the other's until both are equal.
-            self._is_certain = own_s is None or abs(self.started_at_s - own_s) <= self._round_s
+            self._is_certain = own_s is None or abs(self.started_at_s - own_s) <= self._base_s
 
     def _follow_control(self, nodes: Records) -> None:
         """Use the time in the control record, unless the run may have paused since it was signed."""
@@ -152,13 +169,13 @@ class RoundClock:
 
     def _is_confirmed(self, nodes: Records) -> bool:
         starts_s = self._starts_s(nodes).values()
-        return self._is_running and any(abs(start_s - self._earliest_s) <= self._round_s for start_s in starts_s)
+        return self._is_running and any(abs(start_s - self._earliest_s) <= self._base_s for start_s in starts_s)
 
     def _is_near(self, start_s: float, own_s: float) -> bool:
-        return abs(start_s - own_s) <= MAX_CORRECTION_ROUNDS * self._round_s
+        return abs(start_s - own_s) <= MAX_CORRECTION_ROUNDS * self._base_s
 
     def _starts_s(self, nodes: Records) -> dict[PeerId, float]:
-        found = {peer: claimed_start_s(record, round_s=self._round_s) for peer, record in nodes.items()}
+        found = {peer: claimed_start_s(record, times=self._times()) for peer, record in nodes.items()}
         return {peer: start_s for peer, start_s in found.items() if start_s is not None}
 
     def _median_with_own(self, own: float, others: Claims, *, tolerance: float) -> float:
@@ -171,20 +188,33 @@ class RoundClock:
     def position(self) -> float:
         """Time since the beginning of round 0, in rounds; its whole part is the number of the current round."""
         assert self.started_at_s is not None, "start or follow first"
-        return max(0.0, (self._now_s() - self.started_at_s) / self._round_s)
+        return self._times().position(max(0.0, self._now_s() - self.started_at_s))
 
     def left_s(self, round: int) -> float:
         """Seconds until `round` ends; negative afterwards."""
-        return (round + 1 - self.position) * self._round_s
+        left_s = self._times().between_s(self.position, round + 1)
+        return left_s if abs(left_s) > 1e-6 else 0.0  # Unix times are not finer, so a shorter wait would never end
+
+    @property
+    def correction_s(self) -> float:
+        """What this peer adds to its system clock. Of two medians, all peers take the one that is nearer to the time
+        that the first node uses. So a second peer does not move the first, whichever clock is wrong."""
+        near = [each for each in self.readings if abs(each.offset_s - self._coarse_s) <= MAX_REFINEMENT_S]
+        if not near:
+            return self._coarse_s
+        offsets_s = [each.offset_s for each in near]
+        used_s = near[0].offset_s + near[0].correction_s
+        low_s, high_s = statistics.median_low(offsets_s), statistics.median_high(offsets_s)
+        return low_s if used_s - low_s <= high_s - used_s else high_s
 
     def _now_s(self) -> float:
-        return self._unix_time() + self._correction_s
+        return self._unix_time() + self.correction_s
 
 
-def claimed_start_s(record: PeerRecord, *, round_s: float) -> float | None:
+def claimed_start_s(record: PeerRecord, *, times: RoundTimes) -> float | None:
     """When round 0 began according to a record; None if it does not say, or its sender was suspended and has not corrected
     the time yet."""
-    latest_s = (record.round + 1) * round_s + SUSPENDED_S
+    latest_s = times.elapsed_s(record.round + 1) + SUSPENDED_S
     start_s = record.run_started_at_s
     return start_s if start_s is not None and record.sent_at_s - start_s <= latest_s else None
 

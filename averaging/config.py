@@ -205,7 +205,7 @@ class UplinkConfig:
     """Once in this many rounds, a capacity such as 1.5 payloads counts as 2 partners instead of 1. The
     measured capacity is too low if all partners were slower, and only such a probe can show that."""
     max_interval_rounds: int = 8
-    """A peer takes part about once in this many rounds or more often, whatever its uplink and quota."""
+    """A peer takes part about once in this many base rounds or more often, whatever its uplink and quota."""
     num_measurements: int = 5
     """A peer sits out rounds only while none of this many measurements was fast, because its partners
     may have been the cause. If all were timeouts, it takes part as seldom as possible, because each
@@ -234,12 +234,41 @@ class MatchmakingConfig:
 
 
 @dataclass(frozen=True, kw_only=True)
+class PaceConfig:
+    """The length of a round (pace.py). Unless noted, the values are chosen, not measured."""
+
+    busy_share: float = 0.65
+    """The needed partners should keep an uplink busy for this share of a round. It is below
+    `UplinkConfig.max_busy_share`, at which a peer takes fewer partners."""
+    served_share: float = 2 / 3
+    """Rounds are long enough for the peers that do this share of the training."""
+    included_share: float = 0.97
+    """The peers that do this share of the training can still finish one exchange in time."""
+    max_averaging_share: float = 0.1
+    """Packing and averaging may take this share of a peer's time."""
+    max_periods: int = 2000
+    """Rounds are not shortened to give a run more periods than this. 400 were measured to pay."""
+    shortest_s: float = 5.0
+    """Finding partners takes about ten round trips, which must fit into half a round.
+    Measured against 3: "A round lasts at least five seconds"."""
+    fast_uplink_factor: float = 5.0
+    """The shortest round of a run suits an uplink that is this many times as fast as `sync.uplink_mbit`."""
+    max_base_rounds: float = 4.0
+    """The longest round."""
+    min_change_factor: float = 1.15
+    """A smaller change is not worth an amendment."""
+    num_settling_rounds: int = 6
+    """Rounds after a change in which the peers measure again."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class AveragingConfig:
     """All sections. `TrainingState` and `Replica` pass each of their parts its own section."""
 
     rule: RuleConfig = RuleConfig()
     swarm_size: SwarmSizeConfig = SwarmSizeConfig()
     ema: EmaConfig = EmaConfig()
+    pace: PaceConfig = PaceConfig()
     defence: DefenceConfig = DefenceConfig()
     matchmaking: MatchmakingConfig = MatchmakingConfig()
 

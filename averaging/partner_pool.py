@@ -43,12 +43,14 @@ class ExchangeLimits:
         search_deadline_s: loop time at which the search for partners ends.
         transfer_deadline_s: loop time at which unfinished transfers are given up.
         round_s: the time until the exchanges of the next round begin.
+        pace: rounds per base round.
         bytes_per_s: the mean rate in each direction that the owner allows.
     """
 
     search_deadline_s: float
     transfer_deadline_s: float
     round_s: float
+    pace: float = 1.0
     bytes_per_s: float = math.inf
 
 
@@ -106,6 +108,8 @@ class PartnerPool:
         self._searching = asyncio.Lock()
         self._transfers: set[PayloadTransfer] = set()
         """The transfers of all calls of `exchange` that have not returned yet."""
+        self._was_congested = False
+        """Whether a payload timed out in the last round that had transfers."""
 
     @property
     def is_sending(self) -> bool:
@@ -170,15 +174,16 @@ class PartnerPool:
         return [*missed, *results] or [search]
 
     def _measure(self, work: PoolRound, transfers: list[PayloadTransfer], *, has_search_timed_out: bool) -> None:
-        """A withheld Ack and the silence of public candidates say nothing about our uplink."""
+        """A withheld Ack and the silence of public candidates say nothing about our uplink. Neither does a search that
+        times out while no old payload can be in its way: the peers have only missed each other."""
         if transfers:
             has_timeouts = any(each.ending == "timeout" and not each.has_payload for each in transfers)
+            self._was_congested = has_timeouts
         else:
-            has_timeouts = has_search_timed_out and all(map(work.is_trusted, work.gaps))
+            has_timeouts = has_search_timed_out and self._was_congested and all(map(work.is_trusted, work.gaps))
         self.capacity.measure(
             [each.ended_s - transfers[0].started_s for each in transfers if each.ending == "averaged"],
             has_timeouts=has_timeouts,
-            round_s=work.limits.round_s,
         )
 
     async def _find_partners(

@@ -1,4 +1,4 @@
-"""What the bootstrap node does about damaged blobs, of which it may have had the only copy.
+"""What the bootstrap node does about damaged and missing blobs, of which it may have had the only copy.
 
     tokenizer, index, held-out text   every peer needs them and they are small, so the run's folder has spare copies
     shards, initial weights           they are downloaded from peers; repeating `llm-node init` also writes them again
@@ -13,24 +13,21 @@ import logging
 from collections.abc import Iterable
 from pathlib import Path
 
+from bootstrap.shard_rescue import INIT_AGAIN, ShardRescue
 from node.checkpoints.approved import current, read_approved, write_approved
 from node.checkpoints.disk_check import check_blobs, check_large_files
-from node.data.shard_supply import listed_shards
+from node.data.data_blobs import data_blobs, list_blobs
+from node.data.run_files import fetch_run_file
 from node.swarm.control_file import ControlFile
 from node.swarm.service import Service
 from protocol.blobs.store import MAX_BLOB_BYTES, BlobStore
-from protocol.blobs.transfer import fetch_blob
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId
 
 logger = logging.getLogger(__name__)
 
 RETRY_S = 600.0
-"""Time between two searches for damaged shards."""
-INIT_AGAIN = (
-    "repeat the `llm-node init` of this run with the same options and home but another file name, and restart this node"
-)
-"""The same options give the same blobs. The manifest may have been edited since, so it must not be replaced."""
+"""Time between two searches for missing shards."""
 
 
 class BlobRepair:
@@ -46,6 +43,7 @@ class BlobRepair:
         self._manifest = service.membership.manifest
         self._folder = folder
         self._control_file = ControlFile(folder, self._manifest)
+        self._rescue = ShardRescue(service, self._control_file)
         self._checked: list[str] = []
         self._is_all_checked = False
         self._has_advised = False
@@ -59,14 +57,29 @@ class BlobRepair:
         await self.replace_checkpoints()
         while damaged := self._damaged(self._manifest.blobs):
             await self._download(damaged)
+        await self._restore_small()
+
+    @property
+    def _small(self) -> list[str]:
+        """The blobs that every peer needs. The lists of added data are known only once the data plan is here."""
+        data = self._service.membership.control.data
+        lists = list_blobs(self._manifest, None if data is None else data.plan, self._store)
+        return sorted({*self._manifest.blobs, *lists} - {*self._manifest.initial_state.files})
+
+    async def _restore_small(self) -> None:
+        await self._use_spares()
+        while missing := [blob for blob in map(BlobId, self._small) if not self._store.has(blob)]:
+            await self._download(missing)
 
     async def check_others(self) -> None:
-        """Check all other blobs once. Then try regularly to download damaged shards."""
+        """Check all other blobs once. Then try regularly to download missing shards."""
         if not self._is_all_checked:
             self._is_all_checked = True
             await check_large_files(self._store, self._folder, checked=self._checked)
-        if not self._manifest.custom and (index := self._manifest.data.index) is not None:
-            await self._download(self._damaged(await asyncio.to_thread(listed_shards, self._store, BlobId(index))))
+        await self._restore_small()
+        control = self._service.membership.control
+        blobs = await asyncio.to_thread(data_blobs, self._manifest, control, self._store)
+        await self._rescue.search(set[str](blobs).difference(self._small))
         await asyncio.sleep(RETRY_S)
 
     async def replace_checkpoints(self) -> None:
@@ -95,11 +108,10 @@ class BlobRepair:
 
     async def _use_spares(self) -> None:
         """Restore small blobs from their spare copies, and make the copies that are missing."""
-        small = sorted(set(self._manifest.blobs) - set(self._manifest.initial_state.files))
         with contextlib.suppress(UserError):  # on a full disk the node works without them
             spares = BlobStore(self._folder / "spares")
-            await check_blobs(spares, small)
-            for blob in map(BlobId, small):
+            await check_blobs(spares, self._small)
+            for blob in map(BlobId, self._small):
                 source, target = (self._store, spares) if self._store.has(blob) else (spares, self._store)
                 if source.has(blob) and not target.has(blob):
                     target.remove(blob)  # the damaged file
@@ -113,13 +125,7 @@ class BlobRepair:
         service = self._service
         for blob in blobs:
             try:
-                await fetch_blob(
-                    blob,
-                    transport=service.transport,
-                    store=self._store,
-                    donors=service.donors,
-                    max_bytes=MAX_BLOB_BYTES,
-                )
+                await fetch_run_file(blob, service=service, max_bytes=MAX_BLOB_BYTES)
             except TransportError:
                 if not self._has_advised and not self._store.has(blob):
                     self._has_advised = True

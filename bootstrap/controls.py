@@ -1,4 +1,4 @@
-"""What the organiser's commands do: invite, revoke, finish, roll back, and name a successor.
+"""What the organiser's commands do: invite, revoke, amend, finish, roll back, and name a successor.
 
 They change files in the home. The bootstrap node reads the control record from there, and passes it on.
 """
@@ -10,19 +10,23 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from bootstrap.amending import AmendOptions, amended, first_amendable_round, moved_back_to, with_length_and_data
 from bootstrap.invitation_book import InvitationBook, opened_book
+from bootstrap.length_change import Reached, end_round, has_final_model, reached_by
 from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
-from node.runtime.home import Home, kept_manifest, read_list
+from node.runtime.home import Home, blobs_of, kept_manifest, read_list
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
+from protocol.run.amendments import AMENDMENTS_VERSION
 from protocol.run.control import MAX_REVOKED, Control, Succession
 from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink
-from protocol.run.invitations import Kind, Ticket
+from protocol.run.invitations import Invitation, Kind, Ticket
 from protocol.run.ledger import earliest_end
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_ROUND
+from protocol.run.round_times import RoundTimes
 from protocol.version import FIRST_VERSION
 
 logger = logging.getLogger(__name__)
@@ -89,7 +93,9 @@ class Controls:
         with self.book() as book, self.file.locked() as control:
             self.check_leads(control)
             valid = [
-                t for t in book.for_run(self.manifest.run_id) if book.state_of(t, now_s=self._unix_time()) == "valid"
+                t
+                for t in book.for_run(self.manifest.run_id)
+                if book.state_of(t.invitation, now_s=self._unix_time()) == "valid"
             ]
             default = next(
                 (t for t in valid if (t.invitation.name, t.invitation.kind) == (DEFAULT_NAME, "trusted")), None
@@ -107,7 +113,7 @@ class Controls:
     def _beginning(self) -> dict[str, object]:
         """The fields of the first control record. If there are checkpoints, the record was lost, and the run goes on."""
         newest = current(read_approved(self.folder))
-        trained_s = 0.0 if newest is None else newest.approved.round * self.manifest.sync.round_s
+        trained_s = 0.0 if newest is None else RoundTimes(self.manifest.sync).elapsed_s(newest.approved.round)
         return {
             "approved": newest and newest.approved,
             "started_at_s": self._unix_time() - trained_s,
@@ -145,16 +151,22 @@ class Controls:
             logger.warning("%s", error)
             return []
 
-    def revoke(self, wanted: str) -> Ticket | str:
-        """Revoke an invitation or exclude a peer; returns the invitation's ticket or the peer's id.
+    def seen_invitations(self) -> list[Invitation]:
+        """The invitations of the seen peers, and the open one."""
+        proofs = [self.file.read().open_ticket, *(seen.record.certificate for seen in self.seen_peers())]
+        return [each.invitation for each in proofs if each is not None]
+
+    def revoke(self, wanted: str) -> Invitation | str:
+        """Revoke an invitation or exclude a peer; returns the invitation or the peer's id.
 
         Args:
             wanted: an invitation's name or key, or a peer's id. The last characters of a key or id are enough.
         """
         with self.book() as book, self.file.locked() as control:
             self.check_leads(control)
+            book.add_unknown(self.seen_invitations())
             found = self._find(wanted, book)
-            key = found if isinstance(found, str) else found.invitation.key
+            key = found if isinstance(found, str) else found.key
             if key == self._identity.peer_id:
                 raise UserError(f"{wanted} is this node itself; name an invitation or another peer")
             if control.succession is not None and key == control.succession.successor:
@@ -163,16 +175,62 @@ class Controls:
             self.file.sign(control.model_copy(update={"revoked": self._revoked(book, control)}), self._identity)
             return found
 
+    def times(self, control: Control) -> RoundTimes:
+        """The lengths of the rounds under this control record."""
+        return RoundTimes(self.manifest.sync, control.pace_changes)
+
+    def amend(self, options: AmendOptions, *, is_node_running: bool = True) -> int:
+        """Change the run's settings; returns the round from which that holds. Raises like `amended`."""
+        with self.file.locked() as control:
+            self.check_leads(control)
+            from_round = 0
+            if options.length or options.data:
+                control, from_round = self._with_length_and_data(control, options)
+            if options != AmendOptions(length=options.length, data=options.data):
+                earliest = self._earliest_round(control, options, is_node_running=is_node_running)
+                control, from_round = amended(control, options, manifest=self.manifest, earliest=earliest)
+            self.file.sign(control, self._identity)
+            return from_round
+
+    def _earliest_round(self, control: Control, options: AmendOptions, *, is_node_running: bool) -> int:
+        """The clock counts only while the bootstrap node sees peers train. A learning rate may be signed for past rounds.
+        A pace may not, because that would change the number of the present round."""
+        if is_node_running and not control.is_paused:
+            return first_amendable_round(self.times(control), self._position(control))
+        if options.round_s is None:
+            return 0 if control.approved is None else control.approved.round
+        round = self._reached(control).round
+        if round and not is_node_running:
+            raise UserError(
+                "--pace needs the present round, which only a running node knows; start `llm-node bootstrap` or "
+                "your `train` command again, and then repeat this command"
+            )
+        return round
+
+    def _reached(self, control: Control) -> Reached:
+        return reached_by(self.manifest, control, [seen.record for seen in self.seen_peers()])
+
+    def _with_length_and_data(self, control: Control, options: AmendOptions) -> tuple[Control, int]:
+        manifest = self.manifest
+        reached = self._reached(control)
+        if has_final_model(manifest, control):  # the time since the end does not count
+            started_at_s = max(self._unix_time() - self.times(control).elapsed_s(reached.round), 0.0)
+            control = control.model_copy(update={"started_at_s": started_at_s, "is_paused": True})
+        store = blobs_of(self.folder)
+        return with_length_and_data(control, options, manifest=manifest, reached=reached, store=store), reached.round
+
     def finish(self, *, in_s: float | None) -> int:
         """End the run after this many seconds of training, or after a default time; returns the number of rounds left."""
         with self.file.locked() as control:
             self.check_leads(control)
-            round, round_s = self._round(control), self.manifest.sync.round_s
-            planned = earliest_end(self.manifest.sync.total_rounds, control.data_end_round)
+            round = int(self._position(control))
+            times = self.times(control)
+            planned = end_round(self.manifest, control.model_copy(update={"last_round": 0}))
             total = earliest_end(control.last_round, planned)
             if total and round >= total - 1:
                 raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
-            wanted = DEFAULT_DECAY_SHARE * round if in_s is None else in_s / round_s
+            wanted_s = DEFAULT_DECAY_SHARE * times.elapsed_s(round) if in_s is None else in_s
+            wanted = times.after(round + 1, wanted_s) - (round + 1) - 1e-6  # a rounding error must not add a round
             last_round = min(round + 1 + max(math.ceil(wanted), MIN_DECAY_ROUNDS), MAX_ROUND)
             if 0 < planned <= last_round:
                 raise UserError(f"the run ends after {planned} rounds anyway; choose a shorter --in")
@@ -190,15 +248,19 @@ class Controls:
             target = current(earlier) if round is None else of_round(kept, round)
             if target is None:
                 raise UserError("there is no older checkpoint; `llm-node checkpoints` lists them")
+            discarded = {"is_discarded": True, "pace_changes": control.pace_changes}
+            due_round = first_amendable_round(self.times(control), self._clock_position(control))
+            control = moved_back_to(control, target, manifest=self.manifest, due_round=due_round)
             place = kept.index(target)
             kept = [
-                each.model_copy(update={"is_discarded": True}) if n > place else each for n, each in enumerate(kept)
+                each.model_copy(update=discarded) if n > place and not each.is_discarded else each
+                for n, each in enumerate(kept)
             ]
-            kept[place] = target.model_copy(update={"is_discarded": False})
+            kept[place] = target.model_copy(update={"is_discarded": False, "pace_changes": None})
             changes = {
                 "approved": target.approved,
                 "num_rollbacks": control.num_rollbacks + 1,
-                "started_at_s": self._unix_time() - target.approved.round * self.manifest.sync.round_s,
+                "started_at_s": self._unix_time() - self.times(control).elapsed_s(target.approved.round),
                 "is_paused": True,
                 "last_round": 0,
                 "fall_from_round": 0,
@@ -207,6 +269,12 @@ class Controls:
             write_approved(self.folder, kept)
             self.file.sign(control.model_copy(update=changes), self._identity)
             return target
+
+    def set_mirrors(self, urls: list[str]) -> None:
+        """Replace the list of the run's mirrors."""
+        with self.file.locked() as control:
+            self.check_leads(control)
+            self.file.sign(control.model_copy(update={"mirrors": urls}), self._identity)
 
     def name_successor(self, successor: str | None) -> None:
         """Allow the node with this peer id to take over; None allows no node. The organiser then controls the run (again)."""
@@ -222,7 +290,8 @@ class Controls:
             # A new succession outranks all earlier records. The count restarts, because a successor may have used it up.
             changes: dict[str, object] = {"succession": succession, "number": 0}
             if control.leader != self.manifest.organiser:  # a successor may demand a version that does not exist
-                changes["min_version"] = FIRST_VERSION
+                is_amended = control.rate_changes or control.pace_changes or control.length_changes or control.data
+                changes["min_version"] = AMENDMENTS_VERSION if is_amended else FIRST_VERSION
             self.file.sign(control.model_copy(update=changes), self._identity)
 
     def take_over(self) -> None:
@@ -242,27 +311,31 @@ class Controls:
         book.tickets = [*book.tickets, ticket]
         return ticket
 
-    def _round(self, control: Control) -> int:
+    def _position(self, control: Control) -> float:
         if control.is_paused or control.started_at_s is None:
             return 0 if control.approved is None else control.approved.round
-        return max(0, int((self._unix_time() - control.started_at_s) / self.manifest.sync.round_s))
+        return self._clock_position(control)
+
+    def _clock_position(self, control: Control) -> float:
+        """The position if the run has not paused since this record. It is never too low."""
+        return self.times(control).position(max(0.0, self._unix_time() - (control.started_at_s or 0.0)))
 
     def _revoked(self, book: InvitationBook, control: Control) -> list[str]:
         """The keys for the control record. If there is no room for all, the oldest excluded peers are left out."""
         keys = list(dict.fromkeys([*control.revoked, *book.revoked]))
-        invitations = {ticket.invitation.key for ticket in book.tickets}
+        invitations = {each.key for each in book.invitations()}
         kept = set(sorted(keys, key=lambda key: key in invitations)[-MAX_REVOKED:])
         return [key for key in keys if key in kept]
 
-    def _find(self, wanted: str, book: InvitationBook) -> Ticket | str:
+    def _find(self, wanted: str, book: InvitationBook) -> Invitation | str:
         suffix = wanted.lstrip("….")
-        tickets = book.for_run(self.manifest.run_id)
+        invitations = book.invitations(self.manifest.run_id)
 
         def fits(key: str) -> bool:
             return len(suffix) >= _MIN_SUFFIX_CHARS and key.endswith(suffix)
 
-        named = [t for t in tickets if (wanted and t.invitation.name == wanted) or fits(t.invitation.key)]
-        found: list[Ticket | str] = [*([t for t in named if t.invitation.key not in book.revoked] or named[-1:])]
+        named = [each for each in invitations if (wanted and each.name == wanted) or fits(each.key)]
+        found: list[Invitation | str] = [*([each for each in named if each.key not in book.revoked] or named[-1:])]
         found = found or [seen.record.peer for seen in self.seen_peers() if fits(seen.record.peer)]
         if not found and is_peer_id(wanted):
             return wanted

@@ -6,31 +6,45 @@ each run's control record gets its revocations.
 
 import contextlib
 import fcntl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
-from protocol.run.invitations import Ticket
+from protocol.run.invitations import Invitation, Ticket
 
 _FILE = "invitations.json"
-_IF_LOST = "earlier invitation links are no longer listed, but stay valid; the revocations were taken from the runs in this home"
+_IF_LOST = (
+    "earlier links stay valid, but only used ones are listed; the revocations were taken from the runs in this home"
+)
 
 
 class InvitationBook(BaseModel):
     """The content of the file. It contains the secrets of all invitation links."""
 
     tickets: list[Ticket] = []
+    without_secret: list[Invitation] = []
+    """Invitations of a lost home or of the previous leader, from the certificates of their peers."""
     revoked: list[str] = []
     """Keys of invitations, and ids of peers."""
 
-    def state_of(self, ticket: Ticket, *, now_s: float) -> str:
+    def state_of(self, invitation: Invitation, *, now_s: float) -> str:
         """`valid`, `revoked` or `expired`."""
-        if ticket.invitation.key in self.revoked:
+        if invitation.key in self.revoked:
             return "revoked"
-        return "expired" if 0 < ticket.invitation.expires_at_s < now_s else "valid"
+        return "expired" if 0 < invitation.expires_at_s < now_s else "valid"
+
+    def invitations(self, run: str | None = None) -> list[Invitation]:
+        """All known invitations; with `run`, those that apply to it."""
+        known = [*self.without_secret, *(ticket.invitation for ticket in self.tickets)]
+        return [each for each in known if run is None or each.run in (None, run)]
+
+    def add_unknown(self, invitations: Iterable[Invitation]) -> None:
+        """Note invitations whose tickets are not here, so that they can be listed and revoked."""
+        known = {each.key for each in self.invitations()}
+        self.without_secret += {each.key: each for each in invitations if each.key not in known}.values()
 
     def for_run(self, run: str) -> list[Ticket]:
         """The tickets that were issued for this run or for all runs, oldest first."""

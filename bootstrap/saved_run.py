@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Literal
 
 from bootstrap.creation.new_run import RunRequest
+from bootstrap.edited_manifest import note_draft
 from bootstrap.serve import read_manifest
 from model.data.reading.folders import iter_paths
 from model.data.reading.report import ReadReport
@@ -37,6 +38,13 @@ class SavedRun:
         self._home = home
         self._hash = _inputs_hash(request)
 
+    @property
+    def has_changed(self) -> bool:
+        """Whether a run of this name was prepared from other options or files."""
+        with contextlib.suppress(OSError):
+            return self._hash_file.read_bytes() != self._hash
+        return os.path.exists(self.manifest_file)
+
     def find(self, if_changed: IfChanged) -> Manifest | None:
         """The run to continue; None if a new one must be prepared.
 
@@ -46,16 +54,13 @@ class SavedRun:
         if not os.path.exists(self.manifest_file):
             return None
         manifest = read_manifest(self.manifest_file)
-        with contextlib.suppress(OSError):
-            if self._hash_file.read_bytes() == self._hash:
-                return manifest
-        if if_changed == "resume":
+        if not self.has_changed or if_changed == "resume":
             return manifest
         has_trained = any(peer_home(self._home, manifest).root.rglob("*.checkpoint"))
         if if_changed == "stop" and has_trained and not has_ended(self._home, manifest):
             raise UserError(
                 f"the options or files have changed since the unfinished run {manifest.name} began; add --if-changed resume "
-                "to finish it with the old ones, or --if-changed new to train from the beginning"
+                "to go on with the old ones, which `llm-node amend` can change, or --if-changed new to train from the beginning"
             )
         return None
 
@@ -66,6 +71,7 @@ class SavedRun:
             self._hash_file.unlink(missing_ok=True)  # a crash must not leave the old hash with the new manifest
             write_atomically(self.manifest_file, [manifest.to_toml().encode()])
             write_atomically(self._hash_file, [self._hash])
+            note_draft(self._home, self.manifest_file, manifest)
         except OSError as error:
             raise UserError(f"cannot write {self.manifest_file}: {error.strerror}; free some space there") from None
 

@@ -9,7 +9,9 @@ import asyncio
 import contextlib
 import json
 import logging
+from collections.abc import Awaitable
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -22,7 +24,11 @@ from bootstrap.checkpoints.sampler import Sampler
 from bootstrap.controls import ADDRESSES_FILE, Controls
 from bootstrap.creation.new_run import with_initial_state
 from bootstrap.creation.run_data import private_text_file
+from bootstrap.edited_manifest import check_unedited, describe_differences, forget_draft, published_runs
 from bootstrap.join_offer import JoinOfferer
+from bootstrap.later_parts import LaterParts
+from bootstrap.pace_setter import PaceSetter
+from bootstrap.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.timekeeper import Timekeeper
 from model.data.shards import Tokens, decode_tokens
 from model.training.initial_model import model_shapes
@@ -40,13 +46,15 @@ from node.status.document import InvitationStatus
 from node.status.notices import divergence_notice, harm_notice
 from node.status.status_service import StatusService
 from node.swarm.announcement import Announcement
+from node.swarm.clock_sync import serve_time
+from node.swarm.control_file import ControlFile
 from node.swarm.progress import Progress
 from node.swarm.service import Resources
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.discovery.checkup import Checkups
 from protocol.discovery.directory import validate_entry
 from protocol.errors import UserError
-from protocol.helpers.state_files import load_state, write_state
+from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import BlobId, Identity, PeerId, hold_identity
 from protocol.libp2p.addresses import is_loopback, is_public, is_relayed, one_per_ip_version
 from protocol.libp2p.process import DaemonConfig
@@ -66,6 +74,10 @@ NUM_OWN_ADDRESSES = 2
 ROUTER_S = 12
 """p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
 
+RunSource = Path | SignedManifest | InvitationLink | None
+"""The organiser's manifest file, or the manifest of a run in this home. Otherwise the peers must send it: that of the
+invitation link's run, or of any run of this organiser."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeOptions:
@@ -77,6 +89,7 @@ class ServeOptions:
         budget_bytes: disk space for approved checkpoints.
         tensorboard: the folder for the run's curves, or None.
         allows_public_start: whether the first checkpoint may come from a public peer.
+        is_new_run: whether an edited manifest may start a new run.
     """
 
     http: tuple[str, int] | None = None
@@ -84,42 +97,38 @@ class ServeOptions:
     budget_bytes: int = DEFAULT_BUDGET_BYTES
     tensorboard: Path | None = None
     allows_public_start: bool = False
+    is_new_run: bool = False
 
 
 async def serve_run(
-    home: Home, source: Path | SignedManifest, config: DaemonConfig, options: ServeOptions, *, events: EventLog
+    home: Home, source: RunSource, config: DaemonConfig, options: ServeOptions, *, events: EventLog
 ) -> None:
     """Run a bootstrap node until this is cancelled.
 
-    Args:
-        source: the organiser's manifest file, or the manifest of a run that this node takes over as its successor.
-
     Raises:
-        UserError: the manifest is invalid, its data is missing, the port is taken, or another node controls the run.
+        UserError: the manifest is invalid or was edited, the port is taken, or another node controls the run.
     """
     with hold_identity(home.identity):
         identity = Identity.load_or_create(home.identity)
         repair_small_files(home)
-        if isinstance(source, Path):
-            manifest = read_manifest(source)
-            _check_model(manifest)
-            signed = SignedManifest.sign(manifest, identity)
-            _take_prepared_blobs(home, manifest)
-            _warn_of_new_weights(home, manifest)
-        else:
-            signed = source
-            Controls(home, signed.manifest, identity).take_over()
-        folder = home.run(signed.manifest.run_id)
-        keep_manifest(folder, signed)
-        store = blobs_of(folder)
-        store.remove_leftovers()
-        events.write_to(folder / "events.jsonl")
+        signed = _local_manifest(home, source, identity, is_new_run=options.is_new_run)
         transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
         Gate(transport)  # refuses all peers until the service has its own gate
         # If this node has moved, its peers do not know the new address. The transport dials them in the background.
-        for peer, known in groupby(read_list(folder / "peers.json"), lambda address: address.rpartition("/")[2]):
+        cached = [] if signed is None else read_list(home.run(signed.manifest.run_id) / "peers.json")
+        for peer, known in groupby(cached, lambda address: address.rpartition("/")[2]):
             await transport.learn(PeerId(peer), list(known))
         async with transport:
+            is_first_run = not (options.is_new_run or published_runs(home, identity.peer_id))
+            asks_peers = signed is None or (is_first_run and bool(config.initial_peers))
+            link = source if isinstance(source, InvitationLink) else None
+            ask = partial(manifest_of_peers, home, transport, addresses=config.initial_peers, link=link, events=events)
+            if signed is None:
+                signed = await ask()
+            elif asks_peers and isinstance(source, Path):
+                await _compare_with_peers(source, signed.manifest, ask())
+            folder = _open_run(home, signed, source, asks_peers=asks_peers)
+            events.write_to(folder / "events.jsonl")
             for _ in range(ROUTER_S):
                 if config.announce or any(is_public(a) or is_loopback(a) for a in await transport.addresses()):
                     break
@@ -130,12 +139,59 @@ async def serve_run(
                 identity=identity,
                 certificate=read_certificate(folder),  # a successor is known by it until the peers have its record
                 transport=transport,
-                store=store,
+                store=blobs_of(folder),
                 events=events,
                 folder=folder,
             )
             with contextlib.closing(ThreadCompute()) as compute:
                 await serve(home, signed, resources, compute=compute, options=options)
+
+
+def _local_manifest(home: Home, source: RunSource, identity: Identity, *, is_new_run: bool) -> SignedManifest | None:
+    """The checked manifest, unless the peers must send it."""
+    if isinstance(source, SignedManifest):
+        if source.manifest.organiser != identity.peer_id:
+            Controls(home, source.manifest, identity).take_over()
+        return source
+    if not isinstance(source, Path):
+        return None
+    manifest = read_manifest(source)
+    if not is_new_run:
+        check_unedited(home, source, manifest)
+    _check_model(manifest)
+    signed = SignedManifest.sign(manifest, identity)
+    _warn_of_new_weights(home, manifest)
+    return signed
+
+
+async def _compare_with_peers(path: Path, manifest: Manifest, asking: Awaitable[SignedManifest]) -> None:
+    """Raise UserError if the peers are in another run of this organiser, which some of them would leave for this one."""
+    try:
+        theirs = (await asking).manifest
+    except UserError:  # the node waits for a peer
+        return
+    if theirs.run_id != manifest.run_id:
+        raise UserError(
+            f"{path} differs from the peers' run ({describe_differences(theirs, manifest)}); leave out the file to "
+            "continue their run, or add --new-run to start again at round 0"
+        )
+
+
+def _open_run(home: Home, signed: SignedManifest, source: RunSource, *, asks_peers: bool) -> Path:
+    """Fill the run's folder. If the run may have been published from a lost home, its control record is awaited."""
+    manifest = signed.manifest
+    folder = home.run(manifest.run_id)
+    store = blobs_of(folder)
+    if manifest.organiser == Identity.load(home.identity).peer_id:  # another organiser could name our private blobs
+        _take_prepared_blobs(home, manifest)
+    store.remove_leftovers()
+    file = ControlFile(folder, manifest)
+    if not file.read_signed():
+        file.set_awaited(asks_peers or len(store.files(set(manifest.blobs))) < len(set(manifest.blobs)))
+    keep_manifest(folder, signed)
+    if isinstance(source, Path):
+        forget_draft(home, source, manifest)
+    return folder
 
 
 async def serve(
@@ -144,7 +200,8 @@ async def serve(
     """Run the services of a bootstrap node until this is cancelled. `compute` runs the checks of the checkpoints."""
     manifest, transport, events = signed.manifest, resources.transport, resources.events
     controls = Controls(home, manifest, resources.identity, unix_time=resources.unix_time)
-    controls.check_leads()
+    if not controls.file.is_awaited:
+        controls.check_leads()
     announcement = Announcement(
         run=manifest.run_id,
         peer=resources.identity.peer_id,
@@ -157,10 +214,13 @@ async def serve(
     )
     service: StatusService = StatusService(signed, resources, record=announcement.record, http=options.http)
     Checkups(transport, service.membership)
+    serve_time(transport, unix_time=resources.unix_time)
     async with service.running():  # first, because the peers may have a newer control record than this home
         try:
+            if is_restored := controls.file.is_awaited:
+                await restore_from_peers(service, controls)
             with controls.book() as book:
-                is_first = not book.tickets
+                is_first = not (book.tickets or is_restored)
             ticket = controls.publish()
             service.control_gossip.read_file()
             repair = BlobRepair(service, controls.folder)
@@ -211,11 +271,14 @@ def _start_callbacks(
         allows_public_start=options.allows_public_start,
     )
     service.on_heartbeat(Timekeeper(service, controls.file).poll)
+    service.on_heartbeat(PaceSetter(service, controls.file).poll)
     service.on_heartbeat(approval.poll)
     if not manifest.custom and manifest.data.kind != "local":  # the model could recite the volunteers' private text
         service.on_heartbeat(Sampler(service, folder=controls.folder, compute=compute).poll)
     service.on_heartbeat(_SwarmWatch(service).poll)
     service.on_heartbeat(lambda: _store_link_addresses(service, controls))
+    if not manifest.custom and manifest.data.expected_tokens:
+        service.on_heartbeat(LaterParts(service, controls, private=home.organiser_folder()).poll)
     if manifest.is_open:
         service.on_heartbeat(JoinOfferer(service, controls).poll)
     if manifest.pipeline.stages > 1:
@@ -317,12 +380,14 @@ class _SwarmWatch:
 
 
 def read_manifest(path: Path) -> Manifest:
-    """Read and validate a manifest file.
+    """Read and validate a manifest file: the organiser's TOML, or the `manifest.bin` of any node.
 
     Raises:
         UserError: the file cannot be read, or is not a valid manifest.
     """
     try:
+        if path.name == "manifest.bin":
+            return SignedManifest.unpack(read_state(path)).manifest
         return Manifest.from_toml(path.read_text(encoding="utf-8"))
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; name a file that `llm-node init` wrote") from None
@@ -360,11 +425,6 @@ def _take_prepared_blobs(home: Home, manifest: Manifest) -> None:
 
     for blob in map(BlobId, manifest.blobs):
         take(blob)
-        if not store.files({blob}):
-            raise UserError(
-                f"blob {blob[:12]}… of this run is not in {prepared.root}; use the same --home as for "
-                "`llm-node init`, or copy its folder `prepared` here"
-            )
     if not manifest.custom and manifest.data.index is not None:
         for shard in listed_shards(store, BlobId(manifest.data.index)):
             take(BlobId(shard))

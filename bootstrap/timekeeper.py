@@ -26,7 +26,6 @@ class Timekeeper:
     def __init__(self, service: Service, file: ControlFile) -> None:
         self._service = service
         self._file = file
-        self._round_s = service.membership.manifest.sync.round_s
         self._trained_at_s = asyncio.get_running_loop().time()
         self._was_offline = True
         """Until this node has seen a trainer, it cannot know whether the run has paused in its absence."""
@@ -49,20 +48,22 @@ class Timekeeper:
             self._service.control_gossip.read_file()
 
     def _observed_start_s(self, control: Control) -> float:
+        times = self._service.membership.times
         records = self._service.directory.trainers.values()
-        claims = [(r, s) for r in records if (s := claimed_start_s(r, round_s=self._round_s)) is not None]
+        claims = [(r, s) for r in records if (s := claimed_start_s(r, times=times)) is not None]
         now_s, signed_s = self._service.resources.unix_time(), control.started_at_s or 0.0
         if trusted := [(record.invitation, start_s) for record, start_s in claims if record.is_trusted]:
             return min(median_per_invitation(trusted), now_s)
         if any(record.is_trusted for record in records):
             return signed_s  # they publish their time in a moment
-        is_confirmed = any(abs(start_s - signed_s) <= self._round_s for _, start_s in claims)
+        is_confirmed = any(abs(start_s - signed_s) <= times.base_s for _, start_s in claims)
         if control.is_paused or (self._was_offline and not is_confirmed):
-            return now_s - self._round_s * (0 if control.approved is None else control.approved.round)
+            return now_s - times.elapsed_s(0 if control.approved is None else control.approved.round)
         return signed_s
 
     def _sign(self, seen: Control, changes: Mapping[str, object]) -> None:
         identity = self._service.resources.identity
         with self._file.locked() as control:
-            if control.num_rollbacks == seen.num_rollbacks and control.leader == identity.peer_id:
+            has_same_length = control.num_length_changes == seen.num_length_changes
+            if has_same_length and control.num_rollbacks == seen.num_rollbacks and control.leader == identity.peer_id:
                 self._file.sign(control.model_copy(update=changes), identity)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
@@ -42,7 +42,8 @@ def _run_ids_that_stay_the_same(request: pytest.FixtureRequest) -> Iterator[None
     these folders, it depends only on settings that differ from their defaults."""
 
     def run_id(manifest: Manifest) -> RunId:
-        settings = manifest.model_dump_json(exclude_defaults=True, exclude={"data", "tokenizer", "initial_state"})
+        ignored: Any = {"data": True, "tokenizer": True, "initial_state": True, "sync": {"min_round_s"}}
+        settings = manifest.model_dump_json(exclude_defaults=True, exclude=ignored)
         return RunId(hashlib.sha256(settings.encode()).hexdigest())
 
     with pytest.MonkeyPatch.context() as patch:

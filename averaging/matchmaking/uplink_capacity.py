@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from averaging.config import UplinkConfig
-from protocol.run.manifest import OPTIONAL_PARTNERS_SHARE
+from protocol.run.manifest import MAX_EXCHANGE_ROUNDS, OPTIONAL_PARTNERS_SHARE
 
 
 class UplinkCapacity:
@@ -32,7 +32,23 @@ class UplinkCapacity:
         self._num_optional = num_optional
         self._num_slices = num_slices
         self._measured: deque[float] = deque(maxlen=self._config.num_measurements)
-        """Payloads per round, newest last."""
+        """Payloads per second, newest last."""
+        self._round_s = 1.0
+        self._pace = 1.0
+
+    def begin_round(self, *, round_s: float, pace: float) -> None:
+        """Set the length of the round, and the number of such rounds in a base round."""
+        if round_s > self._round_s and self.is_too_slow:  # it may be fast enough now
+            self._measured.popleft()
+        self._round_s = round_s
+        self._pace = pace
+
+    @property
+    def payload_s(self) -> float:
+        """The time that the uplink needs per payload; 0 if it is unknown. If all have timed out, twice the time they had."""
+        if best := max(self._measured, default=0.0):
+            return 1.0 / best
+        return 2.0 * min(self._num_slices, MAX_EXCHANGE_ROUNDS) * self._round_s if len(self._measured) > 1 else 0.0
 
     @property
     def is_too_slow(self) -> bool:
@@ -42,7 +58,7 @@ class UplinkCapacity:
     @property
     def best(self) -> float:
         """The most payloads per round in the last measurements."""
-        return max(self._measured, default=math.inf)
+        return self._round_s * max(self._measured, default=math.inf)
 
     def num_partners(self, round: int, *, allowed_payloads: float = math.inf, is_sending: bool = False) -> int:
         """The number of partners to look for in `round`; 0 if this peer sits it out.
@@ -51,13 +67,13 @@ class UplinkCapacity:
             allowed_payloads: the capacity under the owner's limits. It is known, so it is never probed.
             is_sending: whether a transfer of an earlier round is still in progress.
         """
-        best = max(self._measured, default=0.0)
+        best = self._round_s * max(self._measured, default=0.0)
         if is_sending and min(best, allowed_payloads) < 1.0:  # a further transfer might make both time out
             return 0
         is_known = best > 0.0 or self.is_too_slow
         if round % self._interval(min(best if is_known else math.inf, allowed_payloads)):
             return 0
-        possible = self._possible(self._measured[-1] if self._measured else math.inf)
+        possible = self._possible(self._round_s * self._measured[-1] if self._measured else math.inf)
         measured = math.ceil(possible) if round % self._config.probe_interval_rounds == 0 else math.floor(possible)
         return max(1, min(measured, math.floor(self._possible(allowed_payloads))))
 
@@ -65,14 +81,17 @@ class UplinkCapacity:
         """A peer with this capacity takes part once in this many rounds."""
         if num_payloads >= 1.0:
             return 1
-        least = math.ceil(1.0 / max(self._config.max_busy_share * num_payloads, 1.0 / self._config.max_interval_rounds))
+        longest = self._config.max_interval_rounds * max(self._pace, 1.0)
+        least = math.ceil(1.0 / max(self._config.max_busy_share * num_payloads, 1.0 / longest))
         return next(interval for interval in itertools.count(least) if math.gcd(interval, self._num_slices) == 1)
 
     def _possible(self, num_payloads: float) -> float:
         useful = max(self.most - self._num_optional, OPTIONAL_PARTNERS_SHARE * num_payloads)
-        return min(self.most, useful, self._config.max_busy_share * num_payloads)
+        # Shortened rounds nearly fill the uplink on purpose. With several slices, a late transfer ends in the next round.
+        busy_share = 1.0 if self._pace > 1.0 and self._num_slices > 1 else self._config.max_busy_share
+        return min(self.most, useful, busy_share * num_payloads)
 
-    def measure(self, finished_s: Sequence[float], *, has_timeouts: bool, round_s: float) -> None:
+    def measure(self, finished_s: Sequence[float], *, has_timeouts: bool) -> None:
         """Update the capacity from the transfers of one round.
 
         Args:
@@ -81,4 +100,4 @@ class UplinkCapacity:
         """
         rates = [count / max(seconds, 1e-9) for count, seconds in enumerate(sorted(finished_s), start=1)]
         if rates or has_timeouts:
-            self._measured.append(round_s * max(rates, default=0.0))
+            self._measured.append(max(rates, default=0.0))

@@ -60,6 +60,8 @@ class Replica:
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """Each slice as it was after its last exchange; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize(config.swarm_size)
+        self.pace = 1.0
+        """Rounds per base round (protocol/run/round_times.py)."""
         self._num_learnt = theta.numel() - num_buffer_values
         self._spans = slice_spans(theta.numel(), num_slices)
         self.slices = [
@@ -97,7 +99,7 @@ class Replica:
         """
         number = round % len(self.slices)
         current = self.slices[number]
-        current.take_momentum_step(num_values=max(0, self._num_learnt - self._spans[number].start))
+        current.take_momentum_step(pace=self.pace, num_values=max(0, self._num_learnt - self._spans[number].start))
         update = current.pack(round=round, tokens=0 if current.is_behind else self._tokens[number])
         self._tokens[number] = 0
         return update
@@ -115,7 +117,7 @@ class Replica:
         self._tokens = [0] * len(self.slices)
 
     def fall_behind(self, num_rounds: int) -> None:
-        """Note that the swarm has trained for this many rounds since our weights were current.
+        """Note that the swarm has trained for this many base rounds since our weights were current.
 
         If that is several periods, each slice reports no tokens until it has averaged once. So it takes over its partners'
         values if they pass the loss check, instead of pulling them back.

@@ -162,22 +162,23 @@ class Slice:
         assert self._pending is not None
         return torch.frombuffer(self._pending.own.payload, dtype=torch.uint8)
 
-    def take_momentum_step(self, *, num_values: int | None = None) -> None:
+    def take_momentum_step(self, *, pace: float = 1.0, num_values: int | None = None) -> None:
         """Add the progress since the last exchange to the outer momentum, and move θ along it. Call this before `pack`.
 
         A peer that trains alone takes no such step, and keeps no momentum.
 
         Args:
+            pace: rounds per base round. The momentum keeps its half-life and its effect in seconds.
             num_values: only this many values at the beginning take part; None for all.
         """
-        step = self.swarm_size.gains.momentum_step
+        step = self.swarm_size.gains.momentum_step / pace
         if not step:
             self._momentum.zero_()
             return
         vectors = (torch.split(vector[:num_values], _PIECE) for vector in (self.theta, self.base, self._momentum))
         for theta, base, momentum in zip(*vectors, strict=True):
             weights = theta.cpu().float()
-            velocity = (weights - base).add_(momentum, alpha=self._rule.outer_momentum)
+            velocity = (weights - base).add_(momentum, alpha=self._rule.outer_momentum ** (1.0 / pace))
             momentum.copy_(velocity)
             outer_step.write_rounded(theta, velocity.mul_(step).add_(weights))
 

@@ -38,6 +38,9 @@ from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
 
 MAX_RISE = 0.02
 """A share of the best loss. The loss of good weights varies a little from round to round."""
+MAX_AMENDED_RISE = 0.25
+"""A new warmup or other data raises the loss of good weights. That of a trusted peer may then rise by this share of the way
+from the best loss to random guessing."""
 FEW_TOKENS = 1000
 """A loss on fewer tokens is too noisy to rank similar checkpoints. On n tokens, a trusted peer's loss may then be 1 / √n nats
 higher. Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
@@ -139,7 +142,7 @@ class Approval:
         if self._pending or kept is None or self._is_final(kept.approved.parts[0]):
             return False
         manifest, control = self._manifest, self._membership.control
-        ended_at_s = (control.started_at_s or 0.0) + self._membership.total_rounds * manifest.sync.round_s
+        ended_at_s = (control.started_at_s or 0.0) + self._membership.times.elapsed_s(self._membership.total_rounds)
         is_late = self._service.resources.unix_time() > ended_at_s + 3 * final_patience_s(manifest)
         return is_late and any(map(self._is_final, self._refused))
 
@@ -157,7 +160,7 @@ class Approval:
         directory, control = self._service.directory, self._membership.control
         trainers = {peer: record for peer, record in directory.trainers.items() if (record.stage or 0) == stage}
         elapsed_s = self._service.resources.unix_time() - (control.started_at_s or 0.0)
-        last_round = min(elapsed_s / self._manifest.sync.round_s + 1, self._membership.total_rounds or math.inf)
+        last_round = min(self._membership.times.position(elapsed_s) + 1, self._membership.total_rounds or math.inf)
         if self._membership.ledger.last_round:  # the data is used up, so the last rounds may end early
             last_round = self._membership.total_rounds
 
@@ -167,6 +170,8 @@ class Approval:
         def offer_of(ref: SnapshotRef, source: PeerRecord | None) -> _OfferedSnapshot:
             return _OfferedSnapshot(ref, [peer for peer, record in trainers.items() if ref in record.snapshots], source)
 
+        if after_round < 0 and control.approved is not None and is_wanted(control.approved.parts[stage]):
+            yield offer_of(control.approved.parts[stage], None)  # first, so that newer ones are compared with it
         trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
         for ref, holders in vouched_snapshots(trusted).items():
             if is_wanted(ref):
@@ -206,7 +211,7 @@ class Approval:
         first = (
             last
             if self._is_final(newest.approved.parts[0])
-            else last - self._manifest.sync.snapshot_rounds - _LAG_ROUNDS
+            else last - self._membership.times.in_rounds(self._manifest.sync.snapshot_rounds + _LAG_ROUNDS)
         )
         checked = self._refused | {each.approved.parts[0] for each in kept}
         return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
@@ -287,11 +292,14 @@ class Approval:
         lowest = best(read_approved(self._folder))
         if lowest is None or not is_usable:
             return lowest is not None
+        if self._membership.control.data_notes:  # the held-out set does not measure what the new data has taught
+            return False
         return lowest.is_from_trusted and loss is not None and (lowest.approved.loss or 0.0) + self._noise_nats < loss
 
     async def _end_with_best(self, *, last_loss: float | None = None) -> None:
         """Approve the best checkpoint again, as the final model."""
-        if (lowest := best(read_approved(self._folder))) is None:
+        choose = current if self._membership.control.data_notes else best
+        if (lowest := choose(read_approved(self._folder))) is None:
             return
         service, earlier = self._service, lowest.approved
         parts = [SnapshotRef(round=self._membership.total_rounds, root=part.root) for part in earlier.parts]
@@ -329,7 +337,15 @@ class Approval:
         reference = self._manifest.guessing_loss if lowest is None else lowest.approved.loss or 0.0
         if loss <= (1.0 + MAX_RISE) * reference + self._noise_nats * is_trusted:  # false for NaN
             return ""
+        amended_limit = reference + MAX_AMENDED_RISE * (self._manifest.guessing_loss - reference)
+        if is_trusted and self._expects_rise() and loss <= amended_limit:
+            return ""
         return f"its loss is {loss:.3f}, but {'random guessing' if lowest is None else 'an earlier one'} has {reference:.3f}"
+
+    def _expects_rise(self) -> bool:
+        control = self._membership.control
+        has_warmed_up = any(each.lr_share < 1.0 for each in control.length_changes)
+        return has_warmed_up or bool(control.data_notes)
 
     def _keep(self, checkpoint: KeptCheckpoint) -> bool:
         """Add a checkpoint to the list and to the control record, unless the organiser has rolled back meanwhile."""
@@ -337,7 +353,11 @@ class Approval:
         with self._control_file.locked() as control:
             if control.num_rollbacks != self._num_rollbacks or control.leader != identity.peer_id:
                 return False
-            kept = thinned([*read_approved(self._folder), checkpoint], budget_bytes=self._budget_bytes)
+            kept = thinned(
+                [*read_approved(self._folder), checkpoint],
+                budget_bytes=self._budget_bytes,
+                time_of=self._membership.times.base_round,
+            )
             write_approved(self._folder, kept)
             self._control_file.sign(control.model_copy(update={"approved": checkpoint.approved}), identity)
         return True

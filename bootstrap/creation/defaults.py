@@ -4,6 +4,8 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from averaging.config import DEFAULT_CONFIG, PaceConfig
+from averaging.pace import planned_round_s, shortest_round_s
 from model.architectures.presets import PRESETS
 from model.data.mixing import MAX_EPOCHS
 from model.training.batch_size import batch_for_enough_steps
@@ -31,6 +33,24 @@ BATCH_PER_ROOT = 2.0
 """A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
 RATE_EXPONENT = 1 / 3
 """If a short run has a smaller batch, its learning rate scales with this power of the batch size."""
+
+
+def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = DEFAULT_CONFIG.pace) -> Manifest:
+    """A copy with the limit and the first length of its rounds. `fixed` names the settings that the organiser has given."""
+
+    def with_defaults(manifest: Manifest, **values: float) -> Manifest:
+        unset = {name: value for name, value in values.items() if f"sync.{name}" not in fixed}
+        return manifest.model_copy(update={"sync": manifest.sync.model_copy(update=unset)})
+
+    if draft.pipeline.stages > 1 or not draft.num_partners:  # stages need their uplinks for activations
+        return draft
+    if (shortest_s := shortest_round_s(draft, config)) < draft.sync.round_s:
+        draft = with_defaults(draft, min_round_s=shortest_s)
+    if "sync.round_s" in fixed or "sync.total_rounds" in fixed:
+        return draft
+    run_s = draft.sync.total_rounds * draft.sync.round_s
+    first_s = planned_round_s(draft, uplink_bytes_per_s=draft.sync.uplink_bytes_per_s, run_s=run_s, config=config)
+    return with_defaults(draft, first_round_s=first_s, pace_adapts=True)
 
 
 def snapshot_rounds(draft: Manifest) -> int:

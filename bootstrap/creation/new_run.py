@@ -18,7 +18,8 @@ from typing import Any, Literal
 from pydantic import ValidationError
 
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
-from bootstrap.creation.defaults import fitted_to_length, inner_spec, snapshot_rounds, with_chosen_context
+from bootstrap.creation.defaults import fitted_to_length, inner_spec, snapshot_rounds, with_chosen_context, with_pace
+from bootstrap.creation.large_data import job_file
 from bootstrap.creation.published_model import with_description
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs
@@ -144,6 +145,8 @@ def make_run(
         spec = _tokenizer_spec(encoder, blob=store.put(tokenizer_json), has_chat=has_chat)
         draft = Manifest.model_validate(draft.model_dump() | {"tokenizer": spec, "data": stored})
         draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
+        draft = with_pace(draft, fixed=request.overrides or {})
+        _save_job(data, request, draft, private)
         return draft if draft.initial_state.files else with_initial_state(draft)
     except DataError as error:
         raise _with_model_name(error, request.model, folder) from None
@@ -169,7 +172,16 @@ def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, 
         raise _with_model_name(error, model, folder) from None
     except ValidationError as error:
         raise setting_error(error) from None
+    draft = with_pace(draft, fixed=overrides or {})
     return draft.model_copy(update={"optional_data": draft.data.model_copy(update={"train_tokens": 10**12})})
+
+
+def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: Path | None) -> None:
+    """Tell the bootstrap node how to prepare the rest of a large dataset."""
+    if data.job is not None and private is not None:
+        is_in_tokens = request.length.tokens or "sync.total_tokens" in (request.overrides or {})
+        data.job.epochs = None if is_in_tokens else request.length.epochs or manifest.num_epochs
+        data.job.save(job_file(private, manifest))
 
 
 def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:

@@ -1,26 +1,34 @@
 """The data part of `llm-node init`: reads the sources, and stores them as shards and a held-out set."""
 
+import contextlib
 import math
 from collections.abc import Sequence
 from pathlib import Path
 
 from bootstrap.creation.data_defaults import MIN_SOURCE_SAMPLE_TOKENS, choose_sample_tokens, choose_sequence_tokens
 from bootstrap.creation.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
+from bootstrap.creation.large_data import PartsJob, first_share
 from bootstrap.creation.run_sources import RunSource
 from bootstrap.creation.source_reader import Progress, SourceReader, SourceResult
 from model.data.batches import has_sequence
 from model.data.dataset import add_training_pieces, make_shards, training_documents
 from model.data.encoding import Encoder
+from model.data.local_data import run_encoder
 from model.data.mixing import MAX_EPOCHS, training_sizes
-from model.data.overlap import PASSAGE_TOKENS, find_overlap
+from model.data.overlap import PASSAGE_TOKENS, HeldoutFilter, find_overlap
 from model.data.reading.options import ReadOptions
-from model.data.shards import ShardIndex, token_dtype
+from model.data.reading.report import ReadReport
+from model.data.shards import ShardIndex, decode_tokens, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
+from model.data.tokenizer import Tokenizer
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.safe_text import escaped
-from protocol.helpers.state_files import write_state
+from protocol.helpers.state_files import read_state, write_state
+from protocol.identity import BlobId
+from protocol.run.data_plan import DataPart
 from protocol.run.manifest import DataSpec, Manifest, SourceSpec
+from protocol.run.work_units import WorkUnits
 
 SHARD_TOKENS = 1 << 19
 """With 16-bit tokens a shard has 1 MiB, which is one leaf of a blob."""
@@ -53,6 +61,11 @@ class RunData:
         progress: Progress,
     ) -> None:
         self._heldout_tokens = heldout_tokens
+        self._reading = reading
+        self._max_chars = max_chars
+        self._progress = progress
+        self.job: PartsJob | None = None
+        """Set by `store` if it has prepared only a first part."""
         self._run_tokens = run_tokens or math.inf
         self.results: list[SourceResult] = []
         """One for each source. `store` fills them in."""
@@ -104,7 +117,9 @@ class RunData:
 
         Args:
             private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
+                Without it, even a large dataset is prepared at once.
         """
+        job = self._select_first_part(encoder) if private is not None else None
         width = token_dtype(draft.model.vocab_size).itemsize
         with temporary_token_file(width) as file:
             self._tokenise(encoder, file)
@@ -112,7 +127,10 @@ class RunData:
             self.num_heldout_examples = sum(file.is_whole(piece) for part in held for piece in part.pieces)
             heldout = _store_heldout(draft, held, store, private)
             training = self._mix(draft, file, held[: len(self._trained)]) if self._trained else []
-            shards = _store_shards(draft, file, sum(training), store) if self._trained else {}
+            part = self._store_shards(draft, file, sum(training), store, SHARD_TOKENS) if self._trained else None
+            if self._trained and part is None:
+                raise UserError(_TOO_LITTLE)
+            shards = {"index": part.index, "num_shards": part.num_shards} if part else {}
             self.notes.append(self._totals_line(draft, sum(training), held))
             self.notes += self._overlap_lines(encoder, file, held) if self._trained else []
         training += [0] * (len(held) - len(training))
@@ -122,7 +140,80 @@ class RunData:
             for result, num_training, num_heldout in zip(self.results, training, sizes, strict=True)
         ]
         found = {"heldout": heldout, "heldout_tokens": sum(sizes), "train_tokens": sum(training)}
+        if job is not None and not self.has_reached_end:
+            self.job = job
+            found["expected_tokens"] = round(sum(training) / job.first_share)
+            self.notes.append(
+                f"These are the first {100 * job.first_share:.2g} % of the data. The bootstrap node prepares the rest "
+                "during the run, so leave the data where it is"
+            )
         return DataSpec(**draft.data.model_dump() | shards | found | {"sources": sources})
+
+    def store_more(self, manifest: Manifest, store: BlobStore, *, private: Path) -> DataPart | None:
+        """Like `store`, for a published run, whose held-out set stays. None if there is too little text for a sequence."""
+        encoder = run_encoder(manifest, Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer))
+        held = store.read(BlobId(manifest.data.heldout))
+        with contextlib.suppress(OSError):  # small runs have none
+            held += read_state(private_text_file(private, manifest.data.heldout))
+        heldout = HeldoutFilter(decode_tokens(held, manifest.model.vocab_size))
+        unit_tokens = WorkUnits.of_run(manifest).mean_tokens
+        with temporary_token_file(token_dtype(manifest.model.vocab_size).itemsize) as file:
+            for reader in self._readers[len(self._trained) :]:
+                reader.reserve(file)
+            for number, reader in enumerate(self._trained):
+                reader.tokenise_more(encoder, file=file, number=number, heldout=heldout)
+            sizes = [reader.result.counts.num_tokens for reader in self._trained]
+            if self._weights and all(sizes):
+                sampled = [number for number, reader in enumerate(self._trained) if reader.result.sampling]
+                sizes = training_sizes(sizes, self._weights, sampled=sampled)
+            for number, size in enumerate(sizes):
+                add_training_pieces(file, number, heldout=[], num_tokens=size, piece_tokens=_piece_tokens(manifest))
+            shard_tokens = math.ceil(max(SHARD_TOKENS // unit_tokens, 1) * unit_tokens)  # whole work units
+            return self._store_shards(manifest, file, sum(sizes), store, shard_tokens) if any(sizes) else None
+
+    def select_part(self, extents: Sequence[float], begin: float, end: float) -> None:
+        """Tokenise only the data between these two shares (large_data.py)."""
+        for reader, extent in zip(self._trained, extents, strict=True):
+            reader.span = begin * extent, end * extent
+            if extent != 1.0:
+                reader.result.sampling = "Only as much of it is prepared as suffices for --tokens"
+
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether a download has ended within the selected part."""
+        return any(reader.has_reached_end for reader in self._trained)
+
+    def _select_first_part(self, encoder: Encoder) -> PartsJob | None:
+        """None if all is prepared at once. The size of a download is unknown, so it must be alone and limited by --tokens."""
+        is_remote = any(reader.source.is_remote for reader in self._trained)
+        if not self._trained or (is_remote and (len(self._trained) > 1 or self._run_tokens == math.inf)):
+            return None
+        wanted = zip(self._trained, self._sample_sizes(encoder), strict=True)
+        extents, sizes = zip(*(reader.extent(encoder, tokens) for reader, tokens in wanted), strict=True)
+        if (share := first_share(sizes)) == 1.0:
+            return None
+        self.select_part(extents, 0.0, share)
+        sources = [result.use for result in self.results]
+        return PartsJob(
+            sources=sources, reading=self._reading, max_chars=self._max_chars, extents=[*extents], first_share=share
+        )
+
+    def _store_shards(
+        self, draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore, shard_tokens: int
+    ) -> DataPart | None:
+        """Store the shards and their index. One that gives no sequence is left out, because a peer could not train on it."""
+        width = token_dtype(draft.model.vocab_size).itemsize
+        report = ReadReport(total_bytes=num_tokens * width)
+        entries = []
+        for shard in make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens):
+            report.done_bytes += len(shard)
+            self._progress("Storing the shards", report)
+            if len(shard) // width > draft.inner.sequence_tokens and has_sequence(shard, draft):
+                entries.append((str(store.put(shard)), len(shard) // width))
+        if not entries:
+            return None
+        index = store.put(ShardIndex(tuple(entries)).pack())
+        return DataPart(index=index, num_shards=len(entries), num_tokens=sum(size for _, size in entries))
 
     def _tokenise(self, encoder: Encoder, file: TokenFile) -> None:
         for number in range(len(self._trained), len(self._readers)):
@@ -218,7 +309,7 @@ class RunData:
                 )
         if sum(sizes) <= draft.inner.sequence_tokens:
             raise UserError(_TOO_LITTLE)
-        piece_tokens = max(PIECE_SEQUENCES * draft.inner.sequence_tokens, LEAST_PIECE_TOKENS)
+        piece_tokens = _piece_tokens(draft)
         for number, each in enumerate(held):
             self.num_trained_examples += add_training_pieces(
                 file, number, heldout=each.pieces, num_tokens=sizes[number], piece_tokens=piece_tokens
@@ -238,18 +329,8 @@ def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStor
     return blob
 
 
-def _store_shards(draft: Manifest, file: TokenFile, num_tokens: int, store: BlobStore) -> dict[str, object]:
-    """Store the shards and their index; returns their fields of `DataSpec`.
-
-    A shard that does not give a sequence is left out, because a peer could not train on it.
-    """
-    width = token_dtype(draft.model.vocab_size).itemsize
-    shards = make_shards(file, num_tokens=num_tokens, shard_tokens=SHARD_TOKENS)
-    entries = [(str(store.put(shard)), len(shard) // width) for shard in shards if has_sequence(shard, draft)]
-    entries = [(blob, size) for blob, size in entries if size > draft.inner.sequence_tokens]
-    if not entries:
-        raise UserError(_TOO_LITTLE)
-    return {"index": store.put(ShardIndex(tuple(entries)).pack()), "num_shards": len(entries)}
+def _piece_tokens(draft: Manifest) -> int:
+    return max(PIECE_SEQUENCES * draft.inner.sequence_tokens, LEAST_PIECE_TOKENS)
 
 
 def private_text_file(folder: Path, heldout: str) -> Path:

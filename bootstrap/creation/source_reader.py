@@ -1,5 +1,7 @@
 """Reads one source of a new run: to check it, to measure it, and to tokenise all of it or a sample."""
 
+import hashlib
+import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -8,6 +10,7 @@ from functools import partial
 from bootstrap.creation.run_sources import RunSource
 from model.data.documents import Document, plain_text
 from model.data.encoding import Encoded, Encoder
+from model.data.overlap import HeldoutFilter
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import read_source
@@ -61,6 +64,10 @@ class SourceReader:
         self._max_chars = max_chars or math.inf
         self._progress = progress
         self._survey: Survey | None = None
+        self.span: tuple[float, float] | None = None
+        """The part to tokenise, in the unit of `PartsJob.extents`; None for all."""
+        self.has_reached_end = False
+        """Whether a download has ended within `span`."""
 
     def check(self, encoder: Encoder) -> None:
         """Raise DataError if no document can be used."""
@@ -84,14 +91,62 @@ class SourceReader:
         """Add the source to the file, or a sample of about `wanted_tokens`. Held-out sources must come first."""
         result = self.result
         documents = self._kept_apart(self._read(result.read, "Tokenising"), file)
-        if wanted_tokens < math.inf:
+        if self.span is not None:
+            documents = self._in_span(documents, *self.span)
+        elif wanted_tokens < math.inf:
             documents = self._sampled(documents, encoder, wanted_tokens)
         for document in encoder.encode(documents, result.read, name=result.name):
-            result.counts.add(document, is_duplicate=not file.add(document, number))
-            if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
-                result.sample = document
+            self._add(document, file, number)
         if not result.counts.num_tokens:
             raise UserError(f"all text of {result.name} is also in an earlier --data or held out; leave it out")
+
+    def tokenise_more(self, encoder: Encoder, *, file: TokenFile, number: int, heldout: HeldoutFilter) -> None:
+        """Like `tokenise`, for a run that has its held-out set. The result may be empty."""
+        result = self.result
+        documents = self._kept_apart(self._read(result.read, "Tokenising"), file)
+        if self.span is not None:
+            documents = self._in_span(documents, *self.span)
+        if (first := next(documents, None)) is None:
+            return
+        for document in encoder.encode(itertools.chain([first], documents), result.read, name=result.name):
+            # The hash has put all copies of held-out documents into the first part.
+            kept = document if self.span and not self.source.is_remote else heldout.apply(document)
+            result.num_heldout_copies += kept is not document
+            if kept is not None:
+                self._add(kept, file, number)
+
+    def reserve(self, file: TokenFile) -> None:
+        """Keep the documents of this held-out source from being trained."""
+        for document in self._read(ReadReport(), "Reading", REMOTE_SURVEY_CHARS if self.source.is_remote else math.inf):
+            file.reserve(document)
+
+    def extent(self, encoder: Encoder, wanted_tokens: float) -> tuple[float, float]:
+        """The entry of `PartsJob.extents` for up to this many tokens, and an estimate of its tokens."""
+        size = self.survey(encoder)
+        usable = max(size.usable_tokens(encoder.sequence_tokens), 1)
+        if self.source.is_remote:
+            return wanted_tokens / usable * size.num_chars, wanted_tokens
+        return (wanted_tokens / usable, wanted_tokens) if wanted_tokens < _MAX_SHARE * usable else (1.0, usable)
+
+    def _add(self, document: Encoded, file: TokenFile, number: int) -> None:
+        result = self.result
+        result.counts.add(document, is_duplicate=not file.add(document, number))
+        if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
+            result.sample = document
+
+    def _in_span(self, documents: Iterable[Document], begin: float, end: float) -> Iterator[Document]:
+        if not self.source.is_remote:
+            yield from (each for each in documents if begin <= _hash_share(each) < end)
+            return
+        num_chars = 0
+        for document in documents:
+            if num_chars >= end:
+                return
+            if num_chars >= begin:
+                yield document
+            num_chars += len(plain_text(document))
+        self.has_reached_end = True
+        self.result.sampling = ""
 
     def _kept_apart(self, documents: Iterable[Document], file: TokenFile) -> Iterator[Document]:
         """No document of a held-out source is trained, even if it is not in the sample of that source."""
@@ -145,3 +200,8 @@ class SourceReader:
 
     def _texts(self, max_chars: float) -> Iterator[str]:
         return map(plain_text, self._read(ReadReport(), "Sampling", max_chars))
+
+
+def _hash_share(document: Document) -> float:
+    """A number from 0 to below 1. It uses the end of the hash, because the beginning orders the documents."""
+    return int.from_bytes(hashlib.sha256(plain_text(document).encode()).digest()[-6:], "big") / (1 << 48)

@@ -25,8 +25,8 @@ def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus],
     for column in table.columns[4:]:
         column.justify = "right"
     by_key = {each.key: each for each in statuses}
-    for ticket in book.for_run(run):
-        invitation, state = ticket.invitation, book.state_of(ticket, now_s=now_s)
+    for invitation in book.invitations(run):
+        state = book.state_of(invitation, now_s=now_s)
         if state == "valid" and invitation.expires_at_s:
             state = f"{duration(invitation.expires_at_s - now_s)} left"
         key = invitation.key[-8:]
@@ -37,7 +37,7 @@ def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus],
 def invited_peer_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: str, now_s: float) -> Table:
     """The peers that have used each invitation. One table with the invitations would not fit into 80 columns."""
     table = _table("invitation", "peers")
-    for invitation in (ticket.invitation for ticket in book.for_run(run)):
+    for invitation in book.invitations(run):
         own = [seen for seen in peers if seen.record.invitation == invitation.key]
         lines = [_peer_line(seen, book, now_s) for seen in own[:_MAX_PEERS]]
         lines += [f"and {len(own) - _MAX_PEERS} more"] * (len(own) > _MAX_PEERS)

@@ -69,12 +69,19 @@ def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobS
             details.append(f"{share:.0f} % of the run's tokens{_repetition(result.epochs)}")
         if result.use.is_tested and not source.heldout_tokens:
             details.append("No held-out loss of its own: it is too small, or its conversations are too long")
-        if result.sample is not None and (result.use.is_trained or not num_trained):
-            sample = textwrap.indent(marked_sample(result.sample.tokens, tokenizer), "| ", lambda line: True)
-            details += ["A sample as the model sees it, with the trained part in [[ ]]:", *sample.split("\n")]
+        if result.use.is_trained or not num_trained:
+            details += sample_lines(result, tokenizer)
         heading = "Data" if result.use.is_trained else "Held-out data"
         lines += [f"{heading} {result.name}", *(f"  {line}".rstrip() for line in details), ""]
     return lines
+
+
+def sample_lines(result: SourceResult, tokenizer: Tokenizer) -> list[str]:
+    """The sample of a source, if it has one."""
+    if result.sample is None:
+        return []
+    sample = textwrap.indent(marked_sample(result.sample.tokens, tokenizer), "| ", lambda line: True)
+    return ["A sample as the model sees it, with the trained part in [[ ]]:", *sample.split("\n")]
 
 
 def _repetition(epochs: float) -> str:

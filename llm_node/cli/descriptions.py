@@ -26,17 +26,26 @@ def run_lines(manifest: Manifest) -> list[str]:
         _model_line(manifest),
         *([stages] if pipeline.stages > 1 else []),
         f"Length: {_length(manifest)}",
-        f"Rounds of {duration(sync.round_s)}; {partners}; run id {manifest.run_id[:8]}…",
+        f"{rounds_text(manifest).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
         *_traffic_lines(manifest),
         f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
     ]
+
+
+def rounds_text(manifest: Manifest) -> str:
+    """How long the rounds are at the start, and how short they can become."""
+    first_s = manifest.sync.starting_round_s
+    shortest_s = manifest.sync.shortest_round_s
+    return f"rounds of {duration(first_s)}" + f" at first, never below {duration(shortest_s)}" * (shortest_s < first_s)
 
 
 def _model_line(manifest: Manifest) -> str:
     if manifest.custom:
         return f"Model: {count(manifest.num_trained)} values of the organiser's own model; data: each script's own"
     model, data = manifest.model, manifest.data
-    text = f"{count(data.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
+    text = (
+        f"{count(manifest.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
+    )
     layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
     return f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}"
 
@@ -44,7 +53,8 @@ def _model_line(manifest: Manifest) -> str:
 def _length(manifest: Manifest) -> str:
     sync = manifest.sync
     if sync.total_rounds:
-        return f"{length_text(sync.total_rounds * sync.round_s)} of training ({sync.total_rounds:,} rounds)"
+        rounds = "" if sync.pace_adapts else f" ({sync.total_rounds:,} rounds)"
+        return f"{length_text(sync.total_rounds * sync.round_s)} of training{rounds}"
     if not sync.total_tokens:
         return "no fixed end"
     tokens = f"{count(sync.total_tokens)} {manifest.unit}"
@@ -60,6 +70,9 @@ def _traffic_lines(manifest: Manifest) -> list[str]:
     traffic = daily_traffic(manifest)
     part = f", of which {size(traffic.per_partner_bytes)} per partner" if sync.partners else ""
     lines = [f"Traffic: up to {size(traffic.total_bytes)} a day each way{part}"]
+    if (first_s := sync.starting_round_s) > sync.shortest_round_s:
+        first_bytes = daily_traffic(manifest, round_s=first_s).total_bytes
+        lines.append(f"That is with the shortest rounds; with the first ones it is up to {size(first_bytes)}")
     if traffic.text_bytes > 0.01 * traffic.total_bytes:
         lines.append(f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer downloads less")
     return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole uplink"]

@@ -8,8 +8,14 @@ import numpy as np
 
 from bootstrap.creation.defaults import batch_sequences
 from bootstrap.creation.run_length import DAY_S
-from llm_node.estimate.forecast import Budget, Outlook, PeerNeeds, outlook, peer_needs
-from llm_node.estimate.length import MIN_PERIODS, is_too_short, repetition_warning, shortness_warning, whole_run
+from llm_node.estimate.forecast import Budget, Outlook, PeerNeeds, expected_round_s, outlook, peer_needs
+from llm_node.estimate.length import (
+    is_too_short,
+    least_swarm_s,
+    repetition_warning,
+    shortness_warning,
+    whole_run,
+)
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from llm_node.estimate.scaling import suitable_tokens
 from llm_node.estimate.stage_time import StageTime
@@ -34,7 +40,7 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     model = f"{count(manifest.model.num_parameters)} parameters{adapters}{stages}"
     slices = f", each with one of {manifest.num_slices} slices" * (manifest.num_slices > 1)
     rows = [
-        ("Model", f"{model}; rounds of {duration(manifest.sync.round_s)}{slices}"),
+        ("Model", f"{model}; rounds of {duration(expected_round_s(manifest, budget))}{slices}"),
         (
             "Peers",
             f"{budget.num_peers} × {kind.name}, uplink {rate(budget.uplink_bytes_per_s)}, {_days(budget)} online",
@@ -124,7 +130,7 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     if not manifest.is_fine_tuning and result.tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         warnings.append("the budget is far too small for this model; use a smaller one, or more peers or days")
     if is_too_short(manifest, budget):
-        needed = duration(MIN_PERIODS * manifest.period_s)
+        needed = duration(least_swarm_s(manifest))
         warnings.append(f"the run is too short to gain from a swarm, which needs {needed}; make it longer")
     return warnings
 
@@ -178,7 +184,7 @@ def short_estimate_lines(manifest: Manifest) -> list[str]:
 def data_warnings(manifest: Manifest, *, source_epochs: float = 1.0) -> list[str]:
     """Warnings if there is too little data for the model or the length. See `repetition_warning` for the argument."""
     lines = []
-    tokens = manifest.data.train_tokens
+    tokens = manifest.train_tokens
     suitable = suitable_tokens(manifest.num_parameters)
     if not manifest.is_fine_tuning and 0 < tokens < FAR_TOO_LITTLE * suitable:
         remedy = "train on more tokens" if 0 < manifest.sync.total_tokens < tokens else "add more --data"

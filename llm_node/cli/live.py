@@ -128,13 +128,15 @@ def _rows(rows: list[tuple[str, RenderableType]]) -> Table:
 
 
 def _round(peer: Peer, width: int) -> RenderableType:
-    sync, progress, clock = peer.manifest.sync, peer.progress, peer.session.run.clock
+    progress = peer.progress
+    clock = peer.session.run.clock
+    round_s = peer.session.run.round_s
     total = peer.session.run.total_rounds
     if 0 < total <= progress.round:
         return f"{total} of {total}"
     number = f"{progress.round} of {total}" if total else str(progress.round)
-    left_s = sync.round_s if clock.started_at_s is None else max(0.0, clock.left_s(progress.round))
-    bar = ProgressBar(total=sync.round_s, completed=sync.round_s - left_s, width=max(8, min(40, width - 52)))
+    left_s = round_s if clock.started_at_s is None else max(0.0, clock.left_s(progress.round))
+    bar = ProgressBar(total=round_s, completed=round_s - left_s, width=max(8, min(40, width - 52)))
     line = Table.grid(padding=(0, 2))
     line.add_row(number, bar, Text(f"{progress.step} steps · exchange in {duration(left_s)}", no_wrap=True))
     return line
@@ -143,15 +145,15 @@ def _round(peer: Peer, width: int) -> RenderableType:
 def _run(peer: Peer) -> str:
     """The epochs that the swarm has done, and the time left."""
     manifest, session = peer.manifest, peer.session
-    left = "time left not known yet" if manifest.has_end else "no fixed end"
+    left = "time left not known yet" if manifest.has_end or session.run.control.length_changes else "no fixed end"
     if 0 < session.run.total_rounds <= peer.progress.round:
         left = "training is done"
     elif (rounds := session.run.expected_rounds) < math.inf:
         position = peer.progress.round if session.run.clock.started_at_s is None else session.run.clock.position
-        left = f"{'about ' * (rounds != session.run.total_rounds)}{duration((rounds - position) * manifest.sync.round_s)} left"
+        left = f"{'about ' * (rounds != session.run.total_rounds)}{duration(session.run.times.between_s(position, rounds))} left"
     if not manifest.train_tokens:
         return left
-    return f"{epochs_done_text(session.run.ledger.epochs, manifest.num_epochs)} · {left}"
+    return f"{epochs_done_text(session.run.ledger.epochs, session.run.ledger.total_epochs(manifest))} · {left}"
 
 
 def _exchanges(peer: Peer) -> RenderableType:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from rich.console import Console
 from rich.table import Table
@@ -11,7 +12,9 @@ from rich.text import Text
 from llm_node.cli.pasting import has_command, pasteable
 from node.events.event import EventText, NodeEvent
 from node.events.limits import Paused
-from node.events.network import Connecting
+from node.events.log import Listener
+from node.events.network import Connecting, SwarmChanged
+from node.events.rounds import ExchangeEnded
 
 OUTCOME_STYLE = {
     "averaged": "green",
@@ -21,6 +24,35 @@ OUTCOME_STYLE = {
     "timeout": "red",
     "lost": "red",
 }
+NUM_FIRST_ROUNDS = 20
+MIN_GAP_S = 45.0
+"""Rounds of a minute are all shown, even if their exchanges take different times."""
+
+
+class RoundFilter:
+    """Passes events on, but after the first rounds only the routine lines of about one round per minute.
+
+    Rounds of a few seconds would otherwise fill a service's log. `--events` and events.jsonl still have all of them.
+    """
+
+    def __init__(self, listener: Listener, *, clock: Callable[[], float] = time.monotonic) -> None:
+        self._listener = listener
+        self._clock = clock
+        self._round = -1
+        self._shown_at_s = 0.0
+        self._num_shown = 0
+        self._num_training = 0
+
+    def __call__(self, event: NodeEvent) -> None:
+        if isinstance(event, SwarmChanged) and event.training != self._num_training:
+            self._num_training = event.training
+        elif isinstance(event, ExchangeEnded | SwarmChanged) and event.round != self._round:
+            if self._num_shown >= NUM_FIRST_ROUNDS and self._clock() < self._shown_at_s + MIN_GAP_S:
+                return
+            self._round = event.round
+            self._shown_at_s = self._clock()
+            self._num_shown += 1
+        self._listener(event)
 
 
 def print_json(console: Console, event: NodeEvent) -> None:

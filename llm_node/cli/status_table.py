@@ -19,6 +19,7 @@ from node.units import count, duration, epochs_done_text, loss_text, size, speed
 
 _MAX_ROWS = 20
 _NAME_CHARS = 18
+_MAX_AMENDMENTS = 5
 _MAX_REASONS = 5
 _MAX_VERSIONS = 4
 _STATE_STYLES = {
@@ -44,6 +45,8 @@ def render_status(document: Mapping[str, Any]) -> RenderableType:
     parts: list[RenderableType] = [title, _swarm_line(swarm, run)]
     if document["stages"]:
         parts.append(_stage_line(document["stages"]))
+    amendments = document["amendments"][-_MAX_AMENDMENTS:]
+    parts += [Text(f"amended from round {each['from_round']}: {each['text']}") for each in amendments]
     parts += [Text(f"! {warning}", style="yellow") for warning in [*document["notices"], *document["warnings"]]]
     has_peers = any(peer["role"] == "trainer" for peer in peers)
     parts += [Text(), _peer_table(peers, run["unit"]) if has_peers else Text("no peers yet", style="dim")]

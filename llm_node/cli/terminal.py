@@ -13,19 +13,18 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeVar
 
 import uvloop
 from rich.console import Console
 
-from bootstrap.serve import ServeOptions, serve_run
+from bootstrap.serve import RunSource, ServeOptions, serve_run
 from llm_node.cli.bootstrap_view import BootstrapView
 from llm_node.cli.commands.limits import IS_RESTART
 from llm_node.cli.descriptions import limits_line, run_lines, summary_lines
 from llm_node.cli.live import LiveView
 from llm_node.cli.pasting import has_command, pasteable
-from llm_node.cli.printing import print_event, print_for_script, print_json
+from llm_node.cli.printing import RoundFilter, print_event, print_for_script, print_json
 from llm_node.cli.safe_stream import safe_stream
 from node.events.log import EventLog
 from node.events.logged import LogToEvents
@@ -41,14 +40,11 @@ from node.runtime.home import Home
 from protocol.errors import LlmNodeError, first_leaf
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
-from protocol.run.signed_manifest import SignedManifest
 
 T = TypeVar("T")
 
 
-def run_bootstrap(
-    home: Home, source: Path | SignedManifest, config: DaemonConfig, options: ServeOptions, *, as_json: bool
-) -> None:
+def run_bootstrap(home: Home, source: RunSource, config: DaemonConfig, options: ServeOptions, *, as_json: bool) -> None:
     """Run a bootstrap node until a signal arrives."""
     console = Console(file=safe_stream(sys.stdout))
     view = BootstrapView(console)
@@ -61,7 +57,7 @@ def run_bootstrap(
             await serve_run(home, source, config, options, events=log)
 
     with _event_log() as log:
-        log.listen(partial(print_json, console) if as_json else view)
+        log.listen(partial(print_json, console) if as_json else view if console.is_terminal else RoundFilter(view))
         _run(main(log))
 
 
@@ -121,7 +117,8 @@ def run_peer(
     with _event_log() as log, open_cluster(options) as cluster:
         options = replace(options, cluster=cluster)
         printer = print_json if as_json else print_event if has_lines else print_for_script
-        log.listen(live or partial(printer, console))
+        lines = partial(printer, console)
+        log.listen(live or (lines if as_json else RoundFilter(lines)))
         summary = _run(main(log))
         if as_json:
             log.emit(summary)

@@ -87,8 +87,16 @@ class LocalRun:
 
     def _find_or_prepare(self, request: RunRequest, if_changed: IfChanged) -> Manifest:
         if (manifest := self._saved.find(if_changed)) is not None:
-            self.say(f"Continuing the run {manifest.name}")
+            self.say(
+                f"Continuing the run {manifest.name}"
+                + " without the changed options and files" * self._saved.has_changed
+            )
             return manifest
+        if self._saved.has_changed:
+            self.say(
+                "The options or files have changed, so a new run begins at round 0. To continue the earlier one instead, "
+                "press Ctrl-C now, change it with `llm-node amend`, and add --if-changed resume."
+            )
         self.say(f"Preparing the run {request.name}")
         manifest, self.report = prepare_run(request, self._home)
         self._saved.save(manifest)

@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass
 
 from averaging.config import DEFAULT_CONFIG
+from averaging.pace import planned_round_s
 from bootstrap.creation.defaults import nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from llm_node.estimate.scaling import (
@@ -90,6 +91,13 @@ class Outlook:
     is_best_size_extrapolated: bool
 
 
+def expected_round_s(manifest: Manifest, budget: Budget) -> float:
+    """The length of a round on these uplinks, if the peers' steps are quick enough."""
+    if not manifest.sync.pace_adapts:
+        return manifest.sync.starting_round_s
+    return planned_round_s(manifest, uplink_bytes_per_s=budget.uplink_bytes_per_s, run_s=budget.days * _DAY_S)
+
+
 def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     """What each peer needs, by the formulas of `join`."""
     kind = budget.kind
@@ -98,14 +106,16 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     num_stages = manifest.pipeline.stages
     stages = [0, num_stages - 1] if num_stages > 1 else [None]  # the first has the head, the last the most layers
     activations = _DAY_S * _tokens_per_s(manifest, budget) * _activation_bytes_per_token(manifest)
+    traffic = daily_traffic(
+        manifest, tokens_per_s=_tokens_per_s(manifest, budget), round_s=expected_round_s(manifest, budget)
+    )
     return PeerNeeds(
         memory_bytes=MEMORY_MARGIN * max(map(memory.needed_bytes, stages)),
         saving_memory_bytes=MEMORY_MARGIN * max(map(memory.least_bytes, stages)),
         main_memory_bytes=MEMORY_MARGIN * max(map(memory.bytes_beside_gpu, stages)) * has_own_memory(kind.device),
         download_bytes=first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
-        daily_traffic_bytes=daily_traffic(manifest, tokens_per_s=_tokens_per_s(manifest, budget)).total_bytes
-        + activations,
+        daily_traffic_bytes=traffic.total_bytes + activations,
         least_uplink_bytes_per_s=WIRE_OVERHEAD * run_needs(manifest).bytes_per_s,
     )
 

@@ -23,11 +23,16 @@ def whole_run(manifest: Manifest, budget: Budget) -> Budget:
     return replace(budget, days=sync.total_rounds * sync.round_s / DAY_S) if sync.total_rounds else budget
 
 
+def least_swarm_s(manifest: Manifest) -> float:
+    """The duration from which a run gains from a swarm."""
+    return MIN_PERIODS * manifest.num_slices * manifest.sync.starting_round_s
+
+
 def is_too_short(manifest: Manifest, budget: Budget) -> bool:
     """Whether these peers would finish the run before averaging has helped them much."""
     if not manifest.has_end or not manifest.num_partners:
         return False
-    return whole_run(manifest, budget).days * DAY_S < MIN_PERIODS * manifest.period_s
+    return whole_run(manifest, budget).days * DAY_S < least_swarm_s(manifest)
 
 
 def shortness_warning(manifest: Manifest, budget: Budget) -> str:
@@ -36,7 +41,7 @@ def shortness_warning(manifest: Manifest, budget: Budget) -> str:
     fast = next((each for each in (budget, on_gpus) if is_too_short(manifest, each)), None)
     if fast is None:
         return ""
-    needed = f"{duration(MIN_PERIODS * manifest.period_s)} or more"
+    needed = f"{duration(least_swarm_s(manifest))} or more"
     takes = duration(whole_run(manifest, fast).days * DAY_S)
     if not manifest.sync.total_tokens:
         return f"Too short to gain from a swarm: the run takes {takes}, but averaging needs {needed}; raise --days"

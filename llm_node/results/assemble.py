@@ -20,6 +20,7 @@ from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.control import Approved
 from protocol.run.manifest import Manifest
+from protocol.run.round_times import RoundTimes
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +59,9 @@ def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:
     if not (folder / "status.db").exists():
         return False
     with contextlib.suppress(UserError), StatusStore(folder / "status.db") as history:
-        return bool(diverged_majority(trusted_reports(history.latest.values(), ControlFile(folder, manifest).read())))
+        control = ControlFile(folder, manifest).read()
+        pace = RoundTimes(manifest.sync, control.pace_changes).in_rounds(1)
+        return bool(diverged_majority(trusted_reports(history.latest.values(), control), pace=pace))
     return False
 
 

@@ -11,6 +11,8 @@ from pathlib import Path
 from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
+from node.data.data_blobs import current_plan
+from node.runtime.home import blobs_of
 from node.status.store import StatusStore
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
@@ -30,7 +32,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         f"# {manifest.name}",
         _introduction(manifest, base=base, precision=precision),
         "## Data",
-        _data(manifest.data),
+        _amended_data(trained) or _data(manifest.data),
         "## Training",
         "\n".join(f"- {fact}" for fact in _training(trained)),
         "## How to use it",
@@ -65,6 +67,18 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
         f"A {model.family} model with {model.num_parameters:,} parameters, trained peer to peer with llm-node and "
         f"stored in {precision}. {origin} The training sequences had {manifest.inner.sequence_tokens:,} tokens."
     )
+
+
+def _amended_data(trained: TrainedModel) -> str:
+    """Empty if the run has only the data of its manifest."""
+    if (folder := trained.run_folder) is None or (control := ControlFile(folder, trained.manifest).read()).data is None:
+        return ""
+    try:
+        datasets = current_plan(trained.manifest, control, blobs_of(folder)).datasets
+    except UserError:
+        return f"{_data(trained.manifest.data)}\n\nThe organiser changed the data during the run."
+    lines = [f"- `{each.name.replace('`', ' ')}`: {each.num_tokens:,} tokens" for each in datasets]
+    return "\n".join(["Data that the organiser chose, of which some was added during the run.", "", *lines])
 
 
 def _data(data: DataSpec) -> str:

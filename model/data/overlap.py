@@ -13,11 +13,14 @@ import numpy as np
 import numpy.typing as npt
 
 from model.data.dataset import training_documents
+from model.data.encoding import Encoded
 from model.data.shards import Tokens, between_boundaries
 from model.data.token_file import Piece, TokenFile
 
 PASSAGE_TOKENS = 50
 """The shortest passage that counts, as in Lee et al., arXiv 2107.06499."""
+_BEGINNING_TOKENS = 32
+"""A small run holds out only about this much of the beginning of a text."""
 _NGRAM_TOKENS = 16
 _TEMPLATE_COUNT = 10
 _BATCH_BYTES = 1 << 16
@@ -67,6 +70,37 @@ def find_overlap(file: TokenFile, *, heldout: list[Piece], trained: Sequence[int
     return overlap
 
 
+class HeldoutFilter:
+    """Keeps the held-out tokens of a published run out of data that is added later.
+
+    Text that occurs several times in the held-out set is a template, and stays.
+    """
+
+    def __init__(self, heldout: Tokens) -> None:
+        self._bytes = heldout.tobytes()
+        self._samples = {each.tobytes() for each in between_boundaries(heldout)}
+        self._counter = _NgramCounter([heldout])
+        self._counter.add(heldout)
+
+    def apply(self, document: Encoded) -> Encoded | None:
+        """None for a held-out document. Of other texts, held-out passages are cut out. If nothing is, the document itself."""
+        tokens = document.tokens
+        if document.is_conversation:
+            return None if any(each.tobytes() in self._samples for each in between_boundaries(tokens)) else document
+        counts = self._counter.counts_in_other(tokens)
+        if counts.all() and tokens.tobytes() in self._bytes:
+            return None
+        if not (is_known := counts == 1).any():
+            return document
+        is_kept = np.ones(len(tokens), bool)
+        for start, end in np.flatnonzero(np.diff(is_known, prepend=False, append=False)).reshape(-1, 2):
+            if end + _NGRAM_TOKENS - 1 - start >= (PASSAGE_TOKENS if start else _BEGINNING_TOKENS):
+                is_kept[start : end + _NGRAM_TOKENS - 1] = False
+        if is_kept.all():
+            return document
+        return document._replace(tokens=tokens[is_kept]) if is_kept.any() else None
+
+
 class _NgramCounter:
     """Counts how often the n-grams of some texts occur in other tokens."""
 
@@ -82,6 +116,15 @@ class _NgramCounter:
         hashes = hashes[self._filter[hashes >> (64 - _FILTER_BITS)]]
         indexes = np.searchsorted(self._hashes, hashes)
         np.add.at(self._counts, indexes[self._hashes[indexes] == hashes], 1)
+
+    def counts_in_other(self, ids: Tokens) -> npt.NDArray[np.int64]:
+        """Like `counts`, for any tokens. An n-gram that the texts lack has 0."""
+        hashes = _ngram_hashes(ids)
+        found = self._filter[hashes >> (64 - _FILTER_BITS)]
+        indexes = np.searchsorted(self._hashes, hashes[found])
+        counts = np.zeros(len(hashes), np.int64)
+        counts[found] = self._counts[indexes] * (self._hashes[indexes] == hashes[found])
+        return counts
 
     def counts(self, text: Tokens) -> npt.NDArray[np.int64]:
         return self._counts[np.searchsorted(self._hashes, _ngram_hashes(text))]

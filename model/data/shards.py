@@ -53,6 +53,11 @@ def decode_tokens(data: bytes | bytearray | memoryview, vocab_size: int) -> Toke
     return tokens
 
 
+def index_bytes(num_shards: int) -> int:
+    """The size of a packed `ShardIndex`."""
+    return len(_INDEX_MAGIC) + 4 + num_shards * _INDEX_ENTRY.size
+
+
 @dataclass(frozen=True)
 class ShardIndex:
     """All shards of a run in order, each as (blob id, number of tokens).

@@ -37,7 +37,7 @@ from protocol.run.manifest import MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
 WEIGHT_FILES = "model*.safetensors"
 WEIGHT_INDEX = "model.safetensors.index.json"
 _WEIGHT_TYPES = torch.float32, torch.float16, torch.bfloat16
-_DTYPE_NAMES: dict[str, Dtype] = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
+DTYPE_NAMES: dict[str, Dtype] = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 """The only stretched rotary embedding that model/architectures/layers/rotary.py computes."""
 OWN_MODEL_KEY = "pretrained_with_llm_node"
@@ -242,16 +242,20 @@ def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -
                 )
             if not bool(tensor.isfinite().all()):
                 raise DataError(f"{folder}: {name} has values that are not finite; use another model")
-            if in_16_bits and tensor.dtype == torch.float32:
-                weights[name] = tensor.bfloat16()
-        yield encode_weights(weights)
+        yield initial_file(weights, in_16_bits=in_16_bits)
+
+
+def initial_file(weights: Mapping[str, torch.Tensor], *, in_16_bits: bool) -> bytes:
+    """One file of `read_weights`. Peers repeat this with the tensors on the Hub, so its bytes must not change."""
+    rounded = {name: each.bfloat16() for name, each in weights.items() if in_16_bits and each.dtype == torch.float32}
+    return encode_weights({**weights, **rounded})
 
 
 def read_dtype(folder: Path) -> Dtype:
     """The precision of most matrices of a published model."""
     tensors = [file.get_slice(name) for name, file in open_weights(folder).items()]
     counts = Counter(each.get_dtype() for each in tensors if len(each.get_shape()) == 2)
-    return _DTYPE_NAMES[max(_DTYPE_NAMES, key=lambda name: counts[name])]
+    return DTYPE_NAMES[max(DTYPE_NAMES, key=lambda name: counts[name])]
 
 
 def read_licence(folder: Path) -> str:

@@ -25,9 +25,9 @@ class RateFactors:
     """The factors that come from outside the trainer. The defaults are those of a single machine at its peak rate.
 
     Args:
-        schedule: warmup and decay, from 0 to 1 (lr_schedule.py).
+        schedule: warmup and decay (lr_schedule.py), times the organiser's amendment of the rate.
         swarm_size, slow_peer: at least 1; see averaging/rule/swarm_size.py.
-        momentum_step: the multiple of the outer momentum that is added to the weights after a round.
+        momentum_step: the multiple of the outer momentum that is added to the weights in a period of base rounds.
     """
 
     schedule: float = 1.0

@@ -16,8 +16,30 @@ def lr_share(done: float, *, num_steps: int, warmup_steps: int) -> float:
         num_steps: steps taken so far.
         warmup_steps: steps of the warmup. It ends earlier if a tenth of the run is done.
     """
-    warmup = max((num_steps + 1) / max(warmup_steps, 1), done / MAX_WARMUP_SHARE)
-    return min(warmup, 1.0) * decay_share((1.0 - done) / _DECAY_SHARE)
+    return warmup_share(done, num_steps=num_steps, warmup_steps=warmup_steps) * planned_decay_share(done)
+
+
+def warmup_share(done: float, *, num_steps: int, warmup_steps: int) -> float:
+    """The first factor of `lr_share`."""
+    return min(max((num_steps + 1) / max(warmup_steps, 1), done / MAX_WARMUP_SHARE), 1.0)
+
+
+def planned_decay_share(done: float) -> float:
+    """The second factor of `lr_share`."""
+    return decay_share((1.0 - done) / _DECAY_SHARE)
+
+
+def continued_decay_share(
+    done: float, *, from_done: float, from_share: float, num_steps: int, warmup_steps: int
+) -> float:
+    """Replaces `planned_decay_share` if the run's length has changed `num_steps` ago, at `from_done` and `from_share`.
+
+    If the new schedule is higher, a new warmup leads up to it. If it is lower, the decay takes all of the remaining run.
+    """
+    since = min(max((done - from_done) / (1.0 - from_done), 0.0), 1.0) if from_done < 1.0 else 1.0
+    rising = from_share + (1.0 - from_share) * warmup_share(since, num_steps=num_steps, warmup_steps=warmup_steps)
+    falling = from_share + (_FINAL_SHARE - from_share) * since
+    return min(rising, max(falling, planned_decay_share(done)))
 
 
 def decay_share(left: float) -> float:

@@ -4,7 +4,7 @@ The list is the file `approved.json` in the run's folder; the weights are blobs.
 locked. Older checkpoints are kept ever more sparsely, so that the organiser can go back a little or a long way.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter
@@ -14,6 +14,7 @@ from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId
 from protocol.run.control import Approved
+from protocol.run.round_times import PaceChange
 
 MAX_KEPT = 32
 _FILE = "approved.json"
@@ -32,6 +33,8 @@ class KeptCheckpoint(BaseModel):
     is_from_trusted: bool
     is_discarded: bool = False
     """Whether the run was rolled back to an earlier checkpoint. It is kept, so that the rollback can be undone."""
+    pace_changes: list[PaceChange] | None = None
+    """Those of the control record when the checkpoint was discarded."""
     is_damaged: bool = False
     """Whether one of its blobs is damaged. It stays in the list, because those of the other stages are intact."""
 
@@ -89,11 +92,16 @@ def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoin
     return current(fitting) or fitting[-1]
 
 
-def thinned(checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int) -> list[KeptCheckpoint]:
+def thinned(
+    checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int, time_of: Callable[[int], int] = int
+) -> list[KeptCheckpoint]:
     """The checkpoints to keep.
 
     Three are kept even beyond the budget: the current one, the best one, and the newest one from a trusted peer. Of the
     others, unusable ones go first, and then the one that leaves the smallest gap in relation to its age.
+
+    Args:
+        time_of: converts a round to a base round.
     """
     kept = list(checkpoints)
     protected = [current(kept), best(kept), current([each for each in kept if each.is_from_trusted])]
@@ -101,12 +109,12 @@ def thinned(checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int) -> list
         spare = [place for place, each in enumerate(kept) if each not in protected]
         if not spare:
             break
-        del kept[min(spare, key=lambda place: (kept[place].is_usable, _relative_gap(kept, place)))]
+        del kept[min(spare, key=lambda place: (kept[place].is_usable, _relative_gap(kept, place, time_of)))]
     return kept
 
 
-def _relative_gap(kept: Sequence[KeptCheckpoint], place: int) -> float:
-    """The rounds between the two neighbours of `kept[place]`, divided by the age of the newer neighbour in rounds."""
-    rounds = [0, *(each.approved.round for each in kept)]
+def _relative_gap(kept: Sequence[KeptCheckpoint], place: int, time_of: Callable[[int], int]) -> float:
+    """The time between the two neighbours of `kept[place]`, divided by the age of the newer neighbour."""
+    rounds = [0, *(time_of(each.approved.round) for each in kept)]
     before, after = rounds[place], rounds[min(place + 2, len(kept))]
     return (after - before) / (1 + max(rounds) - after)

@@ -40,9 +40,9 @@ class CatchUp:
 
     async def after_round(self, round: int) -> None:
         """Adopt a snapshot if that is needed. If there is no memory or disk space now, this is tried after the next round."""
-        manifest = self._run.manifest
-        if self._last_round is not None and round - self._last_round > max_lag(manifest):
-            self._sleep = _Sleep(after_round=self._last_round, poll_until_round=round + manifest.sync.snapshot_rounds)
+        snapshot_rounds = self._run.times.in_rounds(self._run.manifest.sync.snapshot_rounds)
+        if self._last_round is not None and round - self._last_round > max_lag(self._run):
+            self._sleep = _Sleep(after_round=self._last_round, poll_until_round=round + snapshot_rounds)
         self._last_round = round
         with contextlib.suppress(UserError):
             if self._snapshots.has_diverged:

@@ -92,7 +92,7 @@ class Joining:
         others_round = swarm_round or self._approved_round
         if swarm_round is None and rebuilder is not None:
             others_round = rebuilder.swarm_round()
-        is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._run.manifest)
+        is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._run)
         if swarm_round is None and rebuilder is not None:
             newer_than = saved.meta["round"] if saved is not None and is_recent else None
             if await rebuilder.rebuild(newer_than=newer_than, has_checkpoint=saved is not None):
@@ -108,7 +108,8 @@ class Joining:
             start = await self._replace_old(saved, others_round=others_round)
         if start.resumed_round is not None and start.resumed_round < others_round:
             self._state.replica.forget_meetings()  # otherwise the first partners would be refused
-            self._state.replica.fall_behind(others_round - start.resumed_round)
+            times = self._run.times
+            self._state.replica.fall_behind(times.base_round(others_round) - times.base_round(start.resumed_round))
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
         return start
 
@@ -163,7 +164,7 @@ class Joining:
         total = self._run.total_rounds
         if not self._run.has_ended:
             return
-        if own_round is None or total - own_round > max_lag(self._run.manifest):
+        if own_round is None or total - own_round > max_lag(self._run):
             raise UserError(
                 f"this run ended after {total} rounds; join another run, or ask its organiser for the model"
             )
@@ -183,7 +184,7 @@ class Joining:
         are then still close to the initial ones. The same holds for the run's first trusted peer, because only public peers
         could offer it a snapshot."""
         snapshots, offers, sync = self._snapshots, self._offers, self._run.manifest.sync
-        patience_s = max(WAIT_FOR_STATE_S, (sync.snapshot_rounds + 1) * sync.round_s)
+        patience_s = max(WAIT_FOR_STATE_S, sync.snapshot_rounds * sync.round_s + self._run.times.newest_s)
         self._waiting_since_s = asyncio.get_running_loop().time()
         num_polls = swarm_round = 0
         is_first_trusted = self._run.member.is_trusted and offers.approved is None
@@ -195,7 +196,7 @@ class Joining:
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
                 is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
-                has_just_begun = swarm_round < 2 * self._run.manifest.num_slices
+                has_just_begun = self._run.times.base_round(swarm_round) < 2 * self._run.manifest.num_slices
                 is_first_trusted &= not offers.view.trusted_trainers
                 if (has_just_begun or is_first_trusted) and not is_approved and num_polls >= NUM_POLLS:
                     if self._run.ledger.used_share < EARLY_SHARE or self._run.stage is not None:

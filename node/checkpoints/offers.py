@@ -11,7 +11,7 @@ from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord, SnapshotRef
 
 MAX_RESUME_LAG = 8
-"""Weights that are at most this many rounds old are always recent enough to continue from, if there are no newer ones."""
+"""Weights that are at most this many base rounds old are always recent enough to continue from, if there are no newer ones."""
 FINAL_PERIODS = 2
 MIN_FINAL_S = 20.0
 
@@ -21,9 +21,9 @@ def final_patience_s(manifest: Manifest) -> float:
     return max(FINAL_PERIODS * manifest.period_s, MIN_FINAL_S)
 
 
-def max_lag(manifest: Manifest) -> int:
+def max_lag(run: RunState) -> int:
     """A peer whose weights are more than this many rounds behind the swarm replaces them by a snapshot."""
-    return max(MAX_RESUME_LAG, manifest.sync.snapshot_rounds)
+    return run.times.in_rounds(max(MAX_RESUME_LAG, run.manifest.sync.snapshot_rounds))
 
 
 class Offers:
@@ -53,7 +53,7 @@ class Offers:
         trusted, swarm_round = self.view.trusted_trainers, self.swarm_round or 0
         found = set(vouched_snapshots(trusted))
         approved = self.approved
-        is_old = approved is not None and bool(trusted) and swarm_round - approved.round > max_lag(self.run.manifest)
+        is_old = approved is not None and bool(trusted) and swarm_round - approved.round > max_lag(self.run)
         if approved is not None and not is_old and self.holders(approved):
             found.add(approved)
         return sorted(found, key=lambda ref: (-ref.round, ref != approved, ref.root))

@@ -84,8 +84,9 @@ class Sharing:
         )
         is_wanted = any(record.wants_state for record in self._offers.view.peers.values())
         known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
-        newest = max((ref.round for ref in known if ref.round < round), default=-interval)
-        return (round + 1) % interval == 0 or (is_wanted and round - newest >= max(1, interval // 4))
+        newest = max((ref.round for ref in known if ref.round < round), default=-math.inf)
+        has_waited = round - newest >= self._run.times.in_rounds(max(1, interval // 4))
+        return self._run.times.completes(round, num_base_rounds=interval) or (is_wanted and has_waited)
 
     def _is_final(self, round: int) -> bool:
         """Whether the weights after `round` are the final model, which all peers adopt instead of only storing it."""

@@ -146,7 +146,8 @@ class Snapshots:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
         await self.learner.compute.run(self.state.adopt, found.weights, round)
         self.state.is_shared = True
-        self.state.replica.fall_behind(round - found.ref.round)
+        times = self.offers.run.times
+        self.state.replica.fall_behind(times.base_round(round) - times.base_round(found.ref.round))
         num_donors = len(self.offers.holders(found.ref))
         self._service.events.emit(SnapshotAdopted(round=found.ref.round, loss=found.loss, donors=num_donors))
         self.withdraw(lambda held: held.round == found.ref.round)

@@ -22,16 +22,20 @@ from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
+from node.data.data_order import WorkUnit
+from node.data.data_updates import DataUpdates
+from node.data.lost_shards import LostShards
+from node.data.run_files import fetch_run_file
 from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
-from node.data.work_unit_choice import WorkUnit, WorkUnitChoice
+from node.data.work_unit_choice import WorkUnitChoice
 from node.events.data import LocalDataRead
 from node.swarm.progress import Progress
 from node.swarm.run_state import RunState
 from node.swarm.service import Service
 from protocol.blobs.store import BlobDamagedError
-from protocol.blobs.transfer import fetch_blob
 from protocol.errors import UserError
 from protocol.identity import BlobId
+from protocol.run.data_plan import DataPlan
 
 MAX_SHARD_BYTES = 16 << 20
 NUM_OPEN_SHARDS = 16
@@ -43,6 +47,8 @@ class BatchSource(ABC):
 
     num_local_sequences = 0
     """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
+    updates: DataUpdates | None = None
+    """Follows the amendments of the run's own data."""
 
     def __init__(self, choice: WorkUnitChoice, progress: Progress) -> None:
         self.windows: Windows | None = None
@@ -80,7 +86,7 @@ class BatchSource(ABC):
             if len(places) <= num_missing:
                 self._unit = None
             num_missing -= len(parts[-1])
-        if 0 < num_missing == num_sequences:
+        if 0 < num_missing == num_sequences and self._run.ledger.is_used_up:
             self._choice.propose_end()
         self._prefetch(num_sequences)
         return torch.cat(parts)
@@ -108,7 +114,7 @@ class BatchSource(ABC):
 
     def _places(self, unit: WorkUnit, num_sequences: int) -> range:
         """The share of a work unit in a shard with this many sequences."""
-        num_parts = self._choice.units.num_parts
+        num_parts = unit.num_parts or self._choice.units.num_parts
         return range(unit.part * num_sequences // num_parts, (unit.part + 1) * num_sequences // num_parts)
 
     async def _instead_of_next_unit(self) -> Windows | None:
@@ -239,10 +245,13 @@ async def open_source(
     choice = WorkUnitChoice(run, heartbeat_s=service.heartbeat_s)
 
     async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
-        await fetch_blob(blob, transport=service.transport, store=store, donors=service.donors, max_bytes=max_bytes)
+        await fetch_run_file(blob, service=service, max_bytes=max_bytes)
 
     async def read(blob: BlobId, max_bytes: int) -> bytes:
         with contextlib.suppress(BlobDamagedError):
+            if store.is_larger(blob, max_bytes):  # an amendment can name a snapshot
+                await asyncio.to_thread(store.leaves, blob)  # notices a size that comes from damage
+                raise UserError(f"blob {blob[:12]}… of this run's data is too large; tell its organiser")
             if store.has(blob):
                 return await asyncio.to_thread(store.read, blob)
         await fetch(blob, max_bytes)
@@ -266,7 +275,13 @@ async def open_source(
     else:
         index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
         supply = ShardSupply(index, manifest=manifest, peer=run.peer, store=store, fetch=fetch, events=events)
+        if manifest.data.expected_tokens:
+            choice.follow(DataPlan.initial(manifest))
+        updates = DataUpdates(service, choice=choice, supply=supply, read=read)
+        await updates.follow()
+        service.on_heartbeat(LostShards(service, supply, read).poll)
         source = ShardSource(supply, choice=choice, progress=progress)
+        source.updates = updates
     return source, heldout
 
 

@@ -4,6 +4,7 @@ Everything follows from the manifest, so it is known before anything is download
 organiser, because the code that downloads the data and the weights enforces the same limits.
 """
 
+import math
 import shutil
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from model.data.shards import token_dtype
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from node.data.batches import MAX_SHARD_BYTES
+from node.data.hub_files import is_twice_as_large_on_hub
+from node.data.hub_wrapped import max_scratch_bytes
 from node.data.initial_files import FILE_HEADER_BYTES
 from node.data.shard_supply import MAX_DOWNLOADS, MAX_INDEX_BYTES, listed_shards, stored_shards_bytes
 from node.events.log import MAX_LOG_BYTES
@@ -36,6 +39,10 @@ _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
 def first_download_bytes(manifest: Manifest) -> float:
     """About how much a new peer downloads before its first step: tokenizer, held-out tokens, one shard, the weights of a
     published model (usually in 16 bits) and a snapshot. For a split model, this is the mean over the stages."""
+    return _first_bytes(manifest, published_factor=2 if is_twice_as_large_on_hub(manifest) else 1)
+
+
+def _first_bytes(manifest: Manifest, *, published_factor: int = 1) -> float:
     if manifest.custom:
         return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
     model = manifest.model
@@ -46,7 +53,7 @@ def first_download_bytes(manifest: Manifest) -> float:
     published = 2 * model.num_parameters if manifest.initial_state.files else 0
     if manifest.transformers:
         published = manifest.transformers.stored_bytes
-    return data + (published + 4 * manifest.num_trained) / manifest.pipeline.stages
+    return data + (published_factor * published + 4 * manifest.num_trained) / manifest.pipeline.stages
 
 
 def max_disk_bytes(manifest: Manifest) -> float:
@@ -59,7 +66,9 @@ def max_disk_bytes(manifest: Manifest) -> float:
     files = manifest.initial_state.files
     published = 4 * manifest.num_parameters + len(files) * FILE_HEADER_BYTES if files else 0
     if manifest.transformers:
-        published = manifest.transformers.stored_bytes + len(files) * FILE_HEADER_BYTES
+        published = (
+            manifest.transformers.stored_bytes + len(files) * FILE_HEADER_BYTES + math.ceil(max_scratch_bytes(manifest))
+        )
     # A new checkpoint is written before the oldest one is deleted.
     checkpoints = (_NUM_CHECKPOINTS + 1) * _MAX_CHECKPOINT_BYTES * manifest.num_trained
     return data + published + _MAX_SNAPSHOTS * manifest.max_snapshot_bytes + checkpoints + _OTHER_FILES_BYTES
@@ -67,7 +76,7 @@ def max_disk_bytes(manifest: Manifest) -> float:
 
 def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
     """The space for two checkpoints and for the downloads, of which `stored_bytes` are here already."""
-    downloads = first_download_bytes(manifest)
+    downloads = _first_bytes(manifest)
     optimizer_bytes = 0
     if not manifest.custom:
         downloads += stored_shards_bytes(manifest) - _first_shard_bytes(manifest)

@@ -1,21 +1,37 @@
-"""Downloads the weights of the published model that a run starts from."""
+"""Downloads the weights of the published model that a run starts from: from the Hub, a mirror or other nodes."""
 
+import asyncio
+import contextlib
+import shutil
 from collections import Counter
 
 from model.formats.weights import file_number
 from model.training.initial_model import on_meta_device
-from node.events.weights import FetchingPublishedModel
+from node.data.hub_decoder import convert_decoder
+from node.data.hub_files import public_weight_files
+from node.data.hub_wrapped import convert_wrapped
+from node.data.run_files import fetch_run_file
+from node.events.weights import FetchingPublishedModel, HubFailed, HubUsed
 from node.swarm.service import Service
-from protocol.blobs.transfer import fetch_blob
+from protocol.blobs.web import NotServedError, WebClient
+from protocol.errors import DataError, LlmNodeError, one_line
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 
 FILE_HEADER_BYTES = 1 << 16
 """Room for the header in a file of a published model. Such a file has at most one layer."""
+HUB_SCRATCH = "hub-download"
+HUB_DIFFERS = "hub-differs"
+"""This file in the run's folder keeps a restarted peer from downloading the wrong weights again."""
 
 
-async def fetch_initial_files(manifest: Manifest, service: Service, stage: int | None) -> None:
+async def fetch_initial_files(
+    manifest: Manifest, service: Service, stage: int | None, *, memory_bytes: int = 0
+) -> None:
     """Download the files that `initial_model` needs and that are not here yet. Their size is limited by the manifest.
+
+    Args:
+        memory_bytes: the owner's limit, for converting a wrapped model; 0 for none.
 
     Raises:
         TransportError: no peer provides them at the moment.
@@ -31,14 +47,45 @@ async def fetch_initial_files(manifest: Manifest, service: Service, stage: int |
     missing = [number for number in sorted(max_bytes) if not service.store.has(BlobId(files[number]))]
     if missing:
         service.events.emit(FetchingPublishedModel(files=len(missing)))
+        if not manifest.transformers or 2 * len(missing) > len(files):  # the Hub sends a wrapped model only as a whole
+            await _try_hub(manifest, service, missing, memory_bytes=memory_bytes)
+    if (folder := service.resources.folder) and (folder / HUB_SCRATCH).exists():  # it stays if a pause interrupts us
+        await asyncio.to_thread(shutil.rmtree, folder / HUB_SCRATCH, ignore_errors=True)
     for number in missing:
         # The files of a wrapped model share one limit.
         here = [BlobId(each) for each in files if manifest.transformers and service.store.has(BlobId(each))]
         used_bytes = sum(service.store.path(each).stat().st_size for each in here)
-        await fetch_blob(
+        await fetch_run_file(
             BlobId(files[number]),
-            transport=service.transport,
-            store=service.store,
-            donors=service.donors,
+            service=service,
             max_bytes=max(max_bytes[number] - used_bytes, 0) + FILE_HEADER_BYTES,
         )
+
+
+async def _try_hub(manifest: Manifest, service: Service, numbers: list[int], *, memory_bytes: int) -> None:
+    """Convert the model on the Hub as `init` did, and store the files that have the manifest's hashes."""
+    published = manifest.initial_state.published
+    folder = service.resources.folder
+    permits = service.transport.permits_web
+    if not (published and published.name and folder and permits) or (folder / HUB_DIFFERS).exists():
+        return
+    try:
+        async with WebClient(service.transport.traffic, permits=permits) as client:
+            files = await public_weight_files(published.name, client)
+            service.events.emit(HubUsed(model=published.name, is_cached=all(file.cached for file in files)))
+            if manifest.transformers:
+                await convert_wrapped(
+                    files,
+                    manifest=manifest,
+                    store=service.store,
+                    scratch=folder / HUB_SCRATCH,
+                    memory_bytes=memory_bytes,
+                )
+            else:
+                await convert_decoder(files, manifest=manifest, numbers=numbers, store=service.store)
+    except (LlmNodeError, OSError) as error:
+        reason = "it is not public there" if isinstance(error, NotServedError) else one_line(error)
+        service.events.emit(HubFailed(model=published.name, reason=reason))
+        if isinstance(error, DataError):
+            with contextlib.suppress(OSError):
+                (folder / HUB_DIFFERS).touch()

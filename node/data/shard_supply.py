@@ -5,7 +5,8 @@ one is used instead. So training waits for long only while no shard is stored at
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+import itertools
+from collections.abc import Awaitable, Callable, Container, Iterable
 from contextlib import suppress
 
 from model.data.shards import ShardIndex, token_dtype
@@ -20,6 +21,9 @@ MAX_INDEX_BYTES = 64 << 20
 MAX_SHARDS = 2000
 MAX_STORED_BYTES = 2 * 10**9
 """Number and total size of the shards that a peer stores. In a long run, all shards would fill the volunteer's disk."""
+ADDED_DATA_BYTES = 20 << 20
+"""More room after an amendment, since the first data may have been smaller than a shard. The lists of two data plans leave
+this much of MAX_INDEX_BYTES unused, so the disk space that `join` has stated still suffices."""
 MAX_DOWNLOADS = 8
 """Shards that are downloaded at the same time. They are stored in addition to MAX_STORED_BYTES."""
 MAX_QUEUED = 64
@@ -49,10 +53,10 @@ class ShardSupply:
     ) -> None:
         self._manifest = manifest
         self._peer = peer
-        self._shards = [BlobId(blob) for blob, tokens in index.entries if tokens > manifest.inner.sequence_tokens]
-        if not self._shards:
-            raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
-        self._listed = {blob for blob, _ in index.entries}
+        self._dropped: Container[str] = ()
+        self._lost: Container[str] = ()
+        self._use(index)
+        self._room_bytes = stored_shards_bytes(manifest)
         self._store = store
         self._fetch = fetch
         self._events = events
@@ -62,6 +66,28 @@ class ShardSupply:
         """For each requested shard that has not arrived, the loop time until which training waits for it."""
         self._failures: dict[BlobId, str] = {}
         """Why the last download of a shard has failed. Its time in `_due_s` is that of the failure."""
+
+    def replace_index(self, index: ShardIndex, *, dropped: Container[str]) -> None:
+        """Use the shards of an amended run. `dropped` ones never replace a late one. Raises like the constructor."""
+        self._dropped = dropped
+        before = self._listed
+        self._use(index)
+        if not before <= self._listed:
+            self.stop_downloads()
+        self._room_bytes = stored_shards_bytes(self._manifest) + ADDED_DATA_BYTES
+
+    def _use(self, index: ShardIndex) -> None:
+        shards = [BlobId(blob) for blob, tokens in index.entries if tokens > self._manifest.inner.sequence_tokens]
+        if not shards:
+            raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
+        self._shards = shards
+        self._listed: set[str] = {blob for blob, _ in index.entries}
+        self._choose_replacements()
+
+    def _choose_replacements(self) -> None:
+        lost = [shard for shard in self._shards if shard in self._lost]
+        others = [shard for shard in self._shards if shard not in self._lost and shard not in self._dropped]
+        self._replacements = dict(zip(lost, itertools.cycle(others)))
 
     def prefetch(self, numbers: Iterable[int]) -> None:
         """Download these shards in the background. Failures are reported as events."""
@@ -76,9 +102,16 @@ class ShardSupply:
         self._due_s.clear()
         self._failures.clear()
 
+    def replace_lost(self, lost: set[str]) -> None:
+        """From now on, use the other shards in turn in place of these."""
+        self._lost = lost
+        self._choose_replacements()
+        self.stop_downloads()
+
     def blob_of(self, number: int) -> BlobId:
         """The blob of a shard. A manifest that was edited may name more shards than can be used."""
-        return self._shards[number % len(self._shards)]
+        shard = self._shards[number % len(self._shards)]
+        return self._replacements.get(shard, shard)
 
     async def choose(self, number: int) -> BlobId:
         """The blob of this shard, or that of a stored one if it does not arrive in time."""
@@ -93,8 +126,10 @@ class ShardSupply:
                 return stored[int(wanted[:8], 16) % len(stored)]
             if wanted in self._failures:
                 self._events.emit(ShardUnavailable(shard=wanted[:12], reason=self._failures[wanted]))
-                self._request(next((b for b in self._shards if b not in self._failures), wanted))  # it may be lost
+                others = (each for each in self._shards if each not in self._failures and each not in self._dropped)
+                self._request(next(others, wanted))  # it may be lost
             await asyncio.sleep(RETRY_S)
+            wanted = self.blob_of(number)  # it may have been replaced
             self._request(wanted)
         return wanted
 
@@ -132,7 +167,7 @@ class ShardSupply:
         """Delete the shards that exceed the limits. Partial ones count too, because a donor can break off each download."""
         if self._peer == self._manifest.organiser:  # other peers may not have these shards
             return
-        room_bytes = stored_shards_bytes(self._manifest)
+        room_bytes = self._room_bytes
         with suppress(UserError):  # the disk cannot be written
             files = self._store.files(self._listed)
             for number, shard in enumerate(sorted(files, key=lambda shard: -files[shard].st_mtime)):
@@ -142,12 +177,12 @@ class ShardSupply:
 
     def _stored_shards(self) -> list[BlobId]:
         stored = set(self._store.blobs())  # lists the folder only once, because there may be thousands of shards
-        return [shard for shard in self._shards if shard in stored]
+        return [shard for shard in self._shards if shard in stored and shard not in self._dropped]
 
 
 def stored_shards_bytes(manifest: Manifest) -> int:
     """The total size of the shards that a peer keeps. It is never more than the manifest says that the data has."""
-    return min(MAX_STORED_BYTES, manifest.data.train_tokens * token_dtype(manifest.model.vocab_size).itemsize)
+    return min(MAX_STORED_BYTES, manifest.train_tokens * token_dtype(manifest.model.vocab_size).itemsize)
 
 
 def listed_shards(store: BlobStore, index: BlobId) -> set[str]:

@@ -20,16 +20,21 @@ class DailyTraffic(NamedTuple):
     total_bytes: float
 
 
-def daily_traffic(manifest: Manifest, *, tokens_per_s: float | None = None) -> DailyTraffic:
+def daily_traffic(
+    manifest: Manifest, *, tokens_per_s: float | None = None, round_s: float | None = None
+) -> DailyTraffic:
     """The traffic of a peer that has as many partners as the run allows.
 
     Args:
         tokens_per_s: the speed at which the peer reads text; None for that of a fast GPU.
+        round_s: None for the shortest rounds that the run allows.
     """
-    rounds_per_day = 86_400 / manifest.sync.round_s
-    per_partner = manifest.payload_bytes * rounds_per_day
+    base_rounds_per_day = 86_400 / manifest.sync.round_s
+    per_partner = manifest.payload_bytes * 86_400 / (round_s or manifest.sync.shortest_round_s)
     # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers share the work of sending it.
-    snapshots = 4 * manifest.num_trained / manifest.pipeline.stages * rounds_per_day / manifest.sync.snapshot_rounds
+    snapshots = (
+        4 * manifest.num_trained / manifest.pipeline.stages * base_rounds_per_day / manifest.sync.snapshot_rounds
+    )
     if tokens_per_s is None:
         tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.num_parameters)
     text = _text_bytes(manifest, 86_400 * tokens_per_s)
@@ -39,6 +44,6 @@ def daily_traffic(manifest: Manifest, *, tokens_per_s: float | None = None) -> D
 
 def _text_bytes(manifest: Manifest, num_tokens: float) -> float:
     """The download for training on this many tokens. It is at most the whole dataset, if its size is known."""
-    if manifest.custom or (data := manifest.data).kind == "local":
+    if manifest.custom or manifest.data.kind == "local":
         return 0.0
-    return min(num_tokens, data.train_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize
+    return min(num_tokens, manifest.train_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize

@@ -19,6 +19,51 @@ class KeyNeedsBackup(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class WaitingForPeers(NodeEvent):
+    """The bootstrap node has lost the run's state, and has not met a peer yet. `addresses` are its own."""
+
+    NAME = "waiting_for_peers"
+    LEVEL = "warning"
+
+    addresses: list[str]
+
+    def sentence(self) -> str:
+        return (
+            "Waiting for a peer to send the state of this run. Name one with --peer ADDRESS, or let a volunteer join again "
+            f"and add --peer {' or '.join(self.addresses)} to the command. If the run was never published, leave out --peer, "
+            "and use the home of `llm-node init` with its folder `prepared`"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRestored(NodeEvent):
+    """The bootstrap node has got the control record back from the peers."""
+
+    NAME = "run_restored"
+
+    has_curve: bool
+
+    def sentence(self) -> str:
+        return (
+            f"Restored the run from its peers, {'with' if self.has_curve else 'without'} its curve; downloading its files. "
+            "Older checkpoints are lost. Old invitations stay valid, but their links have the old address"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunAmended(NodeEvent):
+    """A setting of the run changes, beginning with `round`."""
+
+    NAME = "amended"
+
+    round: int
+    text: str
+
+    def sentence(self) -> str:
+        return f"Amended from round {self.round}: {self.text}"
+
+
+@dataclass(frozen=True, kw_only=True)
 class CheckpointApproved(NodeEvent):
     """The bootstrap node has checked and stored the full model."""
 

@@ -32,6 +32,19 @@ class LocalDataRead(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class MirrorFailed(NodeEvent):
+    """A mirror has not delivered a file."""
+
+    NAME = "mirror_failed"
+
+    url: str
+    reason: str
+
+    def sentence(self) -> str:
+        return f"The mirror {self.url} has failed ({self.reason}); trying other sources"
+
+
+@dataclass(frozen=True, kw_only=True)
 class PrefetchFailed(NodeEvent):
     """A shard could not be downloaded."""
 
@@ -70,3 +83,16 @@ class ShardUnavailable(NodeEvent):
 
     def sentence(self) -> str:
         return f"Data shard {self.shard}… is not available ({self.reason}); waiting for a peer that has it"
+
+
+@dataclass(frozen=True, kw_only=True)
+class PartPrepared(NodeEvent):
+    """The bootstrap node has added a part of a large dataset. The numbers include all earlier parts."""
+
+    NAME = "part_prepared"
+
+    percent: int
+    tokens: int
+
+    def sentence(self) -> str:
+        return f"Prepared {self.percent} % of the data: {self.tokens:,} tokens"

@@ -21,7 +21,6 @@ class Listening(NodeEvent):
     """A peer accepts connections at these addresses."""
 
     NAME = "listening"
-    LEVEL = "detail"
 
     addresses: list[str]
 

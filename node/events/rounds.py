@@ -240,5 +240,5 @@ class StopRequested(NodeEvent):
 
 def divergence_remedy(*, is_custom: bool) -> str:
     """What to do about a run that has diverged. Volunteers read it too, so its command is not completed for their home."""
-    setting = "in the script" if is_custom else "(init --set inner.lr=…)"
-    return f"The organiser should start a new run with a lower learning rate {setting}"
+    setting = "in the script" if is_custom else "(amend --lr)"
+    return f"The organiser should set a lower learning rate {setting} and roll back, or start a new run"

@@ -19,6 +19,32 @@ class FetchingPublishedModel(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class HubUsed(NodeEvent):
+    """The published model is read from the Hugging Face Hub, or from its cache on this machine."""
+
+    NAME = "hub_used"
+
+    model: str
+    is_cached: bool
+
+    def sentence(self) -> str:
+        return f"Getting {self.model} from {'your Hugging Face cache' if self.is_cached else 'the Hugging Face Hub'}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class HubFailed(NodeEvent):
+    """The Hugging Face Hub has not delivered the published model."""
+
+    NAME = "hub_failed"
+
+    model: str
+    reason: str
+
+    def sentence(self) -> str:
+        return f"Cannot get {self.model} from the Hugging Face Hub ({self.reason}); trying other sources"
+
+
+@dataclass(frozen=True, kw_only=True)
 class WaitingForSnapshot(NodeEvent):
     """A new peer has found no usable snapshot yet."""
 

@@ -55,7 +55,7 @@ class FullModelLearner(Learner):
 
     async def step(self, lr_share: float) -> tuple[StepStats, float]:
         tokens_per_s = self._run.tokens_per_s
-        affordable = int(SAMPLE_SHARE * tokens_per_s * self.manifest.sync.round_s)
+        affordable = int(SAMPLE_SHARE * tokens_per_s * self._run.round_s)
         self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
         self.trainer.fit_batch_size(tokens_per_s=tokens_per_s, run_tokens=self._run.expected_tokens)
         sequences = await self._next_sequences(self.trainer.batch_size.sequences)
@@ -72,9 +72,11 @@ class FullModelLearner(Learner):
         yield stats
 
     async def _next_sequences(self, num_sequences: int) -> Tensor:
-        sequences = await self._source.next(num_sequences)
-        if not len(sequences):  # the data is used up; the round loop cancels this step when the run ends
-            await asyncio.Event().wait()
+        while self.recipe.noise and self._run.is_past_manifest:  # noqa: ASYNC110  # the peer leaves in a moment
+            await asyncio.sleep(1.0)
+        # Without data, wait until the run gets more or becomes longer. The round loop cancels this step when it ends.
+        while not len(sequences := await self._source.next(num_sequences)):  # noqa: ASYNC110
+            await asyncio.sleep(1.0)
         text = self.text = self._source.windows
         assert text is not None
         return await asyncio.to_thread(text.draw_secretly, num_sequences) if self.recipe.noise else sequences

@@ -84,7 +84,9 @@ class DecoderWorkload(Workload):
         session, stage = self._session, self._assignment.stage
         has_trained = session.progress.session_tokens > 0
         options = self._memory.options(has_trained=has_trained)
-        await fetch_initial_files(session.manifest, session.service, stage)
+        await fetch_initial_files(session.manifest, session.service, stage, memory_bytes=self._options.memory_bytes)
+        if self._data is not None and (updates := self._data[0].updates) is not None:
+            await updates.poll()  # the data may have changed in a pause, or with a rollback
         if not is_cpu(options.device) and not has_trained:
             session.events.emit(CheckingGpu(device=options.device))
         recipe = await session.compute.run(choose_recipe, options, self._memory.estimate, stage=stage)
@@ -117,6 +119,8 @@ class DecoderWorkload(Workload):
         learner = self._learner
         assert learner is not None
         found = stage_callbacks(learner, self._assignment, self._lifecycle) if isinstance(learner, StageLearner) else []
+        if self._data is not None and (updates := self._data[0].updates) is not None:
+            found = [*found, updates.poll]
         is_slowed = learner.recipe.savings != NO_SAVINGS and not self._options.saves_memory
         return [*found, self._use_freed_memory] if is_slowed else found
 

@@ -252,7 +252,7 @@ class Peer:
     async def _obey_control(self) -> None:
         """Act on the organiser's changes to the control record."""
         control, events = self.session.run.control, self.session.events
-        if self._membership_problem() or not control.is_understood:
+        if self._membership_problem() or not control.is_understood or self._exceeds_privacy():
             self._is_excluded |= self.lifecycle.advance(Trigger.EXCLUDED)
         elif control.num_rollbacks != self.session.announcement.num_rollbacks:
             if self.lifecycle.advance(Trigger.ROLLED_BACK):
@@ -269,10 +269,18 @@ class Peer:
     def _membership_problem(self) -> str:
         return self.service.membership.problem(self.session.identity.peer_id, self.service.resources.certificate)
 
+    def _exceeds_privacy(self) -> bool:
+        return bool(self._options.noise) and self.session.run.is_past_manifest
+
     def _check_membership(self) -> None:
         self.session.run.control.check_understood()
         if problem := self._membership_problem():
             raise not_invited(problem)
+        if self._exceeds_privacy():
+            raise UserError(
+                "the organiser has made this run longer, which would raise your ε, so a peer with --noise stops at the "
+                f"original length; to train more, ask for a new run. {self._workload.privacy()}".strip()
+            )
 
 
 async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest | None:

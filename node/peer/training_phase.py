@@ -23,6 +23,7 @@ from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.rounds.training_state import TrainingState
 from node.runtime.compute import out_of_memory_cause
+from node.swarm.clock_sync import ClockSync
 from node.swarm.session import Session
 from protocol.errors import OutOfMemoryError, UserError
 
@@ -104,7 +105,8 @@ class TrainingPhase:
         async def after_round(round: int) -> None:
             await catch_up.after_round(round)
             await sharing.after_round(round)
-            await self._checkpoints.save(learner.state)
+            if session.run.times.completes(round):
+                await self._checkpoints.save(learner.state)
 
         async def save_if_overdue() -> None:
             """The end of a round may be hours away, and a slow exchange or a download delays `after_round`."""
@@ -116,9 +118,22 @@ class TrainingPhase:
                 await rounds.wind_down()
                 self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
+        async def go_on_if_longer() -> None:
+            self._goes_on(learner.state)
+
+        service = session.service
+        clock_sync = ClockSync(session.run, transport=service.transport, unix_time=service.resources.unix_time)
+        await clock_sync.poll()
         rounds = RoundLoop(session, learner=learner, view=self._assignment.view, after_round=after_round)
         with session.service.on_heartbeats(
-            [sharing.keep_copies, save_if_overdue, pause_if_asked, *workload.heartbeat_callbacks()]
+            [
+                clock_sync.poll,
+                sharing.keep_copies,
+                save_if_overdue,
+                pause_if_asked,
+                go_on_if_longer,
+                *workload.heartbeat_callbacks(),
+            ]
         ):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.events.emit(learner.started())
@@ -136,9 +151,11 @@ class TrainingPhase:
         state = snapshots.state
         async with rounds.partners.averager:
             await rounds.run(max_rounds=self._max_rounds)
-            if not 0 < self._session.run.total_rounds <= state.round:
+            if not self._is_over(state) and 0 < self._max_rounds <= self._session.progress.rounds_done:
                 return
             self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
+            if self._goes_on(state):
+                return
             self.agreed = False  # in case the owner stops this peer now
             final = FinalModel(self._session, snapshots=snapshots, partners=rounds.partners)
             await final.agree()
@@ -146,6 +163,8 @@ class TrainingPhase:
         await self._save_final_model(state)
         if await final.hand_over():
             await self._save_final_model(state)
+        if self._goes_on(state):
+            return
         agreement = final.agreement()
         self.agreed = agreement.is_common
         self._session.events.emit(
@@ -157,6 +176,13 @@ class TrainingPhase:
                 sees_all=self._session.service.directory.level == 0,
             )
         )
+
+    def _is_over(self, state: TrainingState) -> bool:
+        return 0 < self._session.run.total_rounds <= state.round
+
+    def _goes_on(self, state: TrainingState) -> bool:
+        """Begin a new training phase if the run has become longer after its last round; returns whether it has."""
+        return not self._is_over(state) and self._lifecycle.advance(Trigger.MADE_LONGER)
 
     async def _save_final_model(self, state: TrainingState) -> None:
         """This waits while the disk is full, because soon only this peer may have the model."""

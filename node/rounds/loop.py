@@ -1,4 +1,4 @@
-"""Trains in rounds of a fixed length, and averages one slice of the weights with other peers after each round.
+"""Trains in rounds of a given length, and averages one slice of the weights with other peers after each round.
 
     train in round r ──► pack ──► train in round r + 1 ─────────────────────────► pack ──► …
                            └─ exchange the slice with partners ─► average between two steps
@@ -10,12 +10,16 @@ the last round ends early.
 """
 
 import asyncio
+import contextlib
 import math
+import statistics
 import sys
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from averaging.clock import SUSPENDED_S
 from averaging.config import DEFAULT_CONFIG
+from averaging.pace import useful_round_s
 from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from model.training.trainer import StepStats
@@ -31,6 +35,13 @@ from protocol.discovery.directory import GONE_AFTER_S, SwarmView, bucket_to_visi
 EVALUATION_SHARE = 0.02
 """Measuring the held-out loss may take this share of the time. So slow machines measure it only after every second, fourth
 or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
+MAX_LATE_SHARE = 0.2
+"""A peer that packs later than this share of a round may miss its partners."""
+MAX_LATE_ROUNDS = 4
+"""After this many late rounds, a peer pauses for less than one round to be on time. That costs about a tenth of its steps."""
+NUM_EARLY_LOSSES = 8
+"""With short rounds, the loss is measured at most twice per base round, so that a brief spike does not count as divergence.
+A young run is measured more often: this many times whenever its age doubles."""
 END_POLL_S = 0.25
 """How often a peer checks `RunState.is_end_agreed` once the data is used up."""
 
@@ -77,6 +88,10 @@ class RoundLoop:
         self._unapplied: set[asyncio.Event] = set()
         """One for each exchange in progress. It is set when the partners' updates are applied."""
         self._has_warned = False
+        self._delays_s: deque[float] = deque(maxlen=9)
+        """How long after their ends the last rounds were packed. That includes the wait for a micro-batch."""
+        self._late_since: int | None = None
+        """The first round that was packed late since the last one that was on time or had a partner."""
 
     async def run(self, *, max_rounds: int = 0) -> None:
         """Train until the run ends or `max_rounds` rounds are done.
@@ -102,7 +117,8 @@ class RoundLoop:
             while not self._is_over(max_rounds):
                 await self._train_until_round_ends(tasks)
                 await self._wait_for_old_exchanges()
-                update = await self._close_round()
+                async with self._on_time_if_overdue():
+                    update = await self._close_round()
                 self._averaging[update.round] = tasks.create_task(self._average(update, [*self._averaging.values()]))
             if self._step is not None:
                 self._step.cancel()
@@ -127,6 +143,22 @@ class RoundLoop:
         # Python 3.11 can lose a cancellation if a task group in an exchange fails at the same moment.
         if (this := asyncio.current_task()) is not None and this.cancelling():
             raise asyncio.CancelledError
+
+    @contextlib.asynccontextmanager
+    async def _on_time_if_overdue(self) -> AsyncIterator[None]:
+        """Packing waits for the micro-batch in progress, which on a CPU may outlast a short round. If this peer keeps
+        missing its partners that way, it pauses between two micro-batches until the next round ends."""
+        clock = self._run.clock
+        is_overdue = self._late_since is not None and self._next_round() - self._late_since > MAX_LATE_ROUNDS
+        if not is_overdue or not self._view.trainers or self._learner.serves_others:
+            yield
+            return
+        async with self._session.compute.holding_steps():
+            is_last = self._next_round() == self._run.total_rounds
+            if clock.position % 1.0 > MAX_LATE_SHARE and not is_last:
+                await asyncio.sleep(clock.left_s(int(clock.position)) + 0.001)  # a timer may fire a little early
+            await self._wait_for_old_exchanges()
+            yield
 
     def _start_clock(self, round: int) -> None:
         """Take over the time of the other trainers. If they have all left, go on after the newest approved checkpoint. So a
@@ -176,7 +208,7 @@ class RoundLoop:
         """How long to wait for a step before checking whether the run has ended early."""
         if self._run.ledger.is_used_up:
             return END_POLL_S
-        return self._session.service.heartbeat_s if self._session.manifest.sync.total_tokens else math.inf
+        return self._session.service.heartbeat_s if self._run.ledger.units.total else math.inf
 
     def _next_round(self) -> int:
         """The round that begins now. A slow peer skips rounds that the others have finished meanwhile."""
@@ -195,8 +227,15 @@ class RoundLoop:
             await asyncio.sleep(GONE_AFTER_S)
             await self._view.refresh()
             self._start_clock(state.round + 1)
+        state.replica.pace = self._run.times.pace(state.round)
         num_divergences = state.num_divergences
+        round = state.round
         update = await session.compute.run(state.end_round, self._next_round())
+        self._delays_s.append(-self._run.clock.left_s(round))
+        if self._run.clock.position - state.round <= MAX_LATE_SHARE:
+            self._late_since = None
+        elif self._late_since is None:
+            self._late_since = update.round
         if state.num_divergences > num_divergences:
             session.events.emit(TrainingDiverged(round=update.round))
         state.losses.count_round(is_discarded=state.num_divergences > num_divergences)
@@ -215,6 +254,8 @@ class RoundLoop:
         finally:
             self._unapplied.remove(applied)
             applied.set()
+        if any(each.remote is not None for each in results):
+            self._late_since = None
         for note in notes:
             session.progress.count_exchange(note)
             session.events.emit(ExchangeEnded.of(note, session.service.directory.all_records))
@@ -222,17 +263,27 @@ class RoundLoop:
         session.progress.partners.count_round(
             notes, {**directory.departed, **directory.all_records, **session.service.speed_groups.trainers}
         )
+        session.progress.payload_s = self.partners.averager.payload_s
+        session.progress.useful_round_s = self._useful_round_s()
         self._warn_of_slow_uplink(update)
         if earlier:
             await asyncio.wait(earlier)
         await self._evaluate(update.round + 1)
         await self._after_round(update.round)
 
+    def _useful_round_s(self) -> float:
+        """The shortest round that pays for this peer, and in which it usually packs on time."""
+        step_s = self._session.progress.step_s
+        num_slices = self._session.manifest.num_slices
+        paying_s = useful_round_s(step_s=step_s, averaging_s=self._state.averaging_s, num_slices=num_slices)
+        late_s = min(statistics.median(self._delays_s), step_s)  # public partners could cause longer waits
+        return max(paying_s, late_s / MAX_LATE_SHARE)
+
     def _warn_of_slow_uplink(self, update: Update) -> None:
         manifest, is_too_slow = self._session.manifest, self.partners.averager.is_uplink_too_slow
         if is_too_slow and not self._has_warned:
             busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
-            bytes_per_s = update.payload.nbytes / (busy_share * manifest.exchange_rounds * manifest.sync.round_s)
+            bytes_per_s = update.payload.nbytes / (busy_share * manifest.exchange_rounds * self._run.round_s)
             self._session.events.emit(ConnectionSlow(mbit_per_s=round_to(8e-6 * bytes_per_s, 2)))
         self._has_warned = is_too_slow
 
@@ -242,7 +293,8 @@ class RoundLoop:
         limits = self.partners.limits(update.round)
         own = self._session.identity.peer_id
         run = self._session.manifest.run_id
-        await self._view.refresh(extra=bucket_to_visit(run, update.round, own))
+        if self._run.times.completes(update.round):  # in between, the heartbeats keep the directory up to date
+            await self._view.refresh(extra=bucket_to_visit(run, self._run.times.base_round(update.round), own))
         similar = self._session.service.speed_groups.trainers
         candidates = {
             peer: record for peer, record in similar.items() if record.stage == self._session.announcement.stage
@@ -252,11 +304,13 @@ class RoundLoop:
 
     async def _evaluate(self, round: int) -> None:
         """Measure the held-out loss after `round` rounds, unless that would take too much time. It is always measured
-        after the last round, and if training may have diverged."""
+        after the last round. If training may have diverged, its cost does not matter."""
         manifest = self._session.manifest
         is_last = 0 < self._run.total_rounds <= round
         num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
-        is_affordable = self._evaluation_s <= EVALUATION_SHARE * num_rounds * manifest.sync.round_s
+        if not is_last and 2 * num_rounds <= min(self._run.times.pace(round), round / NUM_EARLY_LOSSES):
+            return
+        is_affordable = self._evaluation_s <= EVALUATION_SHARE * num_rounds * self._run.round_s
         if is_last or is_affordable or self._state.losses.is_suspect(self._session.progress.train_loss, manifest):
             await self._measure_loss(round)
 

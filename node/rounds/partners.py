@@ -51,7 +51,7 @@ class Partners:
 
     def limits(self, round: int) -> ExchangeLimits:
         """The limits of the exchanges after `round`. They begin now, and may not outlast the round after the run's end."""
-        round_s = self._run.manifest.sync.round_s
+        round_s = self._run.times.length_s(round + 1)
         search_s = max(self._run.clock.left_s(round + 1), MIN_EXCHANGE_SHARE * round_s)
         num_rounds = min(self._run.manifest.exchange_rounds, max((self._run.total_rounds or math.inf) - round, 1))
         search_deadline_s = asyncio.get_running_loop().time() + search_s
@@ -63,6 +63,7 @@ class Partners:
             search_deadline_s=search_deadline_s,
             transfer_deadline_s=search_deadline_s + (num_rounds - 1) * round_s,
             round_s=round_s,
+            pace=self._run.times.pace(round + 1),
             bytes_per_s=min(traffic.upload.bytes_per_s, traffic.download.bytes_per_s, quota_bytes_per_s),
         )
 

@@ -5,8 +5,11 @@ steps, because a round may hold one step or hundreds. The ledger counts the long
 taken one after another. So a slow or new peer does not warm up alone.
 """
 
-from model.training.lr_schedule import decay_share, lr_share
+from model.training.lr_schedule import continued_decay_share, decay_share, planned_decay_share, warmup_share
 from node.swarm.run_state import RunState
+from protocol.run.amendments import rate_factor
+from protocol.run.control import Control
+from protocol.run.manifest import Manifest
 
 
 class Schedule:
@@ -20,17 +23,37 @@ class Schedule:
         """The ledger and its count when the step in progress began. A rollback replaces the ledger."""
 
     def begin_step(self) -> float:
-        """The learning rate of the next step, as a share of the peak."""
+        """The learning rate of the next step, as a multiple of the manifest's `inner.lr`."""
         control = self._run.control
         position = self._run.clock.position
         ledger = self._ledger = self._run.ledger
         self._num_steps = ledger.num_steps
-        share = lr_share(self._run.planned_share_done, num_steps=self._num_steps, warmup_steps=self._warmup_steps)
-        if not control.last_round:
-            return share
-        decay_rounds = max(control.last_round - control.fall_from_round, 1)
-        return min(share, decay_share((control.last_round - position) / decay_rounds))
+        done = self._run.planned_share_done
+        share = warmup_share(done, num_steps=self._num_steps, warmup_steps=self._warmup_steps)
+        share *= amended_decay_share(self._run.manifest, control, done=done, num_steps=self._num_steps)
+        share = min(share, finish_share(control, position))
+        return share * rate_factor(self._run.manifest, control.rate_changes, round=int(position))
 
     def count_step(self) -> None:
         """Note that the step has changed the weights."""
         self._ledger.num_steps = max(self._ledger.num_steps, self._num_steps + 1)
+
+
+def amended_decay_share(manifest: Manifest, control: Control, *, done: float, num_steps: int) -> float:
+    """The factor of the decay when this share of the run's present length is done."""
+    if not control.length_changes:
+        return planned_decay_share(done)
+    change = control.length_changes[-1]
+    return continued_decay_share(
+        done,
+        from_done=change.done_share,
+        from_share=change.lr_share,
+        num_steps=num_steps - change.num_steps,
+        warmup_steps=0 if manifest.custom else manifest.inner.warmup_steps,
+    )
+
+
+def finish_share(control: Control, position: float) -> float:
+    """The limit that `llm-node finish` sets."""
+    decay_rounds = max(control.last_round - control.fall_from_round, 1)
+    return decay_share((control.last_round - position) / decay_rounds) if control.last_round else 1.0

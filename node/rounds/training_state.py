@@ -10,7 +10,10 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+import statistics
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Protocol
 
@@ -66,7 +69,7 @@ class TrainingState:
             flat.theta,
             num_slices=num_slices,
             num_buffer_values=flat.num_buffer_values,
-            loss=learner.sample_loss,
+            loss=self._checked_loss,
             config=config,
         )
         self.num_rollbacks = 0
@@ -80,6 +83,8 @@ class TrainingState:
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
         self.losses = LossHistory()
+        self._busy_s = deque([0.0], maxlen=9)
+        """For each of the last rounds, the time in which averaging has kept the learner from training."""
         self.is_shared = False
         """Whether these weights contain training of other peers, from this session or an earlier one."""
         self._ema = self.replica.base.clone() if keeps_ema else None
@@ -142,6 +147,7 @@ class TrainingState:
         before it are packed.
         """
         round = next_round - 1
+        self._busy_s.append(0.0)
         try:
             update = self._pack(round)
         except FloatingPointError:
@@ -153,8 +159,27 @@ class TrainingState:
         return update
 
     def _pack(self, round: int) -> Update:
-        with self._learner.changing(self.replica.span_of(round)):
+        with self._changing(self.replica.span_of(round)):
             return self.replica.end_round(round)
+
+    @contextlib.contextmanager
+    def _changing(self, span: slice) -> Iterator[None]:
+        started_s = time.perf_counter()
+        with self._learner.changing(span):
+            yield
+        self._busy_s[-1] += time.perf_counter() - started_s
+
+    def _checked_loss(self, span: slice, values: Tensor) -> float | None:
+        """Its time does not count in `averaging_s`, because public partners could then slow the pace."""
+        started_s = time.perf_counter()
+        loss = self._learner.sample_loss(span, values)
+        self._busy_s[-1] -= time.perf_counter() - started_s
+        return loss
+
+    @property
+    def averaging_s(self) -> float:
+        """The usual time that packing and averaging take in a round. Any thread may read this."""
+        return statistics.median_low(self._busy_s.copy())
 
     def _undo_training(self) -> None:
         self.num_divergences += 1
@@ -163,20 +188,22 @@ class TrainingState:
 
     def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
         """Average with the first partners, while the updates of others may still arrive. `apply` must follow."""
-        with self._learner.changing(self.replica.span_of(own.round)):
+        with self._changing(self.replica.span_of(own.round)):
             self.replica.slice_of(own.round).add(own, partners)
 
     def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
         """Average the slice of our update with those of the partners, if there are any."""
         replica, span = self.replica, self.replica.span_of(own.round)
         current = replica.slice_of(own.round)
-        with contextlib.nullcontext() if current.has_added(partners) else self._learner.changing(span):
+        with contextlib.nullcontext() if current.has_added(partners) else self._changing(span):
             outcome = current.apply(own, partners)
         self.num_changes += 1
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
         if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
             ema = self.config.ema
-            num_periods = min(max(ema.share_of_run * self.round / len(replica.slices), 1.0), ema.max_periods)
+            num_periods = min(
+                max(ema.share_of_run * self.round / len(replica.slices), 1.0), ema.max_periods * replica.pace
+            )
             self._ema[span].lerp_(replica.base[span], 1.0 / num_periods)
         return outcome
 

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from multiprocessing import get_context, parent_process
 from multiprocessing.connection import Connection
@@ -41,6 +41,8 @@ class Compute(ABC):
 
     duty = 1.0
     """The share of the time in which `timed` may compute, which is how all training runs. Simulations ignore it."""
+    _released: asyncio.Event | None = None
+    """Exists inside `holding_steps`, and is set at its end."""
 
     @abstractmethod
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -71,6 +73,8 @@ class Compute(ABC):
         parts = start(lambda: is_cancelled or self.is_awaited)
         total_s = 0.0
         while True:
+            if self._released is not None:
+                await self._released.wait()
             try:
                 result, seconds = await self.timed(next, parts)
             except asyncio.CancelledError:
@@ -80,6 +84,17 @@ class Compute(ABC):
             if result is not None:
                 return result, total_s
             await self.let_others_run()  # run all waiting calls now, because each pause is costly
+
+    @contextlib.asynccontextmanager
+    async def holding_steps(self) -> AsyncIterator[None]:
+        """Wait for the part of `timed_in_parts` that is in progress. No further one begins inside the block."""
+        released = self._released = asyncio.Event()
+        try:
+            await self.run(int)  # does nothing, but runs last
+            yield
+        finally:
+            self._released = None
+            released.set()
 
     async def run_in_second_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function that takes only milliseconds, without waiting for the functions of `run`. Such calls also run

@@ -33,6 +33,7 @@ MAX_EXCHANGES = 50
 MAX_POINTS = 600
 """Largest number of points in a curve. Longer curves are thinned evenly."""
 MAX_MARKS = 200
+MAX_AMENDMENTS = 100
 MAX_CONTRIBUTORS = 100
 MAX_INVITATIONS = 100
 MAX_SAMPLE_SETS = 12
@@ -241,6 +242,13 @@ class Curve(_Strict):
     marks: Annotated[list[CurveMark], Field(max_length=MAX_MARKS)] = []
 
 
+class AmendmentStatus(_Strict):
+    """A change of the run's settings."""
+
+    from_round: Count
+    text: Text
+
+
 class Sample(_Strict):
     """What the model wrote after a prompt."""
 
@@ -299,6 +307,8 @@ class StatusDocument(_Strict):
     """Most tokens first."""
     invitations: Annotated[list[InvitationStatus], Field(max_length=MAX_INVITATIONS)]
     """Harmful ones first."""
+    amendments: Annotated[list[AmendmentStatus], Field(max_length=MAX_AMENDMENTS)] = []
+    """Oldest first."""
     curve: Curve = Curve()
     samples: SampleSets = []
     """Oldest first."""

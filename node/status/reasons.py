@@ -11,7 +11,7 @@ from protocol.run.records import ExchangeNote, PeerRecord
 SLOW_SHARE = 0.5
 """A peer is slow if it has less than this share of the median speed in its stage."""
 RECENT_ROUNDS = 2
-"""Reports of exchanges are ignored if they are more than this many rounds before or after the swarm's round."""
+"""Reports of exchanges are ignored if they are more than this many base rounds before or after the swarm's round."""
 
 _SENTENCES: dict[Reason, str] = {
     "owner": "Its owner has paused it.",
@@ -31,9 +31,11 @@ _SENTENCES: dict[Reason, str] = {
 }
 
 
-def with_reasons(peers: list[PeerStatus], latest: Mapping[PeerId, SeenRecord], *, swarm_round: int) -> list[PeerStatus]:
-    """The same peers, with `reason` and `why` where there is one."""
-    reports = _newest_reports((seen.record for seen in latest.values()), swarm_round=swarm_round)
+def with_reasons(
+    peers: list[PeerStatus], latest: Mapping[PeerId, SeenRecord], *, swarm_round: int, pace: int
+) -> list[PeerStatus]:
+    """The same peers, with `reason` and `why` where there is one. `pace` is the number of rounds per base round."""
+    reports = _newest_reports((seen.record for seen in latest.values()), swarm_round=swarm_round, pace=pace)
     speeds: dict[int | None, list[float]] = {}
     for peer in peers:
         if peer.state == "training" and peer.tokens_per_s:
@@ -44,7 +46,7 @@ def with_reasons(peers: list[PeerStatus], latest: Mapping[PeerId, SeenRecord], *
         record = latest[PeerId(peer.peer)].record
         reason: Reason | None = "silent" if peer.state == "silent" else record.pause_reason
         if peer.state == "training":
-            reason = _exchange_problem(record, reports.get(peer.peer), swarm_round)
+            reason = _exchange_problem(record, reports.get(peer.peer), swarm_round, pace)
             reason = reason or _slowness(record, typical.get(peer.stage, 0.0))
         if reason is None:
             return peer
@@ -53,17 +55,19 @@ def with_reasons(peers: list[PeerStatus], latest: Mapping[PeerId, SeenRecord], *
     return list(map(explained, peers))
 
 
-def _newest_reports(records: Iterable[PeerRecord], *, swarm_round: int) -> dict[str | None, ExchangeNote]:
+def _newest_reports(records: Iterable[PeerRecord], *, swarm_round: int, pace: int) -> dict[str | None, ExchangeNote]:
     """For each peer, the newest exchange that one of its partners reports. Within a round, a refusal comes first."""
-    notes = [note for record in records for note in record.recent if abs(note.round - swarm_round) <= RECENT_ROUNDS]
+    notes = [
+        note for record in records for note in record.recent if abs(note.round - swarm_round) <= RECENT_ROUNDS * pace
+    ]
     notes.sort(key=lambda note: (note.round, note.outcome == "refused"))
     return {note.partner: note for note in notes}
 
 
-def _exchange_problem(record: PeerRecord, report: ExchangeNote | None, swarm_round: int) -> Reason | None:
+def _exchange_problem(record: PeerRecord, report: ExchangeNote | None, swarm_round: int, pace: int) -> Reason | None:
     if report is not None and report.outcome == "refused":
         return "refused"
-    if swarm_round - record.round > 1:
+    if swarm_round - record.round > pace:
         return "behind"
     if len(record.recent) >= 2 and all(note.outcome in ("timeout", "lost") for note in record.recent[-2:]):
         return "connection"

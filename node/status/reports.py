@@ -14,6 +14,7 @@ from protocol.run.records import InvitationNote, PeerRecord
 MAX_AGE_S = 600.0
 """A report is ignored if it is this much older than the newest one. So the last reports remain after a run has ended."""
 MAX_LAG_ROUNDS = 2
+"""In base rounds, each of which has `pace` rounds."""
 MIN_REFUSED = 12
 """Fewer refusals can be chance."""
 MIN_SILENT = 64
@@ -35,11 +36,11 @@ def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRe
     return [each.record for each in trusted if each.seen_at_s >= newest_s - MAX_AGE_S]
 
 
-def diverged_majority(reports: Sequence[PeerRecord]) -> list[PeerRecord]:
+def diverged_majority(reports: Sequence[PeerRecord], *, pace: int) -> list[PeerRecord]:
     """The diverged peers if they are a majority; otherwise none. Only up-to-date peers with a measured loss count."""
     measured = [record for record in reports if record.has_diverged or record.val_loss is not None]
     last_round = max((record.round for record in measured), default=0)
-    voters = [record for record in measured if record.round >= last_round - MAX_LAG_ROUNDS]
+    voters = [record for record in measured if record.round >= last_round - MAX_LAG_ROUNDS * pace]
     diverged = [record for record in voters if record.has_diverged]
     return diverged if 2 * len(diverged) > len(voters) else []
 

@@ -33,6 +33,9 @@ ASK_BOOTSTRAP_S_PER_PEER = 0.5
 """A large swarm has a larger document and more open pages, so each node asks less often."""
 BOOTSTRAP_LATE_S = 60.0
 """If the bootstrap node's next answer is this late, a node shows its own curve."""
+SPARE_POINT_S = 60.0
+"""A peer without a page adds a point to its curve this often, in case the bootstrap node loses its own."""
+NUM_ASKED_FOR_CURVE = 4
 
 
 class StatusService(Service):
@@ -69,6 +72,8 @@ class StatusService(Service):
         if http is not None or self.transport.peer_id == self.membership.bootstrap_node:
             self.on_heartbeat(self._survey)
             self.on_heartbeat(self._extend_timeline)
+        else:
+            self.on_heartbeat(self._extend_spare_timeline)
         if http is not None:
             self.on_heartbeat(self._ask_bootstrap_node)
 
@@ -96,6 +101,19 @@ class StatusService(Service):
                 self._status["run"]["is_open"] = False
                 self._status["join"] = None
         return self._status
+
+    async def copy_curve(self) -> bool:
+        """Take the earlier part of the curve from a few trusted peers; returns whether any of them has a curve."""
+        trusted = {peer: record.tokens for peer, record in self.directory.peers.items() if record.is_trusted}
+        curves = []
+        for peer in sorted(trusted, key=lambda peer: -trusted[peer])[:NUM_ASKED_FOR_CURVE]:
+            with contextlib.suppress(LlmNodeError):
+                if (curve := (await ask_for_status(self.transport, peer))["curve"])["points"]:
+                    curves.append(curve)
+        if curves:
+            longest = min(curves, key=lambda curve: curve["points"][0][0])
+            self._timeline.prepend(longest, interval_s=self.heartbeat_s, now_s=time.time())
+        return bool(curves)
 
     def _status_for_page(self) -> dict[str, Any]:
         self._is_page_open = True
@@ -132,6 +150,10 @@ class StatusService(Service):
 
     async def _extend_timeline(self) -> None:
         self._timeline.note_peers(self._history.latest, now_s=time.time())
+        self._timeline.add_point(self.status()["swarm"], now_s=time.time())
+
+    async def _extend_spare_timeline(self) -> None:
+        await asyncio.sleep(SPARE_POINT_S)
         self._timeline.add_point(self.status()["swarm"], now_s=time.time())
 
     async def _ask_bootstrap_node(self) -> None:

@@ -49,7 +49,7 @@ _ADD_TRUSTED_LOSS = (
 NUM_VAL_LOSSES, NUM_EXCHANGES = 200_000, 100_000
 """How many rows are kept. The first number also limits the finished rounds."""
 NUM_OPEN_ROUNDS = 10
-"""A round is finished when the swarm is this many rounds ahead. Losses that arrive later are ignored."""
+"""A round is finished when the swarm is this many base rounds ahead. Losses that arrive later are ignored."""
 MAX_FINISHED = 1000
 """Largest number of finished rounds in the result of `val_rounds`. The status page shows fewer."""
 NUM_PEERS = 10_000
@@ -169,13 +169,13 @@ class StatusStore:
             for table in ("val_losses", "val_rounds", "trusted_losses", "exchanges"):
                 self._db.execute(f"DELETE FROM {table} WHERE round > ?", (round,))
 
-    def val_rounds(self, *, max_round: int, max_loss: float) -> list[ValRound]:
+    def val_rounds(self, *, max_round: int, max_loss: float, pace: int = 1) -> list[ValRound]:
         """Held-out losses by round, oldest first, without rounds after `max_round` and losses above `max_loss`.
 
         If there are more than MAX_FINISHED finished rounds, only every n-th of them is listed. The list is empty if the
-        file cannot be read; then `problem` is set.
+        file cannot be read; then `problem` is set. `pace` is the number of rounds per base round.
         """
-        self._finish_rounds(max_round - NUM_OPEN_ROUNDS, max_loss)
+        self._finish_rounds(max_round - NUM_OPEN_ROUNDS * pace, max_loss)
         rows = self._read(
             "SELECT round, mean, smallest, largest, num_peers FROM val_rounds WHERE round <= ? "
             f"AND (id - 1) % (1 + (SELECT MAX(id) FROM val_rounds) / {MAX_FINISHED}) = 0 "

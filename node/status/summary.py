@@ -15,10 +15,12 @@ from typing import Any, NamedTuple
 
 from node.status.contributors import contributors
 from node.status.document import (
+    MAX_AMENDMENTS,
     MAX_EXCHANGES,
     MAX_PEERS,
     MAX_POINTS,
     MAX_WARNINGS,
+    AmendmentStatus,
     ExchangeStatus,
     InvitationStatus,
     PeerState,
@@ -33,20 +35,22 @@ from node.status.notices import divergence_notice, harm_notice, notices, version
 from node.status.reasons import with_reasons
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports
 from node.status.store import RoundLoss, SeenRecord, StatusStore, StoredExchange, ValRound
+from node.swarm.amendment_list import describe_amendments
 from protocol.discovery.directory import GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.manifest import Manifest
+from protocol.run.membership import ledger_under
 from protocol.run.records import PeerRecord, reads_data
-from protocol.run.work_units import WorkUnits
+from protocol.run.round_times import RoundTimes
 from protocol.version import VERSION
 
 _NAMED_STAGES = 10
 """A warning lists at most this many stages."""
 _NAMED_INVITATIONS = 5
 _MEASURING_ROUNDS = 2
-"""This many rounds later, all peers that measure the held-out loss of a round have usually reported it."""
+"""This many base rounds later, all peers that measure the held-out loss of a round have usually reported it."""
 FORGET_AFTER_S = 600.0
 """After this time, silent peers and those that have left are removed from the list. The totals still include them."""
 CLOCK_SKEW_S = 30.0
@@ -97,29 +101,42 @@ def swarm_status(
     training = [peer.record for peer in peers if peer.state == "training" and peer.record.role == "trainer"]
     records = [seen.record for seen in members.values()]
     swarm_round = _swarm_round(training, records)
-    credible = store.val_rounds(max_round=swarm_round + 2, max_loss=_credible_loss(manifest))
-    run = _run(manifest, total_rounds or manifest.sync.total_rounds)
-    clock = _clock(run, swarm_round, _round_left_s(training, manifest, now_s))
-    clock = _with_tokens(clock, ledger or Ledger(WorkUnits.of_run(manifest)), manifest, training)
+    times = RoundTimes(manifest.sync, control.pace_changes)
+    pace = times.in_rounds(1)  # records take seconds to arrive, so tolerances are in base rounds
+    credible = store.val_rounds(max_round=swarm_round + 2, max_loss=_credible_loss(manifest), pace=pace)
+    total_rounds = total_rounds or times.rounds_until(control.length(manifest).total_rounds)
+    run = _run(manifest, total_rounds=total_rounds, round_s=times.length_s(swarm_round))
+    clock = _clock(run, swarm_round, _round_left_s(training, times, now_s), times=times)
+    ledger = ledger or ledger_under(manifest, control)
+    run = run.model_copy(update={"epochs": ledger.total_epochs(manifest)})
+    clock = _with_tokens(clock, ledger, manifest, training)
     losses = store.trusted_losses(max_round=swarm_round + 2)
     reports = trusted_reports(members.values(), control)
-    diverged = diverged_majority(reports)
+    diverged = diverged_majority(reports, pace=pace)
     invitations = invitation_statuses((r.certificate.invitation for r in records if r.certificate), reports)
-    advice = [] if clock.run_left_s == 0.0 else _advice(manifest, training, [] if diverged else losses, invitations)
+    sync = manifest.sync.model_copy(update={"total_tokens": control.length(manifest).total_tokens})
+    amended = manifest.model_copy(update={"sync": sync})
+    advice = [] if clock.run_left_s == 0.0 else _advice(amended, training, [] if diverged else losses, invitations)
     advice += version_notices(control.min_version, [peer.record for peer in peers])
     document = StatusDocument(
         version=VERSION,
         generated_at_s=now_s,
         run=run,
-        swarm=_with_divergence(_swarm(records, peers, manifest=manifest, clock=clock, credible=credible), diverged),
+        swarm=_with_divergence(
+            _swarm(records, peers, manifest=manifest, clock=clock, credible=credible, pace=pace), diverged
+        ),
         stages=_stages(manifest, training),
-        peers=with_reasons(list(map(_peer, peers[:MAX_PEERS])), members, swarm_round=swarm_round),
+        peers=with_reasons(list(map(_peer, peers[:MAX_PEERS])), members, swarm_round=swarm_round, pace=pace),
         exchanges=_exchanges(store.exchanges(limit=2 * MAX_EXCHANGES), store.latest),
         val_loss=_thinned(credible),
         notices=[divergence_notice(is_custom=run.is_custom), *advice] if diverged else advice,
-        warnings=_warnings(store, peers, manifest, swarm_round, now_s)[:MAX_WARNINGS],
+        warnings=_warnings(store, peers, manifest, swarm_round, now_s, pace=pace)[:MAX_WARNINGS],
         contributors=contributors(records, path_length=manifest.pipeline.path_length),
         invitations=invitations,
+        amendments=[
+            AmendmentStatus(from_round=first, text=text)
+            for first, text in describe_amendments(manifest, control)[-MAX_AMENDMENTS:]
+        ],
     )
     return document.model_dump(mode="json")
 
@@ -147,7 +164,7 @@ def _with_divergence(swarm: SwarmStatus, diverged: list[PeerRecord]) -> SwarmSta
     return swarm.model_copy(update=changes)
 
 
-def _run(manifest: Manifest, total_rounds: int) -> RunStatus:
+def _run(manifest: Manifest, *, total_rounds: int, round_s: float) -> RunStatus:
     return RunStatus(
         id=manifest.run_id,
         name=manifest.name,
@@ -157,7 +174,7 @@ def _run(manifest: Manifest, total_rounds: int) -> RunStatus:
         parameters=manifest.num_parameters,
         total_rounds=total_rounds,
         epochs=manifest.num_epochs,
-        round_s=manifest.sync.round_s,
+        round_s=round_s,
         is_open=manifest.is_open,
         is_custom=manifest.custom is not None,
         unit=manifest.unit,
@@ -213,18 +230,23 @@ class _SwarmTime(NamedTuple):
     epochs: float | None = None
 
 
-def _clock(run: RunStatus, swarm_round: int, round_left_s: float | None) -> _SwarmTime:
+def _clock(run: RunStatus, swarm_round: int, round_left_s: float | None, *, times: RoundTimes) -> _SwarmTime:
     if not run.total_rounds:
         return _SwarmTime(swarm_round, round_left_s)
     passed_s = 0.0 if round_left_s is None else run.round_s - round_left_s
-    run_left_s = max(0.0, (run.total_rounds - swarm_round) * run.round_s - passed_s)
-    return _SwarmTime(swarm_round, round_left_s, run_left_s, min(swarm_round / run.total_rounds, 1.0))
+    run_left_s = max(0.0, times.between_s(swarm_round, run.total_rounds) - passed_s)
+    return _SwarmTime(
+        swarm_round,
+        round_left_s,
+        run_left_s,
+        min(times.elapsed_s(swarm_round) / times.elapsed_s(run.total_rounds), 1.0),
+    )
 
 
 def _with_tokens(clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord]) -> _SwarmTime:
     """Add the epochs. If the run has a length in tokens, the speed of the trusted peers gives the time left."""
     clock = clock._replace(epochs=ledger.epochs if manifest.train_tokens else None)
-    if not manifest.sync.total_tokens:
+    if not ledger.units.total:
         return clock
     clock = clock._replace(done_share=max(ledger.used_share, clock.done_share or 0.0))
     speed = math.fsum(record.tokens_per_s for record in training if record.is_trusted and reads_data(record.stage))
@@ -241,13 +263,14 @@ def _swarm(
     manifest: Manifest,
     clock: _SwarmTime,
     credible: list[ValRound],
+    pace: int,
 ) -> SwarmStatus:
     live = [peer.record for peer in peers if peer.state in _LIVE_STATES and peer.record.role == "trainer"]
     training = [peer for peer in live if peer.state == "training"]
     max_loss = _credible_loss(manifest)
     counted = _most_trusted(training)
     losses = [peer.train_loss for peer in counted if peer.train_loss is not None and peer.train_loss <= max_loss]
-    newest = _newest_complete(credible, num_training=len(counted), swarm_round=clock.round)
+    newest = _newest_complete(credible, num_training=len(counted), swarm_round=clock.round, pace=pace)
     path_length = manifest.pipeline.path_length
     return SwarmStatus(
         peers=len(live),
@@ -268,13 +291,13 @@ def _swarm(
     )
 
 
-def _round_left_s(training: list[PeerRecord], manifest: Manifest, now_s: float) -> float | None:
+def _round_left_s(training: list[PeerRecord], times: RoundTimes, now_s: float) -> float | None:
     """Seconds until the current round ends, by the median of the start times of the run that peers report."""
     reported = [record.run_started_at_s for record in training if record.run_started_at_s is not None]
     if not reported:
         return None
-    round_s = manifest.sync.round_s
-    return round_s - (now_s - median_low(reported)) % round_s
+    position = times.position(now_s - median_low(reported))
+    return round(times.between_s(position, math.floor(position) + 1), 3)
 
 
 def _most_trusted(records: list[PeerRecord]) -> list[PeerRecord]:
@@ -289,13 +312,13 @@ def _swarm_round(training: list[PeerRecord], known: list[PeerRecord]) -> int:
     return sorted(rounds, reverse=True)[(len(rounds) - 1) // 2] if rounds else 0
 
 
-def _newest_complete(points: list[ValRound], *, num_training: int, swarm_round: int) -> ValRound | None:
+def _newest_complete(points: list[ValRound], *, num_training: int, swarm_round: int, pace: int) -> ValRound | None:
     """The newest round in which at least half of the training peers have measured a loss, or have had the time for it.
 
     The mean over fewer peers would change too much while the others finish. But slower peers leave out some rounds.
     """
     for point in reversed(points):
-        if 2 * point.num_peers >= num_training or point.round + _MEASURING_ROUNDS <= swarm_round:
+        if 2 * point.num_peers >= num_training or point.round + _MEASURING_ROUNDS * pace <= swarm_round:
             return point
     return points[-1] if points else None
 
@@ -330,7 +353,7 @@ def _thinned(points: list[ValRound]) -> list[ValRound]:
 
 
 def _warnings(
-    store: StatusStore, peers: list[_Listed], manifest: Manifest, swarm_round: int, now_s: float
+    store: StatusStore, peers: list[_Listed], manifest: Manifest, swarm_round: int, now_s: float, *, pace: int
 ) -> list[str]:
     found = []
     if store.problem is not None:
@@ -341,7 +364,7 @@ def _warnings(
     max_loss = _credible_loss(manifest)
     for peer in peers:
         if peer.state != "silent" or store.has_watched_long_enough(now_s):
-            found += _peer_warnings(peer, max_loss, swarm_round)
+            found += _peer_warnings(peer, max_loss, swarm_round, pace=pace)
     return found
 
 
@@ -354,7 +377,7 @@ def _lost_stages(manifest: Manifest, peers: list[_Listed]) -> list[int]:
     return [stage for stage in range(manifest.pipeline.stages) if stage not in held] if is_any_training else []
 
 
-def _peer_warnings(peer: _Listed, max_loss: float, swarm_round: int) -> list[str]:
+def _peer_warnings(peer: _Listed, max_loss: float, swarm_round: int, *, pace: int) -> list[str]:
     record = peer.record
     name = display_name(record.name, record.peer)
     if peer.state == "silent":
@@ -374,6 +397,6 @@ def _peer_warnings(peer: _Listed, max_loss: float, swarm_round: int) -> list[str
             "It is left out of the curve."
         )
     lag = swarm_round - record.round
-    if peer.state == "training" and lag > 1:
+    if peer.state == "training" and lag > pace:
         found.append(f"{name} is {lag} rounds behind the swarm and trains alone until it has caught up.")
     return found

@@ -65,13 +65,31 @@ class Timeline:
         is_measured = swarm["val_round"] != (points[last].val_round if points else None)
         if swarm["train_loss"] is not None or is_measured:
             number = last + 1
-            stride = 1 << (number // (MAX_POINTS - 1)).bit_length()
+            stride = _stride(number)
             self._state.points = {key: point for key, point in points.items() if key % stride == 0}
             numbers: list[Any] = [swarm[name] and _rounded(swarm[name]) for name in CurvePoint._fields[1:]]
             self._state.points[number] = CurvePoint(round(now_s, 1), *numbers)
         if abs(now_s - self._saved_at_s) >= SAVE_EVERY_S:
             self._saved_at_s = now_s
             self.save()
+
+    def prepend(self, curve: Mapping[str, Any], *, interval_s: float, now_s: float) -> None:
+        """Add the part of another node's checked `Curve` that is older than ours. We add a point every `interval_s`."""
+        state = self._state
+        began_s = min((point.at_s for point in state.points.values()), default=now_s)
+        older = [CurvePoint(*point) for point in curve["points"] if point[0] < began_s]
+        if not older:
+            return
+        points = sorted([*older, *state.points.values()], key=lambda point: point.at_s)
+        numbers = [int((point.at_s - points[0].at_s) / interval_s) for point in points]
+        stride = _stride(numbers[-1])
+        state.points = {}
+        for number, point in zip(numbers, points, strict=True):
+            state.points.setdefault(number - number % stride, point)
+        marks = [CurveMark(**mark) for mark in curve["marks"] if mark["at_s"] < began_s]
+        state.rollbacks = [mark for mark in marks if mark.kind == "rollback"][-MAX_ROLLBACKS:]
+        state.changes = [mark for mark in marks if mark.kind != "rollback"][MAX_ROLLBACKS - MAX_MARKS :]
+        self.save()
 
     def note_peers(self, latest: Mapping[PeerId, SeenRecord], *, now_s: float) -> None:
         """Mark the trainers that have joined or left since the last call."""
@@ -103,6 +121,11 @@ class Timeline:
         if self._path is not None and (self._state.points or self._state.changes):
             with contextlib.suppress(OSError):
                 write_state(self._path, self._state.model_dump_json().encode(), is_cache=True)
+
+
+def _stride(last_number: int) -> int:
+    """Of this many points, one is kept."""
+    return 1 << (last_number // (MAX_POINTS - 1)).bit_length()
 
 
 def _rounded(number: float) -> float:

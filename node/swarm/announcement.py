@@ -9,7 +9,7 @@ from node.swarm.progress import Progress
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import Certificate, member_of
-from protocol.run.records import MAX_LINKS, LedgerState, PauseReason, PeerRecord, SnapshotRef
+from protocol.run.records import MAX_LINKS, MAX_SECONDS, LedgerState, PauseReason, PeerRecord, SnapshotRef
 from protocol.version import VERSION
 
 AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]
@@ -98,6 +98,8 @@ class Announcement:
             run_started_at_s=self.run_started_at_s,
             tokens=progress.tokens,
             tokens_per_s=round(progress.tokens_per_s, 1),
+            payload_s=min(progress.payload_s, MAX_SECONDS),
+            useful_round_s=min(progress.useful_round_s, MAX_SECONDS),
             ledger=self.ledger(),
             train_loss=_reportable(progress.train_loss),
             val_loss=_reportable(progress.val_loss),

@@ -23,6 +23,19 @@ class ControlFile:
         self.path = folder / "control.bin"
         self._manifest = manifest
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether this home has lost the record, and must get the newest one from the peers before it signs another."""
+        return self.path.with_suffix(".awaited").exists()
+
+    def set_awaited(self, is_awaited: bool) -> None:
+        """Change `is_awaited` for all processes. Raises like `locked`."""
+        with self.locked():
+            if is_awaited:
+                self.path.with_suffix(".awaited").touch()
+            else:
+                self.path.with_suffix(".awaited").unlink(missing_ok=True)
+
     def read_signed(self) -> bytes:
         """The unchecked content; empty if the file cannot be read."""
         with contextlib.suppress(OSError):
@@ -63,7 +76,13 @@ class ControlFile:
 
         Raises:
             VersionError: the record has fields that must be obeyed, and this version would drop them.
+            UserError: the peers' record is still awaited.
         """
+        if self.is_awaited:
+            raise UserError(
+                "this home does not know the run's newest state yet; wait until `llm-node bootstrap --peer ADDRESS` has "
+                "published the run"
+            )
         changed.check_understood()
         signed = pack_control(
             changed.model_copy(update={"number": changed.number + 1, "leader": signer.peer_id}), signer

@@ -25,6 +25,8 @@ class Progress:
     backward_s: float = 0.0
     loss_s: float = 0.0
     links: Sequence[LinkNote] = ()
+    payload_s: float = 0.0
+    useful_round_s: float = 0.0
     round: int = 0
     step: int = 0
     tokens: int = 0
@@ -89,6 +91,11 @@ class Progress:
         None before the first measurement."""
         earlier = [loss for at, loss in self._val_losses if at <= round]
         return earlier[-1] if earlier else next((loss for _, loss in self._val_losses), None)
+
+    @property
+    def step_s(self) -> float:
+        """The mean duration of the last steps; 0 before the first."""
+        return sum(seconds for seconds, _ in self._steps) / max(len(self._steps), 1)
 
     @property
     def tokens_per_s(self) -> float:

@@ -11,6 +11,7 @@ from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.membership import Membership
 from protocol.run.records import PeerRecord, reads_data
+from protocol.run.round_times import RoundTimes
 from protocol.wire.slots import Member
 
 
@@ -56,6 +57,16 @@ class RunState:
         return self._membership.control
 
     @property
+    def times(self) -> RoundTimes:
+        """The lengths of the rounds."""
+        return self._membership.times
+
+    @property
+    def round_s(self) -> float:
+        """The length of this peer's current round."""
+        return self.times.length_s(self._progress.round)
+
+    @property
     def ledger(self) -> Ledger:
         """The data that the trusted peers have used. A rollback replaces this object."""
         return self._membership.ledger
@@ -69,23 +80,22 @@ class RunState:
     def expected_rounds(self) -> float:
         """An estimate of the number of rounds of the whole run; infinite if it has no end, or no speed is known."""
         known = self.total_rounds or math.inf
-        if not self.manifest.sync.total_tokens or self.ledger.last_round:
+        if not self.ledger.units.total or self.ledger.last_round:
             return known
-        round_tokens = self._trusted_tokens_per_s() * self.manifest.sync.round_s
-        if not round_tokens:
+        if not (tokens_per_s := self._trusted_tokens_per_s()):
             return known
         position = self._progress.round if self.clock.started_at_s is None else self.clock.position
-        return min(known, position + self.ledger.tokens_left / round_tokens)
+        return min(known, self.times.after(position, self.ledger.tokens_left / tokens_per_s))
 
     @property
     def expected_tokens(self) -> float:
         """The tokens that this peer would train in the whole run; infinite if that has no end, or no speed is known."""
-        sync = self.manifest.sync
+        length = self.control.length(self.manifest)
         if not (tokens_per_s := self.tokens_per_s):
             return math.inf
         share = tokens_per_s / (self._trusted_tokens_per_s() or tokens_per_s)
-        run_s = (self.total_rounds or math.inf) * sync.round_s
-        return min(share * (sync.total_tokens or math.inf), tokens_per_s * run_s)
+        run_s = self.times.elapsed_s(self.total_rounds or math.inf)
+        return min(share * (length.total_tokens or math.inf), tokens_per_s * run_s)
 
     @property
     def is_end_agreed(self) -> bool:
@@ -115,6 +125,16 @@ class RunState:
         return self._membership.has_ended
 
     @property
+    def is_past_manifest(self) -> bool:
+        """Whether the run goes on only because the organiser has made it longer than its manifest says."""
+        ledger = self.ledger
+        round = max(self._progress.round, self.control.approved.round if self.control.approved else 0)
+        if ledger.is_used_up or 0 < self.total_rounds <= round:
+            return False
+        has_used_time = 0 < self.times.rounds_until(self.manifest.sync.total_rounds) <= round
+        return has_used_time or 0 < ledger.manifest_units.total <= ledger.num_used
+
+    @property
     def bootstrap_record(self) -> dict[PeerId, PeerRecord]:
         """The record of the bootstrap node by its peer id; empty if that node is offline."""
         bootstrap_node = self._membership.bootstrap_node
@@ -124,5 +144,10 @@ class RunState:
     @property
     def planned_share_done(self) -> float:
         """The share of the run's planned length that is done; 0 if it has none."""
-        total_rounds = self.manifest.sync.total_rounds or self.ledger.last_round
-        return max(self.ledger.used_share, self.clock.position / total_rounds if total_rounds else 0.0)
+        return max(
+            self.ledger.used_share, self.time_share_of(self._membership.planned_rounds or self.ledger.last_round)
+        )
+
+    def time_share_of(self, num_rounds: int) -> float:
+        """The time so far, divided by that of this many rounds; 0 for 0 rounds."""
+        return self.times.elapsed_s(self.clock.position) / self.times.elapsed_s(num_rounds) if num_rounds else 0.0

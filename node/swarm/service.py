@@ -20,11 +20,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from node.events.data import MirrorFailed
 from node.events.log import EventLog
 from node.events.network import IdentityShared
+from node.swarm.amendment_list import AmendmentWatch
 from node.swarm.contact import Contact
 from node.swarm.control_gossip import ControlGossip
 from node.swarm.relay_choice import ranked_relays
+from protocol.blobs.mirrors import Mirrors
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
 from protocol.discovery.directory import Directory
@@ -98,6 +101,11 @@ class Service:
         self.control_gossip = ControlGossip(
             membership, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
         )
+        self.mirrors = Mirrors(
+            self.transport,
+            store=self.store,
+            report=lambda url, why: self.events.emit(MirrorFailed(url=url, reason=why)),
+        )
         self.speed_groups = SpeedGroups(self.directory, dht=self.transport.dht, identity=resources.identity)
         self._callbacks: dict[HeartbeatCallback, asyncio.Task[None] | None] = dict.fromkeys(
             [self.control_gossip.poll, self._update_speed_groups]
@@ -105,6 +113,7 @@ class Service:
         self._cached: list[str] = []
         has_met = self._folder is not None and (self._folder / "peers.json").exists()  # in an earlier session
         self._contact = Contact(self.events, has_met=has_met)
+        self._amendments = AmendmentWatch(membership, self.events)
         self._beating = asyncio.Lock()
         self._has_warned = False
 
@@ -168,6 +177,7 @@ class Service:
 
     async def _beat(self) -> None:
         self.control_gossip.read_file()
+        self._amendments.report()
         num_failed = self.directory.num_failed_reads
         try:
             stored = await self.directory.publish(self._record(await self.transport.addresses()))

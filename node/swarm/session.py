@@ -69,7 +69,7 @@ class Session:
         )
         service: Service = service_type(signed, resources, record=announcement.record)
         clock = RoundClock(
-            round_s=manifest.sync.round_s,
+            times=lambda: service.membership.times,
             has_end=manifest.has_end,
             unix_time=unix_time,
             own=member,

@@ -177,6 +177,12 @@ class BlobStore:
         """Whether the complete blob is here."""
         return self.path(blob).is_file()
 
+    def is_larger(self, blob: BlobId, max_bytes: int) -> bool:
+        """Whether the complete blob is here and exceeds this size."""
+        with suppress(OSError):
+            return self.path(blob).stat().st_size > max_bytes
+        return False
+
     def blobs(self) -> list[BlobId]:
         """Ids of all complete blobs, sorted."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)  # somebody may have deleted it
@@ -215,6 +221,14 @@ class BlobStore:
                 write_atomically(self.path(leaves.blob), [data], temporary=temporary)
             self._cache(leaves)
         return leaves.blob
+
+    def put_if_among(self, data: bytes, wanted: Container[str]) -> bool:
+        """Store `data` only if its id is wanted; returns whether it is. Raises like `put`."""
+        is_wanted = LeafList.of_leaves(_slices(data)).blob in wanted
+        if is_wanted:
+            with _disk_errors("keep a blob", self.root):
+                self.partial_path(self.put(data)).unlink(missing_ok=True)
+        return is_wanted
 
     def take_from(self, source: BlobStore, blob: BlobId) -> None:
         """Add a blob of another store, if it is there and not here. A hard link is used if possible.

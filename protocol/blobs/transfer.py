@@ -176,6 +176,15 @@ async def fetch_blob(blob: BlobId, *, transport: Transport, store: BlobStore, do
                 await fetch.run()
 
 
+async def finish_blob(partial: PartialBlob, store: BlobStore) -> None:
+    """Run `store.finish` in a thread. If this is cancelled, it still waits for that thread."""
+    finishing = asyncio.ensure_future(asyncio.to_thread(store.finish, partial))
+    try:
+        await asyncio.shield(finishing)
+    finally:  # otherwise the next fetch of this blob could rename the same file
+        await asyncio.wait([finishing])
+
+
 class LeafQueue:
     """Decides which donor is asked for which leaf.
 
@@ -265,11 +274,7 @@ class _Fetch:
         if self._partial is None or not self._is_complete():
             reason = f"no peer can send blob {self._blob[:12]}… now ({self._last_problem})"
             raise BlobUnavailableError(reason, has_progress=self._has_progress)
-        finishing = asyncio.ensure_future(asyncio.to_thread(self._store.finish, self._partial))
-        try:
-            await asyncio.shield(finishing)
-        finally:  # otherwise the next fetch of this blob could rename the same file
-            await asyncio.wait([finishing])
+        await finish_blob(self._partial, self._store)
 
     def close(self) -> None:
         if self._partial is not None:

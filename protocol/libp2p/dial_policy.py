@@ -85,6 +85,15 @@ class DialPolicy:
         ips = [ip for ip in self._ips(kind, host) if scope_of(ip) <= innermost]
         return [address] * len(ips) if _is_ip(kind) else [_address_at(ip, rest) for ip in ips]
 
+    def permits_web(self, ip: str) -> bool:
+        """Whether a web server that the organiser has chosen may be requested at this address.
+
+        An HTTP request can do more harm than libp2p's handshake. So only an address that the user gave opens an inner
+        scope, and public addresses behind this machine's firewall count as private.
+        """
+        scope = max(scope_of(ip), Scope.PRIVATE if _may_be_behind_firewall(ip) else Scope.PUBLIC)
+        return scope <= (self._innermost_scope() if self._given else Scope.PUBLIC)
+
     def _innermost_scope(self) -> Scope:
         if not self._given:
             return self._own_scope
@@ -133,6 +142,22 @@ class HostNames:
             pass
         finally:
             self._free_threads.release()
+
+
+def _may_be_behind_firewall(ip: str) -> bool:
+    """Whether an address is this machine's, is in one of its IPv6 networks, or is a 6to4 tunnel to any IPv4 address."""
+    address = ipaddress.ip_address(ip)
+    if isinstance(address, ipaddress.IPv6Address):
+        if address.sixtofour:
+            return True
+        address = address.ipv4_mapped or address
+    prefixes = {socket.AF_INET: 32, socket.AF_INET6: 64}
+    return any(
+        address in ipaddress.ip_network((entry.address.partition("%")[0], prefixes[entry.family]), strict=False)
+        for interface in psutil.net_if_addrs().values()
+        for entry in interface
+        if entry.family in prefixes
+    )
 
 
 def _split(address: str) -> tuple[str, str, str]:

@@ -76,6 +76,7 @@ class Libp2pTransport(Transport):
             if peer != self.peer_id:
                 self._initial.setdefault(peer, []).append(path)
         self._dial_policy = DialPolicy(config)
+        self.permits_web = self._dial_policy.permits_web
         self._process = DaemonProcess(identity.path, config)
         self.daemon = Daemon(
             self._process,

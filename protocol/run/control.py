@@ -13,15 +13,30 @@ from pydantic import Field
 
 from protocol.errors import ProtocolError, VersionError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
+from protocol.run.amendments import (
+    AMENDMENTS_VERSION,
+    MAX_DATA_NOTES,
+    MAX_LENGTH_CHANGES,
+    MAX_RATE_CHANGES,
+    DataChange,
+    DataNote,
+    LengthChange,
+    RateChange,
+)
 from protocol.run.invitations import Signature, Ticket
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
+from protocol.run.round_times import MAX_PACE_CHANGES, PaceChange
 from protocol.version import FIRST_VERSION, VERSION, VERSION_PATTERN, is_older, upgrade_here
 from protocol.wire.messages import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, encode_message, pack
 
 MAX_REVOKED = 900
 """With this many revoked invitations and peers, a record still fits into one message."""
 MAX_CONTROL_BYTES = SIGNATURE_BYTES + MAX_MESSAGE_BYTES
+MAX_MIRRORS = 4
+MAX_MIRROR_CHARS = 200
+MIRROR_PATTERN = r"^https?://([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[A-Za-z0-9_.~%+=,:@/-]*)?$"
+MirrorUrl = Annotated[str, Field(max_length=MAX_MIRROR_CHARS, pattern=MIRROR_PATTERN)]
 _DOMAIN = "control"
 _SUCCESSION_DOMAIN = "succession"
 _NUMBER_BITS = 40
@@ -89,8 +104,28 @@ class Control(Message):
     """The newest approved checkpoint."""
     num_rollbacks: Round = 0
     """When this grows, all peers continue from `approved`."""
+    lost_shards: Hash | None = None
+    """A blob that lists the shards which the bootstrap node has lost. Peers read other shards in their place."""
+    mirrors: list[MirrorUrl] = Field(default=[], max_length=MAX_MIRRORS)
+    """Web servers with the run's files (protocol/blobs/mirrors.py). Older nodes may ignore them."""
     open_ticket: Ticket | None = None
     """In an open run, the public invitation that every node hands out."""
+    rate_changes: list[RateChange] = Field(default=[], max_length=MAX_RATE_CHANGES)
+    """The amendments of the learning rate, oldest first."""
+    length_changes: list[LengthChange] = Field(default=[], max_length=MAX_LENGTH_CHANGES)
+    """The last amendments of the length, oldest first. The newest one holds."""
+    num_length_changes: Round = 0
+    """When this grows, the ends that peers have proposed no longer count."""
+    ledger: LedgerState | None = None
+    """The data that was used before the last amendment of the length or the data."""
+    data: DataChange | None = None
+    """None while the run has only the data of its manifest."""
+    data_notes: list[DataNote] = Field(default=[], max_length=MAX_DATA_NOTES)
+    """The last amendments of the data, oldest first."""
+    pace_changes: list[PaceChange] = Field(default=[], max_length=MAX_PACE_CHANGES)
+    """The amendments of the length of rounds, oldest first."""
+    pace_adapts: bool | None = None
+    """Replaces `sync.pace_adapts`, unless it is None."""
     min_version: Annotated[str, Field(pattern=VERSION_PATTERN)] = FIRST_VERSION
     """Nodes with an older llm-node leave the run. A later version raises this when it uses a field that must not be ignored."""
 
@@ -108,6 +143,15 @@ class Control(Message):
         """Raise VersionError unless `is_understood`."""
         if not self.is_understood:
             raise VersionError(upgrade_here(f"the run now needs version {self.min_version}"))
+
+    def amended(self, **changes: object) -> Self:
+        """A copy with changed fields, which nodes that know no amendments must not ignore."""
+        version = AMENDMENTS_VERSION if is_older(self.min_version, AMENDMENTS_VERSION) else self.min_version
+        return self.model_copy(update=changes | {"min_version": version})
+
+    def length(self, manifest: Manifest) -> LengthChange | SyncSpec:
+        """The object whose `total_tokens` and `total_rounds` hold now."""
+        return self.length_changes[-1] if self.length_changes else manifest.sync
 
     @property
     def admits_strangers(self) -> bool:
@@ -151,4 +195,6 @@ def unpack_control(data: bytes, manifest: Manifest) -> Control:
         raise ProtocolError("control record not signed by the organiser")
     if control.approved is not None and len(control.approved.parts) != manifest.pipeline.stages:
         raise ProtocolError("the approved checkpoint has another number of stages")
+    if control.data is not None and (manifest.custom or manifest.data.index is None):
+        raise ProtocolError("a run on the volunteers' own data cannot get other data")
     return control

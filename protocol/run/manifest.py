@@ -46,6 +46,7 @@ UPLINK_BYTES_PER_S = 2.5e6
 """Upload speed of a typical home connection."""
 UPLINK_SHARE = 0.5
 """Slices are so small that sending one to the partners takes at most this share of a round."""
+MIN_ROUND_S = 1.0
 MAX_SLICES = 4096
 MAX_EXCHANGE_ROUNDS = 4
 """On a slow uplink, an exchange may last this many rounds, but it ends before its slice is due again."""
@@ -56,9 +57,7 @@ OPTIONAL_PARTNERS_SHARE = 0.25
 the average raises the loss more than the further partners lower it (docs/decisions.md)."""
 PAYLOAD_BYTES_PER_WEIGHT = 132 / 256
 """Size of a weight in an exchange: 4 bits, and its share of a block's header (kernels/lattice.py)."""
-_TOML_HEADING = (
-    "Manifest of an llm-node run. Edit it before you publish the run; afterwards it is signed and cannot change."
-)
+_TOML_HEADING = "Manifest of an llm-node run. Edit it only before you publish the run; afterwards use `llm-node amend`."
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")]
 Family = Literal["llama", "mistral", "qwen2", "qwen3"]
@@ -214,6 +213,9 @@ class DataSpec(Section):
     """Number of held-out tokens."""
     train_tokens: int = Field(ge=0, lt=2**63)
     """Number of training tokens in all shards; 0 when kind is local."""
+    expected_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
+    """If the shards are only the first part of a large dataset, an estimate of all its tokens; otherwise 0. The bootstrap
+    node prepares the rest."""
     num_shards: int = Field(default=1, ge=1, le=1 << 20)
     """Number of shards; not used when kind is local."""
     train_on: Literal["answers", "all"] = "answers"
@@ -259,17 +261,35 @@ class SyncSpec(Section):
     """Number of peers that each peer averages with in a round. With more, the model learns faster, but peers send more.
     "auto": 2, and up to 4 if the uplink can serve them in a quarter of a round; "all": every other peer, as in
     DiLoCo, for runs of up to 16 peers; 0: no averaging. A peer on a slow uplink takes fewer."""
-    round_s: float = Field(default=60.0, ge=1.0, le=86_400.0)
-    """Seconds per round. At its end all peers exchange one slice of their weights, however many steps they have taken."""
+    round_s: float = Field(default=60.0, ge=MIN_ROUND_S, le=86_400.0)
+    """Seconds of a base round. Slices, batch sizes, total_rounds and snapshot_rounds refer to it. If you set it with --set,
+    all rounds have this length. After each round, all peers exchange one slice of their weights."""
+    first_round_s: float = Field(default=0.0, ge=0.0, le=86_400.0)
+    """Seconds per round at the start; 0 for round_s. `init` chooses it from the size of a slice and the run's length."""
+    min_round_s: float = Field(default=0.0, ge=0.0, le=86_400.0)
+    """No round is ever shorter; 0 for round_s. This limits the traffic that volunteers are told to expect."""
+    pace_adapts: bool = False
+    """Whether the bootstrap node fits the length of rounds to the measured uplinks. `init` turns this on, unless round_s or
+    total_rounds is set, or the model has stages."""
     uplink_mbit: float = Field(default=8e-6 * UPLINK_BYTES_PER_S, ge=0.001, le=1e6)
     """Upload speed of a typical peer, in Mbit/s. The size of a slice follows from it. With a higher value the model learns
     more, but peers send more. Slower peers take part in fewer rounds."""
     total_rounds: int = Field(default=0, ge=0, le=1_000_000_000)
-    """Rounds after which the run ends (`--days`); 0 for no such limit. Rounds pass only while a peer trains."""
+    """Base rounds after which the run ends (`--days`); 0 for no such limit. Rounds pass only while a peer trains."""
     total_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
     """Tokens after which the run ends (`--epochs`, `--tokens`); 0 for no such limit. Only trusted peers' tokens count."""
     snapshot_rounds: int = Field(default=4, ge=1, le=100_000)
-    """Rounds between two snapshots of the weights for peers that join. A random peer publishes each."""
+    """Base rounds between two snapshots of the weights for peers that join. A random peer publishes each."""
+
+    @property
+    def shortest_round_s(self) -> float:
+        """The lower limit of a round's length."""
+        return min(max(self.min_round_s or self.round_s, MIN_ROUND_S), self.round_s)
+
+    @property
+    def starting_round_s(self) -> float:
+        """The length of a round until it is amended."""
+        return max(self.first_round_s or self.round_s, self.shortest_round_s)
 
     @property
     def uplink_bytes_per_s(self) -> float:
@@ -434,7 +454,7 @@ class Manifest(Section):
     @property
     def train_tokens(self) -> int:
         """The size of the run's dataset; 0 if each peer has its own data."""
-        return 0 if self.optional_data is None else self.optional_data.train_tokens
+        return 0 if self.optional_data is None else self.data.expected_tokens or self.data.train_tokens
 
     @property
     def guessing_loss(self) -> float:
@@ -478,13 +498,12 @@ class Manifest(Section):
     def num_slices(self) -> int:
         """The number of slices that are exchanged one after another (averaging/rule/replica.py)."""
         sync = self.sync
-        num_partners = MIN_AUTO_PARTNERS if sync.partners == "auto" else self.num_partners
-        all_bytes = num_partners * PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer
+        all_bytes = self.num_needed_partners * PAYLOAD_BYTES_PER_WEIGHT * self.num_trained_per_peer
         return min(max(math.ceil(all_bytes / (UPLINK_SHARE * sync.round_s * sync.uplink_bytes_per_s)), 1), MAX_SLICES)
 
     @property
     def period_s(self) -> float:
-        """The time in which every slice is exchanged once."""
+        """The time in which every slice is exchanged once, with base rounds."""
         return self.num_slices * self.sync.round_s
 
     @property
@@ -505,6 +524,11 @@ class Manifest(Section):
             num_fitting = int(OPTIONAL_PARTNERS_SHARE * sync.round_s * sync.uplink_bytes_per_s / self.payload_bytes)
             return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
         return MAX_PARTNERS if sync.partners == "all" else sync.partners
+
+    @property
+    def num_needed_partners(self) -> int:
+        """The number of partners for which a round must be long enough."""
+        return MIN_AUTO_PARTNERS if self.sync.partners == "auto" else self.num_partners
 
     @property
     def may_have_conversations(self) -> bool:

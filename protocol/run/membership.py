@@ -10,6 +10,7 @@ from protocol.run.invitations import Certificate, is_genuine, member_of
 from protocol.run.ledger import Ledger, earliest_end
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord
+from protocol.run.round_times import RoundTimes
 from protocol.run.work_units import WorkUnits
 from protocol.wire.slots import Member
 
@@ -32,6 +33,8 @@ class Membership:
         """`control` as it was received; empty until then."""
         self.ledger = Ledger(WorkUnits.of_run(manifest))
         """The progress of the run according to its trusted members. A rollback replaces this object."""
+        self.times = RoundTimes(manifest.sync)
+        """Each control record replaces this object."""
         self.has_public_peers = False
         """Whether a peer with a public invitation has been admitted."""
         self._unix_time = unix_time
@@ -40,9 +43,14 @@ class Membership:
         self._num_peers: Counter[str] = Counter()
 
     @property
+    def planned_rounds(self) -> int:
+        """The number of rounds of a run whose length is a time; otherwise 0. It changes with the pace."""
+        return self.times.rounds_until(self.control.length(self.manifest).total_rounds)
+
+    @property
     def total_rounds(self) -> int:
         """The number of rounds after which the run ends; 0 if it has no end, or that is not known yet."""
-        return earliest_end(self.control.last_round, self.manifest.sync.total_rounds, self.ledger.last_round)
+        return earliest_end(self.control.last_round, self.planned_rounds, self.ledger.last_round)
 
     @property
     def has_ended(self) -> bool:
@@ -69,11 +77,10 @@ class Membership:
             self._certificates.clear()
             self._num_peers.clear()
         if control.num_rollbacks != self.control.num_rollbacks:
-            self.ledger = Ledger(self.ledger.units)
-        if control.approved is not None:
-            self.ledger.merge(control.approved.ledger)
-        self.ledger.end_after(control.data_end_round)
+            self.ledger = Ledger(self.ledger.manifest_units)
+        _follow(self.ledger, control, self.manifest)
         self.control = control
+        self.times = RoundTimes(self.manifest.sync, control.pace_changes)
         self.signed_control = signed_control
         self._revoked = frozenset(control.revoked)
         return True
@@ -150,3 +157,20 @@ class Membership:
     def _forget(self, peer: PeerId) -> None:
         if (known := self._certificates.pop(peer, None)) is not None:
             self._num_peers[known.invitation.key] -= 1
+
+
+def ledger_under(manifest: Manifest, control: Control) -> Ledger:
+    """The ledger of a node that knows only this control record."""
+    ledger = Ledger(WorkUnits.of_run(manifest))
+    _follow(ledger, control, manifest)
+    return ledger
+
+
+def _follow(ledger: Ledger, control: Control, manifest: Manifest) -> None:
+    ledger.change_length(control.length(manifest).total_tokens, number=control.num_length_changes)
+    ledger.epoch_units = control.data.epoch_units if control.data else ledger.units.num_per_epoch
+    if control.approved is not None:
+        ledger.merge(control.approved.ledger)
+    if control.ledger is not None:
+        ledger.merge(control.ledger)
+    ledger.end_after(control.data_end_round)

@@ -18,6 +18,7 @@ from protocol.wire.transport import MAX_VALUE_BYTES
 
 MAX_ROUND = 10**9
 """More rounds than any run has: 30 years at one per second."""
+MAX_SECONDS = 1e6
 MAX_BLOCK = 1 << 48
 MAX_LINKS = 24
 """Maximum number of network links in a record. A record with long addresses has room for fewer."""
@@ -28,7 +29,7 @@ _DOMAIN = "record"
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
 Loss = Annotated[float, Field(ge=-1e6, le=1e6)]
 """The loss of a custom model may be negative."""
-Seconds = Annotated[float, Field(ge=0.0, le=1e6)]
+Seconds = Annotated[float, Field(ge=0.0, le=MAX_SECONDS)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
 Stage = Annotated[int, Field(ge=0, lt=64)]
 
@@ -52,6 +53,8 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """The longest chain of steps that peers have taken one after another. Version 1.0 counts only those of the warmup."""
     last_round: Round = 0
     """After all work units of the run were used, the number of rounds after which it ends; until then 0."""
+    num_length_changes: Round = 0
+    """That of the control record. `last_round` holds only for this length."""
 
 
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
@@ -162,6 +165,10 @@ class PeerRecord(Message):
     tokens: Count = 0
     """Tokens that this peer has trained in this run."""
     tokens_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    payload_s: Seconds = 0.0
+    """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
+    useful_round_s: Seconds = 0.0
+    """Shorter rounds would not pay for this peer, even on a fast uplink (averaging/pace.py)."""
     ledger: LedgerState | None = None
     """Only trusted trainers publish one."""
     train_loss: Loss | None = None

@@ -10,7 +10,7 @@ All these numbers follow from the manifest. With local data or a custom model, a
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 from protocol.run.manifest import Manifest
@@ -43,12 +43,23 @@ class WorkUnits:
         num_shards = 1 if manifest.custom else manifest.data.num_shards
         sequence_tokens = 1 if manifest.custom else manifest.inner.sequence_tokens
         epoch_tokens = manifest.train_tokens or total_tokens or _LOCAL_EPOCH_TOKENS
+        if not manifest.custom and manifest.data.expected_tokens:  # later parts have shards of the same size
+            shard_tokens = max(manifest.data.train_tokens // num_shards, 1)
+            num_shards = max(epoch_tokens // shard_tokens, 1)
+            epoch_tokens = num_shards * shard_tokens
         num_wanted = BLOCK_UNITS * epoch_tokens // (num_shards * min(epoch_tokens, total_tokens or epoch_tokens))
         num_sequences = epoch_tokens // (num_shards * sequence_tokens) - 1
         num_parts = max(1, min(num_wanted, num_sequences))
         num_per_epoch = num_shards * num_parts
         total = -(-total_tokens * num_per_epoch // epoch_tokens)  # rounded up
         return cls(num_shards=num_shards, num_parts=num_parts, mean_tokens=epoch_tokens / num_per_epoch, total=total)
+
+    def with_length(self, total_tokens: int) -> Self:
+        """The same work units and blocks, in a run of another length."""
+        return replace(self, total=math.ceil(total_tokens / self.mean_tokens * (1 - 1e-12)))
+
+    def without_end(self) -> Self:
+        return replace(self, total=0)
 
     @property
     def num_per_epoch(self) -> int:

@@ -185,6 +185,8 @@ class Transport(ABC):
     dht: Dht
     traffic: Traffic
     incoming: Incoming
+    permits_web: Callable[[str], bool] | None = None
+    """Whether a web server at this IP address may be requested. None on a simulated network, which has no web."""
 
     @abstractmethod
     async def addresses(self) -> list[str]:

@@ -6,7 +6,9 @@ from averaging.clock import RoundClock
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.invitations import Ticket
+from protocol.run.manifest import SyncSpec
 from protocol.run.records import PeerRecord
+from protocol.run.round_times import RoundTimes
 from protocol.wire.slots import Member
 from tests.protocol.samples import ORGANISER, RUN, identity, record, ticket
 
@@ -18,7 +20,12 @@ def clock(own_error_s: float = 0.0, *, has_end: bool = True, invitation: str = "
     """The round clock of a machine whose system clock is wrong by `own_error_s`. By default it has the same invitation as
     the `trainers`."""
     own = Member(invitation=ticket(invitation).invitation.key, is_trusted=True)
-    return RoundClock(round_s=ROUND_S, has_end=has_end, unix_time=lambda: NOW_S + own_error_s, own=own)
+    return RoundClock(
+        times=lambda: RoundTimes(SyncSpec(round_s=ROUND_S)),
+        has_end=has_end,
+        unix_time=lambda: NOW_S + own_error_s,
+        own=own,
+    )
 
 
 def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, PeerRecord]:
@@ -116,7 +123,12 @@ def test_public_peers_cannot_change_the_current_round(has_end: bool) -> None:
 
 def test_no_peer_counts_from_an_earlier_time_than_the_control_record() -> None:
     control = Control(run=RUN, leader=ORGANISER.peer_id, started_at_s=NOW_S - 330.0)
-    own = RoundClock(round_s=ROUND_S, has_end=False, unix_time=lambda: NOW_S, control=lambda: control)
+    own = RoundClock(
+        times=lambda: RoundTimes(SyncSpec(round_s=ROUND_S)),
+        has_end=False,
+        unix_time=lambda: NOW_S,
+        control=lambda: control,
+    )
     own.follow(trainers(1e6, 1e6, 1e6))
     assert own.position == pytest.approx(5.5)
 

@@ -4,10 +4,11 @@
 
 A single peer trains 1, 2, 4 and 8 times as long as the swarms. A swarm's speed-up is the length at which that peer would
 reach the swarm's loss. It is interpolated linearly in the logarithm of the length, and extrapolated beyond the ends.
-tests/benchmarks/speedup_runs/rows.py describes the swarms. The default rows take about 22 minutes on two cores.
+tests/benchmarks/speedup_runs/rows.py describes the swarms. `fibre8` alone takes 12 minutes of CPU time.
 
 The last line is one JSON object. `rows[name]` has `loss` (held-out, nats per token), `speedup` (null without the rows of
-the single peer), `bytes_per_peer` and `exchanges` (their number by outcome). With several seeds, these are means.
+the single peer), `pace` (rounds per base round), `bytes_per_peer` and
+`exchanges` (their number by outcome). With several seeds, these are means.
 """
 
 import math
@@ -32,7 +33,7 @@ from tests.benchmarks.speedup_runs.setup import Result, Setup
 
 ALL_ROWS = {name: row for rows in (*CURVES.values(), FULL) for name, row in rows.items()}
 METHODS = {"peers": train_peers, "diloco": train_diloco, "synchronous": train_synchronously}
-PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers"}
+PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers", "fibre8": "8 on fibre"}
 
 
 def train(row: Row, pretrained: Path) -> Result:
@@ -96,6 +97,7 @@ def summary(results: Mapping[str, Sequence[Result]]) -> dict[str, dict[str, Any]
             "loss": round(losses[name], 4),
             "speedup": round(speedup(losses[name], single_losses), 2) if is_comparable else None,
             "bytes_per_peer": round(statistics.fmean(each.bytes_per_peer for each in seeds)),
+            "pace": round(statistics.fmean(each.pace for each in seeds), 2),
             "exchanges": {outcome: round(number / len(seeds)) for outcome, number in sorted(exchanges.items())},
         }
     return rows

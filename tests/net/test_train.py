@@ -50,6 +50,8 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
         assert int(read_until(second, r"Training from round (\d+)")) > 0
         friend = swarm.join("friend", f"--peer={link}")
         friend.wait_for_averaging()
+        assert swarm.command("amend", "--lr=0.005", home).returncode == 0
+        read_until(second, "The peak learning rate is 0.005")
         assert swarm.command("finish", "--in=3s", home).returncode == 0
         shown = second.stdout.read()
         assert second.wait() == 0

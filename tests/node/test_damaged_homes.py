@@ -253,7 +253,7 @@ def files_and_damages(machine: Machine, variant: int) -> list[tuple[Path, str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.expects_warning("new peers start from")
+@pytest.mark.expects_warning("new peers start from", "data shards are lost")
 def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes, tmp_path: Path, variant: int) -> None:
     """No other peer is online, so a newcomer depends on the organiser's home alone."""
     before = intact.machine("organiser")
@@ -424,7 +424,7 @@ def shards_of(machine: Machine) -> list[Path]:
     return [machine.blob(blob) for blob, _ in ShardIndex.unpack(index).entries]
 
 
-@pytest.mark.expects_warning("a file of this run is lost")
+@pytest.mark.expects_warning("data shards are lost")
 def test_the_advice_for_lost_shards_brings_them_back(
     homes: Homes, corpus: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -97,6 +97,8 @@ class VirtualSwarm:
         self.with_limits: set[str] = set()
         """The peers that follow the limits in their folders."""
         self.sensors = FakeSensors()
+        self.clock_errors_s: dict[str, float] = {}
+        """How far the system clocks of some peers are ahead."""
 
     def train(self, *names: str, **options: Any) -> None:
         """Run these peers together until all have left."""
@@ -148,7 +150,7 @@ class VirtualSwarm:
                 store=self.store(name),
                 events=events,
                 folder=folder,
-                unix_time=self.network.now_s,
+                unix_time=lambda: self.network.now_s() + self.clock_errors_s.get(name, 0.0),
             )
             self.peers[name] = peer = Peer(
                 self.signed,

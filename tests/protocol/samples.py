@@ -109,7 +109,9 @@ def record(own: Identity, **changes: Any) -> PeerRecord:
     return PeerRecord.model_validate(fields | changes)
 
 
-LARGEST_LEDGER = LedgerState(block=MAX_BLOCK, marks=b"\xff" * 128, warmup_steps=MAX_ROUND, last_round=MAX_ROUND)
+LARGEST_LEDGER = LedgerState(
+    block=MAX_BLOCK, marks=b"\xff" * 128, warmup_steps=MAX_ROUND, last_round=MAX_ROUND, num_length_changes=MAX_ROUND
+)
 
 
 def largest_record(peer: Identity) -> PeerRecord:

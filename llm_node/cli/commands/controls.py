@@ -42,7 +42,7 @@ def invite(
     home: HomeOption = None,
 ) -> None:
     """Make an invitation link with which volunteers join. Any number of them can use the same one."""
-    controls = _controls(home, run)
+    controls = controls_of(home, run)
     if as_list:
         _list_invitations(controls)
         return
@@ -58,7 +58,7 @@ def invite(
         f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
         + (f" It expires in {duration(days * 86_400)}." if days else ""),
     )
-    if public and controls.manifest.sync.total_tokens:
+    if public and controls.file.read().length(controls.manifest).total_tokens:
         say(
             f"Only the {controls.manifest.unit} of trusted peers count towards the run's length. Keep one training, or the "
             "run does not end."
@@ -74,7 +74,8 @@ def _list_invitations(controls: Controls) -> None:
     run, peers, now_s = controls.manifest.run_id, controls.seen_peers(), time.time()
     reports = trusted_reports(peers, controls.file.read())
     with controls.book() as book:
-        valid = [each.invitation for each in book.for_run(run) if book.state_of(each, now_s=now_s) == "valid"]
+        book.add_unknown(controls.seen_invitations())
+        valid = [each for each in book.invitations(run) if book.state_of(each, now_s=now_s) == "valid"]
         statuses = invitation_statuses(valid, reports)
         table = invitation_table(book, statuses, run=run, now_s=now_s)
         peer_table = invited_peer_table(book, peers, run=run, now_s=now_s)
@@ -101,13 +102,19 @@ def revoke(
 ) -> None:
     """Exclude all peers of an invitation, or a single peer."""
     link, _ = link_and_addresses([target])
-    controls = _controls(home, run)
+    controls = controls_of(home, run)
+    if link is not None and link.ticket.invitation.is_signed_by(controls.manifest.organiser):
+        with controls.book() as book:
+            book.add_unknown([link.ticket.invitation])
     found = controls.revoke(target.strip() if link is None else link.ticket.invitation.key)
     if isinstance(found, str):
         done = f"Excluded peer …{found[-8:]}. Its owner can come back with a new key, unless you also revoke the invitation."
     else:
-        done = f"Revoked invitation {found.invitation.name or '…' + found.invitation.key[-8:]} and all its peers."
-    say(done, _when(home) + " If they have harmed the model, see `llm-node checkpoints` and `llm-node rollback`.")
+        done = f"Revoked invitation {found.name or '…' + found.key[-8:]} and all its peers."
+    say(
+        done,
+        when_it_holds(home) + " If they have harmed the model, see `llm-node checkpoints` and `llm-node rollback`.",
+    )
 
 
 def finish(
@@ -122,15 +129,16 @@ def finish(
 ) -> None:
     """End a run: lower its learning rate, and let the peers agree on one final model."""
     in_s = None if after is None else seconds_in(after)
-    controls = _controls(home, run)
+    controls = controls_of(home, run)
     controls.check_leads()
-    if not _is_running(home):
+    if not is_node_running(home):
         raise UserError(
             "the bootstrap node must be running, because it knows the round; start `llm-node bootstrap MANIFEST` first"
         )
     num_rounds = controls.finish(in_s=in_s)
+    round_s = controls.times(controls.file.read()).newest_s
     say(
-        f"The run ends in {num_rounds} rounds, which take {duration(num_rounds * controls.manifest.sync.round_s)}.",
+        f"The run ends in {num_rounds} rounds, which take {duration(num_rounds * round_s)}.",
         "Let the bootstrap node run until then. Afterwards, `llm-node export FOLDER` writes the model.",
     )
 
@@ -144,11 +152,11 @@ def rollback(
     home: HomeOption = None,
 ) -> None:
     """Let all peers continue from an older checkpoint. Revoke an attacker's invitation first."""
-    controls = _controls(home, run)
+    controls = controls_of(home, run)
     was_finishing = controls.file.read().last_round > 0
     target = controls.roll_back(round)
     finishing = ["`llm-node finish` no longer holds; use it again to end the run."] if was_finishing else []
-    say(f"Rolled back to the model of round {target.approved.round}. {_when(home)}", *finishing)
+    say(f"Rolled back to the model of round {target.approved.round}. {when_it_holds(home)}", *finishing)
 
 
 def checkpoints(run: RunOption = None, home: HomeOption = None) -> None:
@@ -156,7 +164,7 @@ def checkpoints(run: RunOption = None, home: HomeOption = None) -> None:
     from llm_node.cli.control_tables import checkpoint_table
     from node.checkpoints.approved import read_approved
 
-    controls = _controls(home, run)
+    controls = controls_of(home, run)
     if kept := read_approved(controls.folder):
         Console().print(checkpoint_table(kept, now_s=time.time()))
         return
@@ -175,17 +183,17 @@ def successor(
     """Name a node that may take over the run, in case you lose this machine or stop."""
     if (peer is None) != none:
         raise UserError("name either a peer id, or --none")
-    _controls(home, run).name_successor(None if peer is None else peer.strip())
+    controls_of(home, run).name_successor(None if peer is None else peer.strip())
     if peer is None:
-        say(f"Only this home can control the run. {_when(home)}")
+        say(f"Only this home can control the run. {when_it_holds(home)}")
     else:
         say(
             "After that node has joined once more, it can take over with: llm-node bootstrap --take-over",
-            _when(home),
+            when_it_holds(home),
         )
 
 
-def _controls(home: Path | None, run: str | None) -> Controls:
+def controls_of(home: Path | None, run: str | None) -> Controls:
     from bootstrap.controls import Controls
     from node.runtime.home import Home, load_run
     from protocol.identity import Identity
@@ -198,7 +206,7 @@ def _controls(home: Path | None, run: str | None) -> Controls:
     return Controls(place, load_run(place, run)[0], Identity.load(place.identity))
 
 
-def _is_running(home: Path | None) -> bool:
+def is_node_running(home: Path | None) -> bool:
     """Whether a node uses this home now."""
     from node.runtime.home import Home
     from protocol.identity import hold_identity
@@ -210,7 +218,7 @@ def _is_running(home: Path | None) -> bool:
         return True
 
 
-def _when(home: Path | None) -> str:
-    if _is_running(home):
+def when_it_holds(home: Path | None) -> str:
+    if is_node_running(home):
         return "The peers learn this within seconds."
     return "The peers learn this when you start `llm-node bootstrap MANIFEST` again."

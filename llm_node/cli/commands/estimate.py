@@ -48,7 +48,7 @@ def estimate(
     from bootstrap.creation.new_run import planned_run
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from llm_node.cli.estimate_report import estimate_lines, estimate_warnings
-    from llm_node.estimate.forecast import Budget, outlook, peer_needs
+    from llm_node.estimate.forecast import Budget, expected_round_s, outlook, peer_needs
     from llm_node.estimate.length import whole_run
     from llm_node.estimate.peer_kinds import PEER_KINDS, this_machine
     from node.limits.settings import BYTES_PER_MBIT
@@ -66,7 +66,7 @@ def estimate(
         return
     run = {
         "num_parameters": manifest.model.num_parameters,
-        "round_s": manifest.sync.round_s,
+        "round_s": expected_round_s(manifest, budget),
         "num_slices": manifest.num_slices,
     }
     parts = {"run": run, "budget": asdict(budget), "peer": asdict(needs), "swarm": asdict(result)}

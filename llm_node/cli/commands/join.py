@@ -97,7 +97,12 @@ def join(
     port_mapping: PortMappingOption = True,
     threads: ThreadsOption = 0,
     memory: MemoryOption = 0.0,
-    rounds: Annotated[int, typer.Option("--rounds", min=0, help="Leave after this many rounds; 0 means no limit.")] = 0,
+    rounds: Annotated[
+        int,
+        typer.Option(
+            "--rounds", min=0, help="Leave after this many rounds, which may last only seconds; 0 means no limit."
+        ),
+    ] = 0,
     device: TrainingDeviceOption = "auto",
     precision: Annotated[
         Literal["auto", "fp32", "bf16", "fp16", "int8"],

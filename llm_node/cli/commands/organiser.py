@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -24,12 +24,14 @@ from llm_node.cli.options import (
     ModelOption,
     NameOption,
     PortMappingOption,
+    RunOption,
     SettingsOption,
     TextFieldOption,
     TokensOption,
     TrainOnOption,
     WhereOption,
     host_port,
+    link_and_addresses,
     network_options,
     setting,
 )
@@ -39,6 +41,11 @@ from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.helpers.install_hints import require_package
 from protocol.run.manifest import Manifest
+
+if TYPE_CHECKING:
+    from bootstrap.serve import RunSource
+    from node.runtime.home import Home
+    from protocol.run.invitation_link import InvitationLink
 
 _LANGUAGE_OPTIONS = (
     "model",
@@ -161,10 +168,10 @@ def init(
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:
         made = make_custom_run(request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
-        _write_manifest(manifest, made, run_lines(made))
+        _write_manifest(place, manifest, made, run_lines(made))
         return
     made, report = prepare_run(request, place)
-    _write_manifest(manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made)])
+    _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made)])
 
 
 def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -> None:
@@ -173,21 +180,31 @@ def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -
             raise UserError(f"--{name.replace('_', '-')} cannot be used {relation} --weights; leave it out")
 
 
-def _write_manifest(path: Path, manifest: Manifest, description: list[str]) -> None:
+def _write_manifest(home: Home, path: Path, manifest: Manifest, description: list[str]) -> None:
+    from bootstrap.edited_manifest import note_draft
+
     try:
         write_atomically(path, [manifest.to_toml().encode()])
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; choose another file") from None
+    note_draft(home, path, manifest)
     say(*description, "", f"Wrote {path}. Next: `llm-node bootstrap {shlex.quote(str(path))} --http 0.0.0.0:8080`")
 
 
 def bootstrap(
-    manifest: Annotated[Path | None, typer.Argument(help="Manifest made by `llm-node init`.")] = None,
+    manifest: Annotated[
+        Path | None, typer.Argument(help="Manifest made by `llm-node init`. Without it, a published run continues.")
+    ] = None,
     listen: ListenOption = None,
     announce: AnnounceOption = None,
     port_mapping: PortMappingOption = True,
     peer: Annotated[
-        list[str] | None, typer.Option("--peer", help="Address of a peer of this run, to find the others again.")
+        list[str] | None,
+        typer.Option(
+            "--peer",
+            help="Address of a peer of this run, or an invitation link, to find the others again. With only "
+            "your key in this home, the peers send the run.",
+        ),
     ] = None,
     http: HttpOption = None,
     tensorboard: Annotated[
@@ -219,6 +236,10 @@ def bootstrap(
             "--take-over", help="Lead the run that this home has joined last, as the organiser's named successor."
         ),
     ] = False,
+    new_run: Annotated[
+        bool, typer.Option("--new-run", help="Start a new run at round 0 from the edited manifest of a published one.")
+    ] = False,
+    run: RunOption = None,
     events: EventsOption = False,
     home: HomeOption = None,
 ) -> None:
@@ -227,9 +248,12 @@ def bootstrap(
     This node also checks and keeps checkpoints, so `llm-node export` with the same --home writes the trained model. Let it run
     until the run has ended.
     """
-    if (manifest is None) != take_over:
-        raise UserError("name either the manifest that `llm-node init` wrote, or --take-over")
-    addresses = network_options(peer, listen, announce, port=4001)
+    if manifest is not None and (take_over or run):
+        raise UserError(f"name either the manifest that `llm-node init` wrote, or {'--run' if run else '--take-over'}")
+    if new_run and manifest is None:
+        raise UserError("--new-run needs a manifest; name the file")
+    link, peers = link_and_addresses(peer)
+    addresses = network_options(peers, listen, announce, port=4001)
     page = host_port(http)
     if tensorboard is not None:
         require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
@@ -240,12 +264,38 @@ def bootstrap(
 
     place = Home.at(home)
     config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, port_mapping=port_mapping, **addresses)
-    source = manifest or kept_manifest(load_run(place, None)[1])
+    source = (
+        kept_manifest(load_run(place, run)[1])
+        if take_over
+        else manifest or _own_run(place, run, link, has_peers=bool(peer))
+    )
     options = ServeOptions(
         http=page,
         name=name,
         budget_bytes=int(keep_gb * 1e9),
         tensorboard=tensorboard,
         allows_public_start=allow_public_start,
+        is_new_run=new_run,
     )
     terminal.run_bootstrap(place, source, config, options, as_json=events)
+
+
+def _own_run(home: Home, run: str | None, link: InvitationLink | None, *, has_peers: bool) -> RunSource:
+    """The run that `bootstrap` continues without a manifest: the latest fitting one of this home, or else that of the peers."""
+    from bootstrap.edited_manifest import published_runs
+    from node.runtime.home import kept_manifest, load_run
+    from protocol.identity import Identity
+
+    wanted = load_run(home, run)[0].run_id if run else link and link.run
+    if home.identity.exists():
+        for manifest in published_runs(home, Identity.load(home.identity).peer_id):
+            if wanted in (None, manifest.run_id):
+                return kept_manifest(home.run(manifest.run_id))
+    if not has_peers:
+        raise UserError(
+            "name either the manifest that `llm-node init` wrote, or --peer ADDRESS to get your run back from a peer, or "
+            "--take-over"
+        )
+    if not home.identity.exists():
+        raise UserError(f"{home.root} has no key; restore the organiser's with `llm-node identity restore FILE`")
+    return link

@@ -33,7 +33,7 @@ class Condition:
     column: str
     is_optional: bool
     relation: str
-    value: float | str
+    value: int | float | str
 
     @classmethod
     def parse(cls, text: str) -> Self:

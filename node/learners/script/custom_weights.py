@@ -5,10 +5,10 @@ from torch import Tensor
 
 from model.formats.weights import Buffer, decode_tensors, decode_weights
 from model.training.flat_parameters import FlatWeights
+from node.data.run_files import fetch_run_file
 from node.learners.script.shared_memory import RUNNING_STATISTICS
 from node.swarm.service import Service
 from protocol.blobs.store import BlobStore
-from protocol.blobs.transfer import fetch_blob
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
@@ -16,12 +16,8 @@ from protocol.run.manifest import Manifest
 
 async def fetch_custom_weights(manifest: Manifest, service: Service) -> None:
     """Download the initial weights, unless they are here. Raises TransportError if no peer provides them now."""
-    await fetch_blob(
-        BlobId(manifest.initial_state.files[0]),
-        transport=service.transport,
-        store=service.store,
-        donors=service.donors,
-        max_bytes=manifest.max_snapshot_bytes,
+    await fetch_run_file(
+        BlobId(manifest.initial_state.files[0]), service=service, max_bytes=manifest.max_snapshot_bytes
     )
 
 

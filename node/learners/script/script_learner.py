@@ -96,7 +96,7 @@ class ScriptLearner(Learner):
         try:
             while True:
                 self._tell_script()
-                await asyncio.sleep(min(self.manifest.sync.round_s / _POLLS_PER_ROUND, _MAX_POLL_S))
+                await asyncio.sleep(min(self._run.round_s / _POLLS_PER_ROUND, _MAX_POLL_S))
                 if num_samples := self._count_samples() - self._num_reported:
                     break
         except asyncio.CancelledError:  # for a pause, or for the final averaging
@@ -121,7 +121,7 @@ class ScriptLearner(Learner):
         counters.duty = self.compute.duty
         counters.round = self.state.round
         counters.num_peers = (1 + len(directory.trainers.keys() & directory.neighbours)) << directory.level
-        ended_share = self._run.clock.position / self._run.total_rounds if self._run.total_rounds else 0.0
+        ended_share = self._run.time_share_of(self._run.total_rounds)
         counters.progress = min(max(self._run.planned_share_done, ended_share), 1.0)
         counters.lr_factor = self.state.replica.swarm_size.gains.learning_rate
         counters.may_train = True

@@ -1,7 +1,7 @@
-// The training loss and the held-out loss, over time or tokens, with marks for joins, departures and rollbacks.
+// The training loss and the held-out loss, over time or tokens, with marks for joins, departures, rollbacks and amendments.
 
-import { byId, offerChoice, setTexts } from "./dom.js";
-import { count, loss, markText } from "./format.js";
+import { byId, make, offerChoice, setChildren, setTexts } from "./dom.js";
+import { count, loss, markText, whole } from "./format.js";
 import uPlot from "./vendor/uplot.js";
 
 const MINUTE = 60;
@@ -27,10 +27,10 @@ const colour = (name) => getComputedStyle(element).getPropertyValue(name).trim()
 // that lie ahead of a later one are left out.
 function placed(points) {
   const kept = [];
-  for (const [atS, , tokens, , , train, val, valRound] of points) {
+  for (const [atS, round, tokens, , , train, val, valRound] of points) {
     const x = axis === "time" ? atS : tokens;
     while (kept.length && kept.at(-1).x > x) kept.pop();
-    kept.push({ x, atS, train, val, valRound });
+    kept.push({ x, atS, round, train, val, valRound });
   }
   const start = axis === "time" ? kept[0].x : 0;
   return kept.map((point) => ({ ...point, x: point.x - start }));
@@ -64,7 +64,10 @@ function drawMarks({ ctx, bbox }) {
     const x = plot.valToPos(plot.data[0][mark.index], "x", true);
     const [base, tip] = mark.kind === "joined" ? [bottom, bottom - 1.6 * size] : [bottom - 3.6 * size, bottom - 2 * size];
     if (mark.kind === "rollback") ctx.stroke(new Path2D(`M${x} ${bbox.top}V${bottom}`));
-    else ctx.fill(new Path2D(`M${x - size} ${base}H${x + size}L${x} ${tip}Z`));
+    else if (mark.kind === "amended") {
+      ctx.fillRect(x - devicePixelRatio / 2, bbox.top, devicePixelRatio, bbox.height);
+      ctx.fill(new Path2D(`M${x} ${bbox.top - size}l${size} ${size}l${-size} ${size}l${-size} ${-size}Z`));
+    } else ctx.fill(new Path2D(`M${x - size} ${base}H${x + size}L${x} ${tip}Z`));
   }
   ctx.restore();
 }
@@ -115,14 +118,29 @@ function options() {
   };
 }
 
+// An amendment is marked where the curve last reached its round, because a rollback repeats rounds.
+function amendmentMarks(points) {
+  return status.amendments
+    .map((each) => ({ kind: "amended", name: each.text, index: points.findLastIndex((p) => p.round < each.from_round) + 1 }))
+    .filter((mark) => mark.index < points.length);
+}
+
+function listAmendments() {
+  byId("amendments").hidden = !status.amendments.length;
+  setChildren(byId("amendments"), status.amendments.toReversed(), (each) =>
+    make("li", "", make("span", "quiet", `◆ From round ${whole(each.from_round)}: `), each.text));
+}
+
 export function drawChart(newStatus) {
   status = newStatus;
   const { curve, swarm } = status;
+  listAmendments();
   element.hidden = byId("chart-legend").hidden = byId("chart-tools").hidden = curve.points.length < 2;
   byId("chart-empty").hidden = !element.hidden;
   if (element.hidden) return;
   const points = placed(curve.points);
   marks = curve.marks.map((mark) => ({ ...mark, index: Math.max(0, points.findLastIndex((p) => p.atS <= mark.at_s + 1)) }));
+  marks.push(...amendmentMarks(points));
   const data = [points.map((point) => point.x), points.map((point) => point.train), heldOut(points)];
   if (plot === null) plot = new uPlot(options(), data, element);
   else plot.setData(data);

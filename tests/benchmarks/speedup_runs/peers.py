@@ -11,6 +11,8 @@ from unittest import mock
 
 from torch import Tensor
 
+from bootstrap.amending import NOTICE_S
+from bootstrap.serve import ServeOptions, serve
 from model.training.trainer import StepStats
 from node.events.event import NodeEvent
 from node.events.log import EventLog
@@ -21,6 +23,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.rounds.training_state import TrainingState
+from node.runtime.home import Home
 from node.swarm.service import HEARTBEAT_S, Resources, Service
 from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
@@ -30,15 +33,16 @@ from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import MIN_BYTES_PER_S
 from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
-from tests.node.virtual_swarm import StepCompute
-from tests.protocol.samples import ticket
+from tests.node.virtual_swarm import StepCompute, VirtualCompute
+from tests.protocol.samples import ORGANISER, ticket
 from tests.protocol.uplinks import SharedUplinks
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 LATENCY_S = 0.05 * ROUND_S / 60.0
-BURST_S = 0.15
+BURST_SHARE = 1 / 16
+"""A stream sends this share of a payload before the next stream may send."""
 CURVE_POINTS = 5
 LOSS_CHECK_STEPS = 1 / 48
 """Time of one loss check, as a share of a step with the smallest batch size, as with the 300m preset."""
@@ -53,10 +57,12 @@ def train_swarm(swarm: "RowSwarm") -> Result:
     """Run a swarm in virtual time."""
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
     # The slowest transfer that peers tolerate is scaled like the links.
-    slowest = MIN_BYTES_PER_S * swarm.uplink_bytes_per_s / UPLINK_BYTES_PER_S
+    slowest = MIN_BYTES_PER_S * swarm.assumed_bytes_per_s / UPLINK_BYTES_PER_S
     with (
         mock.patch("node.rounds.loop.EVALUATION_SHARE", 0.0),
-        mock.patch.object(Service, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in each round
+        mock.patch.object(Service, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in each base round
+        mock.patch("bootstrap.amending.NOTICE_S", 2 * NOTICE_S),
+        mock.patch("bootstrap.serve.Sampler.poll", mock.AsyncMock()),  # texts for the status page
         mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.DONOR_BYTES_PER_S", 4 * slowest),
@@ -105,28 +111,31 @@ class RowSwarm:
         self._setup = setup
         self._row = row = setup.row
         self._period_s = setup.manifest.period_s
-        self.uplink_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
+        self.assumed_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
         last_peers = [identity_of(number).peer_id for number in reversed(range(len(row.speeds)))]
         self._link_shares = dict(zip(last_peers, row.link_shares, strict=False))
-        self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, burst_s=BURST_S)
+        payload_s = setup.manifest.payload_bytes / (row.uplink_factor * self.assumed_bytes_per_s)
+        self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, burst_s=BURST_SHARE * payload_s)
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()
         self._sent_bytes = 0
 
     def _uplink_of(self, peer: PeerId) -> float:
-        return self._link_shares.get(peer, 1.0) * self.uplink_bytes_per_s
+        return self._link_shares.get(peer, 1.0) * self._row.uplink_factor * self.assumed_bytes_per_s
 
     async def train(self) -> Result:
         curve = []
         async with asyncio.TaskGroup() as tasks:
-            for number in range(len(self._row.speeds)):
-                tasks.create_task(self._live(number))
+            bootstrap = tasks.create_task(self._serve())
+            lives = [tasks.create_task(self._live(number)) for number in range(len(self._row.speeds))]
             for point in range(1, CURVE_POINTS):
                 period = point * self._row.periods // CURVE_POINTS
                 await self._sleep_until(period + 0.5)
                 curve.append((period, self._setup.loss(self.weights())))
-        clock = self._peers[0].session.run.clock
-        paused_s = asyncio.get_running_loop().time() - clock.position * self._setup.manifest.sync.round_s
+            await asyncio.wait(lives)
+            bootstrap.cancel()
+        run = self._peers[0].session.run
+        paused_s = asyncio.get_running_loop().time() - run.times.elapsed_s(run.clock.position)
         assert paused_s < self._period_s, "the run has paused, so it has had more time than the other rows"
         loss = self._setup.loss(self.weights())
         return Result(
@@ -134,6 +143,7 @@ class RowSwarm:
             bytes_per_peer=self._sent_bytes / len(self._row.speeds),
             curve=[*curve, (self._row.periods, loss)],
             exchanges=dict(self._exchanges),
+            pace=run.total_rounds / self._setup.manifest.sync.total_rounds,
         )
 
     def weights(self) -> dict[str, Tensor]:
@@ -143,6 +153,23 @@ class RowSwarm:
             if peer.learner is not None:
                 weights |= peer.learner.flat.views(peer.learner.state.result)
         return weights
+
+    async def _serve(self) -> None:
+        """Run the bootstrap node, if the row needs one."""
+        if not self._row.finds_pace:
+            return
+        home = Home.at(self._setup.folder / "bootstrap")
+        async with MemoryTransport(self._network, ORGANISER.peer_id, validator=validate_entry) as transport:
+            resources = Resources(
+                identity=ORGANISER,
+                transport=transport,
+                store=self._setup.store_of(len(self._row.speeds)),
+                events=EventLog(),
+                folder=home.run(self._setup.manifest.run_id),
+                unix_time=self._network.now_s,
+            )
+            compute = VirtualCompute(seconds_per_call=0.002)
+            await serve(home, self._setup.signed, resources, compute=compute, options=ServeOptions())
 
     async def _live(self, number: int) -> None:
         """Run one peer. It leaves for each of its absences, and then joins again with its checkpoint."""
@@ -206,7 +233,7 @@ class RowSwarm:
 
     def _count(self, number: int, event: NodeEvent) -> None:
         if (
-            isinstance(event, ExchangeEnded) and event.round < self._setup.manifest.sync.total_rounds
+            isinstance(event, ExchangeEnded) and event.round < self._peers[number].session.run.total_rounds
         ):  # not the final averaging
             self._exchanges[event.outcome] += 1
 

@@ -2,7 +2,7 @@
 
 All peers are *at home*: their uplink is to the row's model what 20 Mbit/s are to a model of 300M parameters. So the
 product chooses the partners and slices that it would choose for that model (see setup.py). Speeds and lengths are given
-per period, which is five rounds.
+per period, which is five base rounds. The `fibre` rows have five times that uplink, which the product is not told.
 """
 
 from collections.abc import Mapping
@@ -44,6 +44,9 @@ class Row:
         settings: further settings of the manifest. All others have their defaults.
         offline_share: the share of the run in which each peer is offline.
         link_shares: the uplinks of the last peers, as shares of the others'.
+        uplink_factor: the real uplinks, divided by the one that the manifest assumes.
+        home_weights: the number of trained weights that the row stands for; 0 for those of the 300M model.
+        finds_pace: whether `init` and a bootstrap node choose the pace. Otherwise all rounds are base rounds.
         curve: the name of the rows of a single peer that this row is compared with; empty for none.
     """
 
@@ -57,13 +60,17 @@ class Row:
     heldout_tokens: int = 65_537
     offline_share: float = 0.0
     link_shares: tuple[float, ...] = ()
+    uplink_factor: float = 1.0
+    home_weights: int = 0
+    finds_pace: bool = False
     curve: str = "single"
     seed: int = 0
 
     @property
     def relative_work(self) -> float:
         """Roughly the time that this row takes, in units of `single1`. Each peer's exchanges cost time too."""
-        return sum(speed / FAST + 0.7 * (len(self.speeds) > 1) for speed in self.speeds) * self.periods / PERIODS
+        exchanges = 0.7 * self.uplink_factor * (len(self.speeds) > 1)
+        return sum(speed / FAST + exchanges for speed in self.speeds) * self.periods / PERIODS
 
 
 def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
@@ -71,7 +78,8 @@ def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
     return {
         f"{swarm.curve}{length}": replace(
             swarm,
-            speeds=(FAST,),
+            speeds=swarm.speeds[:1],
+            finds_pace=False,
             periods=length * swarm.periods,
             settings={**swarm.settings, "inner.steps_grow": False, "inner.lr": rate},
         )
@@ -79,7 +87,8 @@ def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
     }
 
 
-_EQUAL8 = Row(speeds=(FAST,) * 8)
+_EQUAL8 = Row(speeds=(FAST,) * 8, finds_pace=True)
+_FIBRE8 = replace(_EQUAL8, uplink_factor=5.0)
 _GPU8 = replace(_EQUAL8, settings=SMALL_BATCHES | {"inner.lr": _RATE / 8**0.5})
 _ADAMW8 = replace(_EQUAL8, settings=LARGE_BATCHES | {"inner.optimizer": "adamw"}, curve="adamw_single")
 _TUNE8 = replace(
@@ -91,6 +100,15 @@ _TUNE8 = replace(
     settings=LARGE_BATCHES | {"inner.lr": 3e-3},  # the best for one peer, as the default is for SmolLM2
     curve="tune_single",
 )
+_LORA8 = replace(
+    _TUNE8,
+    speeds=(2 * FAST,) * 8,  # 480 steps; an RTX 4090 would take about 500
+    periods=30,  # half an hour, since these adapters have one slice
+    home_weights=11_000_000,
+    settings=LARGE_BATCHES | {"inner.lora_rank": 16, "inner.lr": 1e-2},
+    curve="lora_single",
+)
+_CROWD = replace(_GPU8, speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8)
 _WIDER = replace(
     _EQUAL8,
     periods=PERIODS // 2,
@@ -109,19 +127,27 @@ CURVES = {
     "single": alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
     "adamw_single": alone(_ADAMW8, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
     "tune_single": alone(_TUNE8, {1: 3e-3, 2: 3e-3, 4: 3e-3, 8: 3e-3}),
+    "lora_single": alone(_LORA8, {1: 1e-2, 2: 1e-2, 4: 1e-2, 8: 1e-2}),  # no other rate has been tried yet
     "single_1m_": alone(_WIDER, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
 }
 
 DEFAULT = {
     "fast2": replace(_GPU8, speeds=(FAST, FAST)),
     "equal8": _EQUAL8,
-    "gpu8": _GPU8,
-    "crowd": replace(_GPU8, speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8),
-    "tune8": _TUNE8,
-    "adamw8": _ADAMW8,
+    "fibre8": _FIBRE8,
+    "fibre_crowd": replace(_CROWD, uplink_factor=5.0),
+    "lora8": _LORA8,
 }
 _FIXED = {"inner.step_sequences": 8, "inner.lr": 14e-3}
 FULL = DEFAULT | {
+    "gpu8": _GPU8,
+    "adamw8": _ADAMW8,
+    "crowd": _CROWD,
+    "tune8": _TUNE8,
+    "lora8_base": replace(_LORA8, finds_pace=False),
+    "fibre8_slow": replace(_FIBRE8, link_shares=(0.2, 0.2)),
+    "fibre8_1m": replace(_WIDER, uplink_factor=5.0),
+    "fibre32": replace(_FIBRE8, speeds=(FAST,) * 32),
     "churn": replace(_EQUAL8, offline_share=1 / 3),
     "laptops": replace(_GPU8, speeds=(250,) + (2.5,) * 6, periods=PERIODS // 2, curve=""),  # as with an RTX 4090
     "slow_links": replace(_EQUAL8, link_shares=(0.15, 0.15)),

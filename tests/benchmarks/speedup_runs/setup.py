@@ -4,13 +4,15 @@ import json
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG
+from bootstrap.creation.defaults import with_pace
 from bootstrap.creation.new_run import RunRequest, make_run, planned_run
 from model.data.reading.stdlib import iter_stdlib
 from model.data.shards import decode_tokens
@@ -19,6 +21,7 @@ from model.training.recipe import Recipe
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
+from protocol.run.manifest import MIN_ROUND_S
 from protocol.run.signed_manifest import SignedManifest
 from tests.benchmarks.speedup_runs.rows import Row
 from tests.node.learners.learners import device_learner
@@ -31,6 +34,7 @@ DOCUMENT_CHARS = 1000
 ROUND_S = 12.0
 """Instead of a minute, with uplinks that are five times as fast. The results are the same, but there are fewer heartbeats."""
 HOME_MODEL = "300m"
+_PACE = replace(DEFAULT_CONFIG.pace, shortest_s=max(DEFAULT_CONFIG.pace.shortest_s * ROUND_S / 60.0, MIN_ROUND_S))
 
 
 def _documents(text: str) -> Iterator[str]:
@@ -48,12 +52,13 @@ def _write_text(folder: Path, text: str) -> Path:
     return folder
 
 
-def _at_home(model: str, overrides: dict[str, Any], periods: int) -> dict[str, Any]:
+def _at_home(model: str, row: Row) -> dict[str, Any]:
     """The settings with the uplink on which a slice of this model takes the same share of a round as one of HOME_MODEL."""
+    overrides = {**row.shape, **row.settings}
     home, own = planned_run(HOME_MODEL), planned_run(model, overrides=overrides)
-    scale = own.num_trained_per_peer / home.num_trained_per_peer * home.sync.round_s / ROUND_S
-    link = {"sync.round_s": ROUND_S, "sync.uplink_mbit": scale * home.sync.uplink_mbit}
-    return overrides | link | {"sync.total_rounds": periods * home.num_slices}
+    scale = own.num_trained_per_peer / (row.home_weights or home.num_trained_per_peer) * home.sync.round_s / ROUND_S
+    overrides |= {"sync.round_s": ROUND_S, "sync.uplink_mbit": scale * home.sync.uplink_mbit}
+    return overrides | {"sync.total_rounds": row.periods * planned_run(model, overrides=overrides).num_slices}
 
 
 class Setup:
@@ -73,9 +78,11 @@ class Setup:
             data=[str(_write_text(folder / "text", row.text))],
             heldout_tokens=row.heldout_tokens,
             seed=row.seed,
-            overrides=_at_home(model, {**row.shape, **row.settings}, row.periods),
+            overrides=_at_home(model, row),
         )
         made = make_run(request, self.store)
+        if row.finds_pace:  # the settings above only scale the time
+            made = with_pace(made, fixed=(), config=_PACE)
         heldout = decode_tokens(self.store.read(BlobId(made.data.heldout)), made.model.vocab_size)
         self._heldout, short = heldout, heldout[:PEERS_HELDOUT_TOKENS]
         data = made.data.model_copy(update={"heldout": self.store.put(short.tobytes()), "heldout_tokens": len(short)})
@@ -113,6 +120,7 @@ class Result:
         loss: held-out loss of the final model, in nats per token.
         bytes_per_peer: all that a peer has sent on average, including snapshots.
         curve: pairs of period and held-out loss.
+        pace: the mean number of rounds per base round.
         exchanges: number of exchanges by outcome.
     """
 
@@ -120,3 +128,4 @@ class Result:
     bytes_per_peer: float
     curve: list[tuple[int, float]]
     exchanges: dict[str, int]
+    pace: float = 1.0

@@ -88,7 +88,7 @@ def test_init_warns_of_too_much_repetition(length: RunLength, source_epochs: flo
         (RunLength(tokens=10**6), "swarm: 8 small CPUs"),
         (RunLength(tokens=10**8), "swarm of GPUs"),
         (RunLength(tokens=10**10), ""),
-        (RunLength(days=0.005), "raise --days"),
+        (RunLength(days=0.0005), "raise --days"),
         (RunLength(), ""),
     ],
 )

@@ -35,6 +35,8 @@ COMMANDS = [
     ["plan"],
     ["invite"],
     ["revoke"],
+    ["amend"],
+    ["mirror"],
     ["checkpoints"],
     ["rollback"],
     ["finish"],

@@ -24,7 +24,6 @@ from node.runtime.home import Home
 from protocol.errors import DataError, UserError
 from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity
-from protocol.run.manifest import Manifest
 from tests.node.homes import left_home, newest_checkpoint
 from tests.node.runs import Run
 from tests.protocol.samples import flip_bit
@@ -126,15 +125,6 @@ def test_a_manifest_with_a_mistake_is_refused(
     assert message in refusal("bootstrap", path, ANY_PORT, "--home", home.root)
     assert path.read_bytes() == before
     assert home.runs() == []
-
-
-def test_a_manifest_whose_data_is_missing_is_refused(organiser: tuple[Home, Path], refusal: Refusal) -> None:
-    home, path = organiser
-    manifest = Manifest.from_toml(path.read_text())
-    (home.prepared / manifest.data.heldout).unlink()
-    line = refusal("bootstrap", path, ANY_PORT, "--home", home.root)
-    assert manifest.data.heldout[:12] in line
-    assert "llm-node init" in line
 
 
 def test_a_manifest_of_another_organiser_is_refused(

@@ -2,8 +2,9 @@
 
 import json
 
-from llm_node.cli.printing import print_event, print_json
+from llm_node.cli.printing import RoundFilter, print_event, print_json
 from node.events.disk import CheckpointFailed
+from node.events.event import NodeEvent
 from node.events.network import Connecting
 from node.events.rounds import ExchangeEnded, LossMeasured, StepDone
 from tests.llm_node.cli.consoles import plain, written
@@ -26,3 +27,13 @@ def test_with_events_each_event_is_a_line_of_json() -> None:
     print_json(console, ExchangeEnded(round=1, partner=None, outcome="alone", seconds=0.0))
     line = json.loads(written(console))
     assert (line["event"], line["round"], line["partner"]) == ("exchange", 1, None)
+
+
+def test_short_rounds_print_about_one_line_per_minute_but_all_warnings() -> None:
+    shown: list[NodeEvent] = []
+    round = 0
+    listener = RoundFilter(shown.append, clock=lambda: 3.0 * round)
+    for round in range(1200):
+        listener(ExchangeEnded(round=round, partner=None, outcome="alone", seconds=0.0))
+        listener(CheckpointFailed(reason="full"))
+    assert 60 <= len(shown) - 1200 <= 100

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,9 @@ class FakeHub(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.files: dict[str, bytes] = {}
         self.state: Literal["up", "mirror", "hangs", "disconnects"] = "up"
+        self.is_gated = False
+        """If so, only requests with a token get files."""
+        self.sent_bytes = 0
         self.ended = threading.Event()
 
 
@@ -40,7 +44,13 @@ class _Handler(BaseHTTPRequestHandler):
             tree = [{"type": "file", "path": name, "size": len(data), "oid": name} for name, data in hub.files.items()]
             info = {"id": NAME, "sha": _COMMIT, "siblings": [{"rfilename": name} for name in hub.files]}
             body = json.dumps(tree if "/tree/" in path else info).encode()
-        self.send_response(404 if body is None else 200)
+        if hub.is_gated and "Authorization" not in self.headers:
+            self.send_error(401)
+            return
+        span = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if body and span:
+            body = body[int(span[1]) : int(span[2]) + 1]
+        self.send_response(404 if body is None else 206 if span else 200)
         if body is None and "/resolve/" in path:
             self.send_header("X-Error-Code", "EntryNotFound")
         self.send_header("X-Repo-Commit", _COMMIT)
@@ -48,6 +58,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body or b"")))
         self.end_headers()
         if self.command == "GET":
+            hub.sent_bytes += len(body or b"")
             self.wfile.write(body or b"")
 
     do_HEAD = do_GET

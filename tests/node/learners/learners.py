@@ -29,7 +29,10 @@ def _no_source() -> Any:
 
 def learner_with(trainer: FullModelTrainer) -> FullModelLearner:
     return FullModelLearner(
-        trainer, source=_no_source(), compute=Mock(spec=[]), run=Mock(tokens_per_s=0.0, expected_tokens=math.inf)
+        trainer,
+        source=_no_source(),
+        compute=Mock(spec=[]),
+        run=Mock(tokens_per_s=0.0, round_s=60.0, expected_tokens=math.inf),
     )
 
 

@@ -320,3 +320,13 @@ async def test_a_custom_run_is_shown_with_its_own_unit_and_loss(
         assert ('llm_node.Swarm("' in text) == bool(losses)
         assert not [word for word in ("token", "text", "language", "writes", "llm-node join") if word in text.lower()]
         await _check_fit(page, f"custom-{name}")
+
+
+async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, full: dict[str, Any]) -> None:
+    for round, point in enumerate(full["curve"]["points"]):
+        point[1] = round
+    texts = {120: "The peak learning rate is 0.001", 250: "Rounds last 3 s (automatic pace)", 9000: "<b>later</b>"}
+    full["amendments"] = [{"from_round": round, "text": text} for round, text in texts.items()]
+    async with opened(browser, lambda: full) as page:
+        await expect(page.locator("#amendments li")).to_contain_text([*reversed(texts.values())])
+        await _shoot(page, "amended")

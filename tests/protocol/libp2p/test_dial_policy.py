@@ -172,3 +172,21 @@ async def test_a_refused_address_is_not_dialled_but_one_that_the_user_gives_is(t
         assert (kept, dialled) == ([], [])
         assert await public.connect((await local.addresses())[0]) == local.peer_id
         assert await public.learn(STRANGER, [address]) == [address]
+
+
+def test_web_servers_in_private_networks_need_a_run_that_was_joined_through_one(tmp_path: Path) -> None:
+    public = [host[4:] for host in PUBLIC]
+    private = [*(host[4:] for host in PRIVATE), "2002:c0a8:101::1", "9.9.9.9", "::ffff:9.9.9.9", "2a00:1:2:3::1"]
+    everything = [*public, *private, *(host[4:] for host in LOOPBACK)]
+    own = [
+        SimpleNamespace(family=socket.AF_INET, address="9.9.9.9"),
+        SimpleNamespace(family=socket.AF_INET6, address="2a00:1:2:3::77"),
+    ]
+    for transport, expected in [
+        (transport_in(tmp_path), public),
+        (joined_through(tmp_path, "ip4/1.1.1.1"), public),
+        (joined_through(tmp_path, "ip4/192.168.1.5"), public + private),
+        (joined_through(tmp_path, "ip4/127.0.0.1"), everything),
+    ]:
+        with mock.patch("psutil.net_if_addrs", return_value={"eth0": own}):
+            assert list(filter(transport.permits_web, everything)) == expected

@@ -9,8 +9,27 @@ from hypothesis import strategies as st
 
 from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity
-from protocol.run.control import MAX_REVOKED, Approved, Control, Succession, pack_control, unpack_control
+from protocol.run.amendments import (
+    MAX_DATA_NOTES,
+    MAX_LENGTH_CHANGES,
+    MAX_RATE_CHANGES,
+    DataChange,
+    DataNote,
+    LengthChange,
+    RateChange,
+)
+from protocol.run.control import (
+    MAX_MIRROR_CHARS,
+    MAX_MIRRORS,
+    MAX_REVOKED,
+    Approved,
+    Control,
+    Succession,
+    pack_control,
+    unpack_control,
+)
 from protocol.run.records import MAX_ROUND, SnapshotRef
+from protocol.run.round_times import MAX_PACE_CHANGES, PaceChange
 from tests.protocol.samples import LARGEST_LEDGER, ORGANISER, RUN, damaged, fuzz, identity, manifest, ticket
 
 MANIFEST = manifest(ORGANISER)
@@ -85,8 +104,30 @@ def test_the_largest_record_fits_into_a_message() -> None:
     split = manifest(ORGANISER).model_copy(update={"pipeline": MANIFEST.pipeline.model_copy(update={"stages": 64})})
     largest = {
         "run": split.run_id,
+        "mirrors": ["https://".ljust(MAX_MIRROR_CHARS, "a")] * MAX_MIRRORS,
         "succession": naming(HEIR, run=split.run_id),
         "revoked": [HEIR.peer_id] * MAX_REVOKED,
         "approved": Approved(parts=[REF] * 64, loss=3.3, ledger=LARGEST_LEDGER),
+        "length_changes": [
+            LengthChange(
+                from_round=MAX_ROUND,
+                total_tokens=10**15,
+                total_rounds=MAX_ROUND,
+                num_steps=MAX_ROUND,
+                done_share=0.1,
+                lr_share=0.1,
+            )
+        ]
+        * MAX_LENGTH_CHANGES,
+        "rate_changes": [RateChange(from_round=MAX_ROUND, lr=0.1)] * MAX_RATE_CHANGES,
+        "pace_changes": [PaceChange(from_round=MAX_ROUND, round_s=5.1)] * MAX_PACE_CHANGES,
+        "lost_shards": "ff" * 32,
+        "number": 1 << 39,
+        **dict.fromkeys(
+            ("last_round", "fall_from_round", "data_end_round", "num_rollbacks", "num_length_changes"), MAX_ROUND
+        ),
+        "ledger": LARGEST_LEDGER,
+        "data": DataChange(plan="ff" * 32, epoch_units=10**15, since=LARGEST_LEDGER),
+        "data_notes": [DataNote(from_round=MAX_ROUND, added_tokens=10**15)] * MAX_DATA_NOTES,
     }
     assert len(unpack_control(signed(**FULL | largest), split).revoked) == MAX_REVOKED

@@ -8,9 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from bootstrap.controls import ADDRESSES_FILE
+from node.data.shard_supply import listed_shards
 from node.runtime.home import Home, load_run
 from node.swarm.control_file import ControlFile
-from protocol.identity import Identity, hold_identity
+from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control
 from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.virtual_time import run_virtual
@@ -64,7 +65,7 @@ def test_a_public_invitation_says_that_only_trusted_peers_end_a_run_with_a_lengt
     assert "run's length" not in done("invite", "--public", at)
     counted = changed(run, sync__total_rounds=0, sync__total_tokens=1000)[0].manifest
     monkeypatch.setattr(
-        "llm_node.cli.commands.controls._controls", lambda *_: Mock(manifest=counted, invite=lambda **_: ticket())
+        "llm_node.cli.commands.controls.controls_of", lambda *_: Mock(manifest=counted, invite=lambda **_: ticket())
     )
     assert "Only the tokens of trusted peers count" in done("invite", "--public", at)
     assert "run's length" not in done("invite", at)
@@ -161,3 +162,29 @@ def test_only_the_organisers_home_has_the_controls(
     assert "no run is published" in refused(*arguments, f"--home={tmp_path / 'empty'}")
     monkeypatch.setattr(Identity, "load", lambda path: identity(1))
     assert "only the organiser" in refused(*arguments, at)
+
+
+def test_a_mirror_gets_only_the_runs_public_files_and_only_once(run: Run, at: str, home: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "www"
+    manifest = run[0].manifest
+    assert "public" in done("mirror", str(folder), at)
+    blobs = {*manifest.blobs, *listed_shards(run[1], BlobId(str(manifest.data.index)))}
+    assert {path.name for path in folder.iterdir()} == blobs | {f"{blob}.hashes" for blob in blobs}
+    (folder / manifest.tokenizer.blob).write_text("cut off")
+    assert "New files: 1 " in done("mirror", str(folder), at)
+    assert "private files" in refused("mirror", str(home), at)
+    assert "cannot write" in refused("mirror", str(folder / manifest.tokenizer.blob), at)
+
+
+def test_mirrors_are_named_and_removed_without_excluding_older_peers(at: str, home: Path) -> None:
+    url = "http://127.0.0.1:1/run"
+    shown = done("amend", f"--mirror={url}/", at)
+    assert "public" in shown
+    assert "does not work yet" in shown
+    for wrong in ("example.org", "file:///etc", "https://ann:secret@example.org", f"{url}?key=1", url + "a" * 200):
+        assert "needs a URL" in refused("amend", f"--mirror={wrong}", at)
+    assert "4 mirrors" in refused("amend", *(f"--mirror={url}{number}" for number in range(4)), at)
+    assert url in refused("amend", "--remove-mirror=other", at)
+    assert (control_in(home).mirrors, control_in(home).min_version) == ([url], "1.0.0")
+    done("amend", f"--remove-mirror={url}", at)
+    assert control_in(home).mirrors == []

@@ -32,17 +32,19 @@ def test_the_estimate_agrees_with_the_run_that_init_makes(home: Path, tmp_path: 
     shown = done(
         "init", tmp_path / "run.toml", "--model=1m", f"--data={corpus}", "--heldout-tokens=512", f"--home={home}"
     )
-    peer = estimated("--model=1m")["peer"]
+    found = estimated("--model=1m")
+    peer = found["peer"]
     without_text = daily_traffic(planned_run("1m"), tokens_per_s=0.0).total_bytes
     assert f"Traffic: up to {size(without_text)} a day" in shown, "this run has hardly any text"
-    assert without_text < peer["daily_traffic_bytes"] < 1.5 * without_text
+    expected = daily_traffic(planned_run("1m"), tokens_per_s=0.0, round_s=found["run"]["round_s"]).total_bytes
+    assert expected < peer["daily_traffic_bytes"] < 1.5 * expected
     assert f"A peer needs about {gibibytes(peer['memory_bytes'])} of memory" in shown
     assert "Far too little data" in shown
 
 
 def test_a_length_in_tokens_gives_the_days_and_may_be_too_short() -> None:
     assert estimated("--tokens=2B")["swarm"]["tokens"] == pytest.approx(2e9)
-    assert "too short to gain from a swarm" in estimated("--tokens=2B", "--kind=rtx4090")["warnings"][0]
+    assert "too short to gain from a swarm" in estimated("--tokens=200M", "--kind=rtx4090")["warnings"][0]
     assert "only one of them" in refused("estimate", "--tokens=2B", "--days=1")
 
 

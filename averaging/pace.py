@@ -1,0 +1,85 @@
+"""Chooses the length of a round. Peers add up better the more often they average, so rounds are as short as is useful.
+
+A round must be long enough for
+
+- the uplinks of the peers that do most of the training to serve their partners,
+- nearly all others to finish one exchange, since they would otherwise drop out of the average,
+- a step between two exchanges of the same slice, and for averaging to take little of a peer's time,
+- the run not to have far more periods than were measured to pay.
+
+Only the first can make a round longer than a base round. `init` assumes `sync.uplink_mbit`. Later the bootstrap node uses
+what trusted peers have measured (bootstrap/pace_setter.py).
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Iterable, Sequence
+
+from averaging.config import DEFAULT_CONFIG, PaceConfig
+from protocol.run.manifest import Manifest
+from protocol.run.records import PeerRecord
+
+
+def useful_round_s(
+    *, step_s: float, averaging_s: float, num_slices: int, config: PaceConfig = DEFAULT_CONFIG.pace
+) -> float:
+    """The shortest round that pays for a peer whose averaging takes `averaging_s` per round."""
+    return max(step_s / num_slices, averaging_s / config.max_averaging_share)
+
+
+def shortest_round_s(manifest: Manifest, config: PaceConfig = DEFAULT_CONFIG.pace) -> float:
+    """The limit for a new run. With it, a peer with `sync.uplink_mbit` can still finish one exchange in time."""
+    num_payloads = max(manifest.num_needed_partners / config.fast_uplink_factor, 1 / manifest.exchange_rounds)
+    round_s = max(num_payloads * _assumed_payload_s(manifest) / config.busy_share, config.shortest_s)
+    return min(_rounded_up(round_s), manifest.sync.round_s)
+
+
+def planned_round_s(
+    manifest: Manifest, *, uplink_bytes_per_s: float, run_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
+) -> float:
+    """The length of a round before anything is measured. `run_s` is the run's duration, or 0 if that is unknown."""
+    serving_s = manifest.num_needed_partners * manifest.payload_bytes / uplink_bytes_per_s / config.busy_share
+    paying_s = run_s / (config.max_periods * manifest.num_slices)
+    return min(_rounded_up(max(serving_s, paying_s, manifest.sync.shortest_round_s)), manifest.sync.round_s)
+
+
+def wanted_round_s(
+    manifest: Manifest, trainers: Iterable[PeerRecord], *, run_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
+) -> float | None:
+    """The length of a round that suits these trainers; None if no trusted one has a speed. Public ones are ignored.
+
+    Args:
+        run_s: the expected duration of the whole run.
+    """
+    sync = manifest.sync
+    peers = [record for record in trainers if record.is_trusted and record.tokens_per_s]
+    if not peers:
+        return None
+    measured = [record for record in peers if record.payload_s]
+    usual_s = slow_s = _assumed_payload_s(manifest)
+    if measured:
+        usual_s = _enough_for(measured, lambda record: record.payload_s, share=config.served_share)
+        slow_s = _enough_for(measured, lambda record: record.payload_s, share=config.included_share)
+    # Two partners even in a smaller swarm, so that there is room for a peer that joins.
+    num_partners = min(manifest.num_needed_partners, max(len(peers) - 1, 2))
+    serving_s = num_partners * usual_s / config.busy_share
+    including_s = slow_s / (config.busy_share * manifest.exchange_rounds)
+    useful_s = _enough_for(peers, lambda record: record.useful_round_s, share=0.5)
+    paying_s = run_s / (config.max_periods * manifest.num_slices)
+    round_s = _rounded_up(max(serving_s, min(max(including_s, useful_s, paying_s), sync.round_s)))
+    return min(max(round_s, sync.shortest_round_s), config.max_base_rounds * sync.round_s, 86_400.0)
+
+
+def _enough_for(peers: Sequence[PeerRecord], need: Callable[[PeerRecord], float], *, share: float) -> float:
+    """The smallest value that covers the need of the peers that do this share of the training: a weighted quantile."""
+    ordered = sorted(peers, key=need)
+    sums = list(itertools.accumulate(record.tokens_per_s for record in ordered))
+    return next(need(record) for record, speed in zip(ordered, sums, strict=True) if speed >= share * sums[-1])
+
+
+def _assumed_payload_s(manifest: Manifest) -> float:
+    return manifest.payload_bytes / manifest.sync.uplink_bytes_per_s
+
+
+def _rounded_up(seconds: float) -> float:
+    return float(math.ceil(seconds)) if seconds >= 10.0 else math.ceil(10.0 * seconds) / 10.0

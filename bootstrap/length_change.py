@@ -1,0 +1,134 @@
+"""Changes the length of a run, also after its end. The new length counts from the run's beginning, and holds at once."""
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from bootstrap.creation.run_length import DAY_S, RunLength
+from node.rounds.schedule import amended_decay_share, finish_share
+from node.units import count, duration
+from protocol.errors import UserError
+from protocol.run.amendments import MAX_LENGTH_CHANGES, LengthChange
+from protocol.run.control import Control
+from protocol.run.ledger import Ledger, earliest_end
+from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
+from protocol.run.membership import ledger_under
+from protocol.run.records import MAX_ROUND, LedgerState, PeerRecord
+from protocol.run.round_times import RoundTimes
+
+
+class Length(NamedTuple):
+    """As in `SyncSpec`. One of the two is 0."""
+
+    total_tokens: int = 0
+    total_rounds: int = 0
+
+
+class Reached(NamedTuple):
+    """How far a run has come."""
+
+    round: int
+    ledger: LedgerState
+
+
+def end_round(manifest: Manifest, control: Control) -> int:
+    """The number of rounds after which the run ends; 0 if it has no end, or that is not known yet."""
+    planned = RoundTimes(manifest.sync, control.pace_changes).rounds_until(control.length(manifest).total_rounds)
+    return earliest_end(control.last_round, control.data_end_round, planned)
+
+
+def has_final_model(manifest: Manifest, control: Control) -> bool:
+    return control.approved is not None and 0 < end_round(manifest, control) <= control.approved.round
+
+
+def total_length(wanted: RunLength, *, manifest: Manifest, control: Control) -> Length:
+    """Convert the organiser's option. Epochs are those of the run's present data.
+
+    Raises:
+        UserError: the size of the data is unknown, or the length is too large.
+    """
+    if wanted.epochs and not manifest.train_tokens:
+        raise UserError("--epochs needs the size of the data, which only the volunteers know; use --tokens or --days")
+    ledger = ledger_under(manifest, control)
+    tokens = wanted.tokens or (wanted.epochs or 0.0) * ledger.epoch_units * ledger.units.mean_tokens
+    rounds = (wanted.days or 0.0) * DAY_S / manifest.sync.round_s
+    if tokens > MAX_TOTAL_TOKENS or rounds > MAX_ROUND:
+        raise UserError("this length is too large; choose a smaller one")
+    return Length(total_tokens=max(int(tokens), 1)) if tokens else Length(total_rounds=max(math.ceil(rounds), 1))
+
+
+def reached_by(manifest: Manifest, control: Control, records: Iterable[PeerRecord]) -> Reached:
+    """The progress according to the trusted peers' last records. The clock would be wrong after all nodes were stopped."""
+    ledger = ledger_under(manifest, control)
+    round = 0 if control.approved is None else control.approved.round
+    for record in records:
+        is_member = record.is_trusted and not {record.peer, record.invitation} & set(control.revoked)
+        if is_member and record.ledger is not None and record.num_rollbacks == control.num_rollbacks:
+            ledger.merge(record.ledger)
+            round = max(round, record.round)
+    return Reached(min(round, end_round(manifest, control) or round), ledger.state)
+
+
+def check_length(control: Control, length: Length, *, manifest: Manifest, reached: Reached) -> None:
+    """Raise UserError unless the run can get this length."""
+    if manifest.custom and length.total_tokens and not control.length(manifest).total_tokens:
+        raise UserError(f"{manifest.name} has not counted its {manifest.unit} so far; use --days")
+    if _done_share(control, length, manifest=manifest, reached=reached) < 1.0:
+        return
+    ledger = _ledger_at(manifest, reached, length)
+    done = f"{count(ledger.num_used * ledger.units.mean_tokens)} {manifest.unit}"
+    if length.total_rounds:
+        done = f"for {duration(RoundTimes(manifest.sync, control.pace_changes).elapsed_s(reached.round))}"
+    raise UserError(
+        f"{manifest.name} has trained {done} already, and a length counts from its beginning; name a greater one, or end "
+        "the run with `llm-node finish`"
+    )
+
+
+def with_length(control: Control, length: Length, *, manifest: Manifest, reached: Reached) -> Control:
+    """The record with this length instead of any earlier end."""
+    old = control.length(manifest)
+    old_done = _done_share(control, Length(old.total_tokens, old.total_rounds), manifest=manifest, reached=reached)
+    num_steps = reached.ledger.warmup_steps
+    share = amended_decay_share(manifest, control, done=old_done, num_steps=num_steps)
+    change = LengthChange(
+        from_round=reached.round,
+        total_tokens=length.total_tokens,
+        total_rounds=length.total_rounds,
+        num_steps=num_steps,
+        done_share=_done_share(control, length, manifest=manifest, reached=reached),
+        lr_share=min(share, finish_share(control, reached.round)),
+    )
+    return control.amended(
+        length_changes=[*control.length_changes, change][-MAX_LENGTH_CHANGES:],
+        num_length_changes=control.num_length_changes + 1,
+        ledger=reached.ledger,
+        last_round=0,
+        fall_from_round=0,
+        data_end_round=0,
+    )
+
+
+def length_moved_back(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
+    """The record for a rollback. The newest length holds from the checkpoint on."""
+    changes = control.length_changes
+    earlier = [each for each in changes if each.from_round <= reached.round]
+    control = control.model_copy(update={"length_changes": earlier, "ledger": None})
+    if earlier[-1:] == changes[-1:]:
+        return control
+    length = Length(changes[-1].total_tokens, changes[-1].total_rounds)
+    return with_length(control, length, manifest=manifest, reached=reached)
+
+
+def _done_share(control: Control, length: Length, *, manifest: Manifest, reached: Reached) -> float:
+    elapsed_s = RoundTimes(manifest.sync, control.pace_changes).elapsed_s(reached.round)
+    if length.total_rounds:
+        return min(elapsed_s / (length.total_rounds * manifest.sync.round_s), 1.0)
+    return _ledger_at(manifest, reached, length).used_share
+
+
+def _ledger_at(manifest: Manifest, reached: Reached, length: Length) -> Ledger:
+    ledger = ledger_under(manifest, Control.initial(manifest))
+    ledger.change_length(length.total_tokens, number=reached.ledger.num_length_changes + 1)
+    ledger.merge(reached.ledger)
+    return ledger

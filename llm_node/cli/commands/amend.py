@@ -1,0 +1,130 @@
+"""`llm-node amend`: changes a published run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from llm_node.cli.commands.controls import controls_of, is_node_running, when_it_holds
+from llm_node.cli.commands.mirror import MirrorOption, RemoveMirrorOption, amend_mirrors
+from llm_node.cli.options import HomeOption, RunOption, TextFieldOption, WhereOption, seconds_in
+from llm_node.cli.output import say
+from model.data.reading.options import ReadOptions
+from protocol.errors import UserError
+
+if TYPE_CHECKING:
+    from bootstrap.controls import Controls
+    from bootstrap.data_change import NewData
+
+
+def _list_amendments(home: Path | None, run: str | None) -> None:
+    from node.swarm.amendment_list import describe_amendments
+
+    controls = controls_of(home, run)
+    lines = [
+        f"From round {first}: {text}" for first, text in describe_amendments(controls.manifest, controls.file.read())
+    ]
+    say(*lines or [f"{controls.manifest.name} has not been amended. `llm-node amend --help` lists what can change."])
+
+
+def amend(
+    lr: Annotated[
+        float | None, typer.Option("--lr", help="The new peak learning rate. Warmup and decay still apply.")
+    ] = None,
+    pace: Annotated[
+        str | None,
+        typer.Option(
+            "--pace", metavar="20s|auto", help="Fix the length of a round, or let the bootstrap node choose it."
+        ),
+    ] = None,
+    epochs: Annotated[
+        float | None, typer.Option("--epochs", help="The new length, as a multiple of all the run's data.")
+    ] = None,
+    tokens: Annotated[
+        str | None, typer.Option("--tokens", "--samples", metavar="NUMBER", help="The new length in tokens, like 2B.")
+    ] = None,
+    days: Annotated[
+        float | None,
+        typer.Option(
+            "--days",
+            help="The new length in days. Each length counts from the run's beginning, and continues a finished run.",
+        ),
+    ] = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            metavar="SOURCE[:WEIGHT]",
+            help="More data, as for `init`, or NAME:WEIGHT for data that the run has; 0 drops it. Data that you do not name "
+            "shares the rest of 1. May be repeated. The length stays, unless you change it too.",
+        ),
+    ] = None,
+    text_field: TextFieldOption = "",
+    where: WhereOption = None,
+    max_chars: Annotated[
+        int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
+    ] = 0,
+    from_round: Annotated[
+        int | None,
+        typer.Option(
+            "--from-round", min=0, max=10**9, help="The first round with the change [default: as soon as possible]"
+        ),
+    ] = None,
+    mirror: MirrorOption = None,
+    remove_mirror: RemoveMirrorOption = None,
+    run: RunOption = None,
+    home: HomeOption = None,
+) -> None:
+    """Change a published run. Its invitation links, weights and curves stay. Without options, list its changes."""
+    from bootstrap.amending import AmendOptions, check_length_and_data
+    from bootstrap.creation.run_length import RunLength, parse_tokens
+    from llm_node.cli.amend_report import length_line, mixture_lines
+
+    options = AmendOptions(
+        lr=lr, round_s=None if pace is None else "auto" if pace == "auto" else seconds_in(pace), from_round=from_round
+    )
+    length = RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days)
+    options = replace(options, length=length)
+    if not data and (text_field or where or max_chars):
+        raise UserError("--text-field, --where and --max-chars apply only to new data; name it with --data")
+    if mirror or remove_mirror:
+        amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
+        if not data and options == AmendOptions(from_round=from_round):
+            return
+    if not data and options == AmendOptions():
+        _list_amendments(home, run)
+        return
+    if not data and options == AmendOptions(from_round=from_round):
+        raise UserError("name what to change; `llm-node amend --help` lists the options")
+    controls = controls_of(home, run)
+    if data:
+        check_length_and_data(controls.file.read(), options, manifest=controls.manifest)  # preparing can take hours
+        reading = ReadOptions.parse(text_field, where=where)
+        options = replace(options, data=_prepare(controls, data, home=home, reading=reading, max_chars=max_chars))
+    first = controls.amend(options, is_node_running=is_node_running(home))
+    if data or length:
+        say(*(mixture_lines(controls) if data else []), length_line(controls))
+    if length and controls.file.read().is_paused:
+        say("No peer trains now. Peers that have left continue when their owners repeat their command.")
+    say(f"The change holds from round {first}.", when_it_holds(home))
+
+
+def _prepare(
+    controls: Controls, data: list[str], *, home: Path | None, reading: ReadOptions, max_chars: int
+) -> NewData:
+    from bootstrap.more_data import prepare_more
+    from llm_node.cli.amend_report import new_data_lines
+    from llm_node.cli.data_report import progress_bar
+    from node.runtime.home import Home
+
+    private = Home.at(home).organiser_folder()
+    with progress_bar() as progress:
+        new, results = prepare_more(
+            controls, data, private=private, reading=reading, max_chars=max_chars, progress=progress
+        )
+    if results:
+        say(*new_data_lines(controls, results))
+    return new

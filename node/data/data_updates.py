@@ -1,0 +1,117 @@
+"""A peer follows the data plan that the control record names (protocol/run/data_plan.py).
+
+It deletes the blobs that only earlier plans list. Otherwise an organiser could fill its disk with one plan after the other.
+"""
+
+import asyncio
+import json
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+
+from model.data.shards import ShardIndex, index_bytes
+from node.data.data_blobs import blobs_of_plan, current_plan
+from node.data.shard_supply import ShardSupply
+from node.data.work_unit_choice import WorkUnitChoice
+from node.events.data import WaitingForData
+from node.runtime.home import read_list
+from node.swarm.service import Service
+from protocol.errors import LlmNodeError, UserError
+from protocol.helpers.state_files import write_state
+from protocol.identity import BlobId
+from protocol.run.amendments import DataChange
+from protocol.wire.messages import MAX_MESSAGE_BYTES
+
+RETRY_S = 30.0
+
+
+class DataUpdates:
+    """Keeps a peer's choice of work units and its supply of shards up to date.
+
+    Args:
+        read: returns a blob of at most this many bytes, and downloads it if necessary.
+    """
+
+    def __init__(
+        self,
+        service: Service,
+        *,
+        choice: WorkUnitChoice,
+        supply: ShardSupply,
+        read: Callable[[BlobId, int], Awaitable[bytes]],
+    ) -> None:
+        self._service = service
+        self._manifest = service.membership.manifest
+        self._choice = choice
+        self._supply = supply
+        self._read = read
+        self._followed: DataChange | None = None
+        self._was_waiting = False
+        folder = service.resources.folder
+        self._file = folder and folder / "data-plans.json"
+        self._stored = read_list(self._file) if self._file else []
+        """The plans whose blobs may be here: the one in use, and one that is being downloaded."""
+        self._listed = defaultdict[str, set[str]](set)
+        """Their blobs. The store may have lost a plan's lists: those that are also listed as shards get evicted."""
+
+    async def poll(self) -> None:
+        """Like `follow`. While the new plan is not available, training goes on with the old one."""
+        try:
+            await self.follow()
+        except LlmNodeError as error:
+            self._service.events.emit(WaitingForData(reason=str(error)))
+            await asyncio.sleep(RETRY_S)
+        is_waiting = not self._choice.run.ledger.is_used_up and not self._choice.upcoming(1)
+        if is_waiting and not self._was_waiting:
+            self._service.events.emit(WaitingForData(reason="the bootstrap node is still preparing the next part"))
+        self._was_waiting = is_waiting
+
+    async def follow(self) -> None:
+        """Download the newest plan and its lists of shards, and use them.
+
+        Raises:
+            TransportError: no peer provides them at the moment.
+            UserError: they are invalid, or the disk is full.
+        """
+        control = self._service.membership.control
+        if (change := control.data) is None or change == self._followed:
+            return
+        await asyncio.to_thread(self._keep_only, [*self._stored[:1], change.plan])
+        await self._read(BlobId(change.plan), MAX_MESSAGE_BYTES)
+        plan = current_plan(self._manifest, control, self._service.store)
+        if plan.parts[0].index != self._manifest.data.index:
+            raise UserError("the list of this run's data does not begin with that of its manifest; tell its organiser")
+        self._listed[change.plan].update(part.index for part in plan.parts)
+        entries: list[tuple[str, int]] = []
+        dropped: set[str] = set()
+        read_parts = [
+            p for each, weight in zip(plan.datasets, plan.weights, strict=False) if weight for p in each.parts
+        ]
+        for part in plan.parts:
+            index = ShardIndex.unpack(await self._read(BlobId(part.index), index_bytes(part.num_shards)))
+            if len(index.entries) != part.num_shards:
+                raise UserError("a list of this run's shards has the wrong length; tell its organiser")
+            entries += index.entries
+            if part not in read_parts:
+                dropped.update(blob for blob, _ in index.entries)
+        self._listed[change.plan].update(blob for blob, _ in entries)
+        self._supply.replace_index(ShardIndex(tuple(entries)), dropped=dropped)
+        self._choice.follow(plan)
+        await asyncio.to_thread(self._keep_only, [change.plan])
+        self._followed = change
+
+    def _keep_only(self, plans: list[str]) -> None:
+        store = self._service.store
+        if set(plans) == set(self._stored):
+            return
+        unused: set[str] = set()
+        for plan in {*self._stored} - {*plans}:
+            unused.update(blobs_of_plan(self._manifest, plan, store), self._listed.pop(plan, ()))
+        unused.difference_update(self._manifest.blobs, *(blobs_of_plan(self._manifest, plan, store) for plan in plans))
+        for blob in store.files(unused):
+            store.remove(blob)
+        if self._file is not None:
+            try:
+                write_state(self._file, json.dumps(plans).encode())
+            except OSError as error:
+                raise UserError(f"cannot write {self._file}: {error.strerror}; free some space there") from None
+        self._stored = plans

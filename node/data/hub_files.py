@@ -1,0 +1,115 @@
+"""Reads the weight files of a public model from the Hugging Face Hub, or from its cache on this machine.
+
+The organiser chooses the model's name, and every member can download what this node stores. So the volunteer's token is
+never used, and the cache is read only for a file that the Hub has just offered to an anonymous request. A private or gated
+model thus fails in the same way on every machine. `huggingface_hub` does not download here, because it has no limits on
+size and rate, and cannot be cancelled.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from model.formats.huggingface import WEIGHT_INDEX
+from protocol.blobs.web import NotServedError, WebClient
+from protocol.errors import DataError, TransportError
+from protocol.run.manifest import Manifest
+
+MAX_JSON_BYTES = 16 << 20
+"""Limit of the index, and of all headers together."""
+_MAX_FILES = 256
+_NUM_ATTEMPTS = 3
+_PROGRESS_BYTES = 32 << 20
+"""An attempt that gets this far starts the count again. A file of 5 GB may break off more than three times."""
+_RETRY_S = 10.0
+_PIECE_BYTES = 1 << 20
+_FILE_NAME = re.compile(r"model[A-Za-z0-9_.-]{0,100}\.safetensors")
+
+
+@dataclass(frozen=True, kw_only=True)
+class HubFile:
+    """A public file. `cached` is its copy in the cache, if there is one."""
+
+    client: WebClient
+    url: str
+    size_bytes: int
+    cached: Path | None
+
+    async def read(self, span: range) -> bytearray:
+        """These bytes of the file. Raises TransportError or OSError."""
+        data = bytearray()
+        await self.copy(span, write=data.extend)
+        return data
+
+    async def copy(self, span: range, *, write: Callable[[bytes], object]) -> None:
+        """Pass these bytes to `write` in pieces. A broken download is resumed. Raises like `read`."""
+        if self.cached:
+            with self.cached.open("rb") as file:
+                file.seek(span.start)
+                for start in span[::_PIECE_BYTES]:
+                    write(await asyncio.to_thread(file.read, min(_PIECE_BYTES, span.stop - start)))
+            return
+        num_failures = 0
+        while span:
+            start = span.start
+            try:
+                async with self.client.request(self.url, span=span) as reply:
+                    if span.start and not reply.is_range:
+                        raise TransportError("the server cannot send a part of a file")
+                    while span:
+                        await asyncio.to_thread(write, await reply.read(min(_PIECE_BYTES, len(span))))
+                        span = span[_PIECE_BYTES:]
+            except TransportError:
+                num_failures = 1 if span.start - start >= _PROGRESS_BYTES else num_failures + 1
+                if num_failures == _NUM_ATTEMPTS:
+                    raise
+                await asyncio.sleep(_RETRY_S)  # while the network is down, attempts fail at once
+
+
+def is_twice_as_large_on_hub(manifest: Manifest) -> bool:
+    """Whether the run has rounded fp32 weights from the Hub to 16 bits, as runs with adapters do."""
+    published = None if manifest.custom else manifest.initial_state.published
+    return bool(published and published.name and published.dtype == "float32" and manifest.inner.lora_rank)
+
+
+async def public_weight_files(model: str, client: WebClient) -> list[HubFile]:
+    """The safetensors files of the model OWNER/MODEL.
+
+    Raises:
+        TransportError: the Hub does not answer, or the model is not public.
+        DataError: its index is damaged.
+    """
+    try:
+        return [await _find(model, "model.safetensors", client)]
+    except NotServedError:
+        index = await _find(model, WEIGHT_INDEX, client)
+    try:
+        names = {*json.loads(await index.read(range(min(index.size_bytes, MAX_JSON_BYTES))))["weight_map"].values()}
+        if len(names) > _MAX_FILES or not all(map(_FILE_NAME.fullmatch, names)):
+            raise ValueError
+    except (AttributeError, LookupError, TypeError, ValueError, RecursionError):
+        raise DataError("its index of weights cannot be used") from None
+    return [await _find(model, name, client) for name in sorted(names)]
+
+
+async def _find(model: str, name: str, client: WebClient) -> HubFile:
+    from huggingface_hub import constants
+
+    if constants.HF_HUB_OFFLINE:
+        raise TransportError("HF_HUB_OFFLINE is set")
+    url = f"{constants.ENDPOINT}/{model}/resolve/main/{name}"
+    async with client.request(url, method="HEAD") as reply:
+        content_hash = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
+    path = Path(constants.HF_HUB_CACHE, f"models--{model.replace('/', '--')}", "blobs", content_hash)
+    is_cached = re.fullmatch(r"[0-9a-f]{40,64}", content_hash) and _has_size(path, reply.size_bytes)
+    return HubFile(client=client, url=url, size_bytes=reply.size_bytes, cached=path if is_cached else None)
+
+
+def _has_size(path: Path, size_bytes: int) -> bool:
+    try:
+        return path.stat().st_size == size_bytes
+    except OSError:
+        return False

@@ -1,0 +1,52 @@
+"""A run's amendments in words, for events, the status document and `llm-node amend`."""
+
+from node.events.control import RunAmended
+from node.events.log import EventLog
+from node.units import count, duration
+from protocol.run.control import Control
+from protocol.run.manifest import Manifest
+from protocol.run.membership import Membership
+from protocol.run.round_times import RoundTimes
+
+MAX_REPORTED = 5
+"""A node that starts, or was offline, reports only the newest amendments, and the newest length."""
+_LENGTH = "The length is now"
+
+
+def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int, str]]:
+    """Each amendment's first round and a short sentence, oldest first.
+
+    Only the newest change of the pace is listed, because automatic ones would outnumber all other amendments.
+    """
+    found = [(each.from_round, f"The peak learning rate is {each.lr:g}") for each in control.rate_changes]
+    if control.pace_changes:
+        round_s = RoundTimes(manifest.sync, control.pace_changes).newest_s
+        adapts = manifest.sync.pace_adapts if control.pace_adapts is None else control.pace_adapts
+        text = f"Rounds last {round(round_s, 1):g} s" + " (automatic pace)" * adapts
+        found.append((control.pace_changes[-1].from_round, text))
+    for change in control.length_changes:
+        time = duration(change.total_rounds * manifest.sync.round_s)
+        length = f"{count(change.total_tokens)} {manifest.unit}" if change.total_tokens else time
+        found.append((change.from_round, f"{_LENGTH} {length}"))
+    for note in control.data_notes:
+        added = f"{count(note.added_tokens)} tokens of data were added"
+        found.append((note.from_round, added if note.added_tokens else "The mixture of the data has changed"))
+    return sorted(found, key=lambda each: each[0])
+
+
+class AmendmentWatch:
+    """Emits `RunAmended` once for each amendment."""
+
+    def __init__(self, membership: Membership, events: EventLog) -> None:
+        self._membership = membership
+        self._events = events
+        self._known: list[tuple[int, str]] = []
+
+    def report(self) -> None:
+        """Report what is new since the last call."""
+        amendments = describe_amendments(self._membership.manifest, self._membership.control)
+        new = [each for each in amendments if each not in self._known]
+        lengths = [each for each in new if each[1].startswith(_LENGTH)]  # `join` has printed that of the manifest
+        for from_round, text in [each for each in new if each in new[-MAX_REPORTED:] + lengths[-1:]]:
+            self._events.emit(RunAmended(round=from_round, text=text))
+        self._known = amendments

@@ -1,0 +1,72 @@
+"""Changes of a running run's settings (`llm-node amend`). They are part of the signed control record.
+
+Only the fields below and the pace (round_times.py) can change. So no amendment can alter who may join, whose data is
+read, or the most averaging traffic that volunteers were told to expect.
+"""
+
+from collections.abc import Sequence
+from typing import Annotated
+
+from pydantic import Field
+
+from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
+from protocol.run.records import LedgerState, Round
+from protocol.wire.messages import Hash, Message
+
+AMENDMENTS_VERSION = "1.1.0"
+"""The first version that obeys amendments."""
+MAX_RATE_CHANGES = 32
+MAX_LENGTH_CHANGES = 16
+MAX_DATA_NOTES = 16
+
+NumTokens = Annotated[int, Field(ge=0, le=MAX_TOTAL_TOKENS)]
+
+
+class RateChange(Message):
+    """Replaces `inner.lr` from `from_round` until the next change."""
+
+    from_round: Round
+    lr: Annotated[float, Field(gt=0.0, le=1.0)]
+
+
+class LengthChange(Message):
+    """Replaces `sync.total_tokens` and `sync.total_rounds`. The other fields say where the run stood then, so that the
+    learning rate goes on without a jump."""
+
+    from_round: Round
+    total_tokens: NumTokens
+    total_rounds: Round
+    num_steps: Round
+    done_share: Annotated[float, Field(ge=0.0, le=1.0)]
+    """Of the new length."""
+    lr_share: Annotated[float, Field(ge=0.0, le=1.0)]
+    """What the decay had left of the peak learning rate."""
+
+
+class DataChange(Message):
+    """The run's present data."""
+
+    plan: Hash
+    """The blob with the `DataPlan`."""
+    epoch_units: Annotated[int, Field(ge=1, le=MAX_TOTAL_TOKENS)]
+    """`DataPlan.epoch_units`, for nodes that do not read the plan."""
+    since: LedgerState = LedgerState()
+    """No mixture of the plan begins later than this. A rollback moves it back."""
+
+
+class DataNote(Message):
+    """One use of `llm-node amend --data`."""
+
+    from_round: Round
+    added_tokens: NumTokens
+
+
+def rate_factor(manifest: Manifest, changes: Sequence[RateChange], *, round: int) -> float:
+    """The peak learning rate in a round, divided by that of the manifest."""
+    rates = [each.lr for each in changes if each.from_round <= round]
+    return rates[-1] / manifest.inner.lr if rates and not manifest.custom else 1.0
+
+
+def with_rate_change(changes: Sequence[RateChange], new: RateChange) -> list[RateChange]:
+    """The newest changes before `new`, and `new`."""
+    return [*(each for each in changes if each.from_round < new.from_round), new][-MAX_RATE_CHANGES:]

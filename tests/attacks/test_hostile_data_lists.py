@@ -1,0 +1,88 @@
+"""An organiser names other blobs as data plans, or as lists of lost shards."""
+
+import asyncio
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from bootstrap.data_change import with_plan
+from model.data.shards import ShardIndex
+from protocol.blobs.store import BlobStore
+from protocol.run.amendments import DataChange
+from protocol.run.data_plan import DataPart, DataPlan, Dataset
+from tests.bootstrap.stories import story, swarm_of
+from tests.node.runs import Run
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import ORGANISER, virtual
+
+
+@pytest.fixture(autouse=True)
+def without_correction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An honest bootstrap node would withdraw a wrong list of lost shards."""
+    monkeypatch.setattr("bootstrap.shard_rescue.ShardRescue._sign", lambda *_: None)
+
+
+async def sign(swarm: VirtualSwarm, **changes: object) -> None:
+    with swarm.controls().file.locked() as control:
+        swarm.controls().file.sign(control.model_copy(update=changes), ORGANISER)
+    await asyncio.sleep(15.0)
+
+
+async def sign_plan(swarm: VirtualSwarm, plan: DataPlan) -> None:
+    control = swarm.controls().file.read()
+    await sign(
+        swarm, data=with_plan(control, plan, manifest=swarm.signed.manifest, store=swarm.store("organiser")).data
+    )
+
+
+@virtual
+async def test_only_downloaded_lists_of_lost_shards_are_deleted(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=5.0)
+        await swarm.until("a", "training")
+        store = swarm.store("a")
+        lost = swarm.store("organiser").put(bytes(32))
+        await sign(swarm, lost_shards=lost)
+        assert store.has(lost)
+        await sign(swarm, lost_shards=run[0].manifest.tokenizer_blob)
+        await sign(swarm, lost_shards=None)
+        assert store.has(run[0].manifest.tokenizer_blob)
+        assert not store.has(lost)
+        swarm.stop()
+
+
+@virtual
+async def test_a_large_stored_blob_is_not_read_as_a_list(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=5.0)
+        await swarm.until("a", "training")
+        large = swarm.store("a").put(bytes(100_000))
+        with (
+            mock.patch("node.data.lost_shards.MAX_INDEX_BYTES", 1000),
+            mock.patch.object(BlobStore, "read", autospec=True, side_effect=BlobStore.read) as read,
+        ):
+            await sign(swarm, lost_shards=large, data=DataChange(plan=large, epoch_units=100))
+        assert (swarm.store("a").root, large) not in [(call.args[0].root, call.args[1]) for call in read.mock_calls]
+        assert "too large" in swarm.events("a", "waiting_for_data")[-1]["reason"]
+        swarm.stop()
+
+
+@virtual
+async def test_replaced_shards_are_deleted_although_their_list_was_evicted(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    first = DataPlan.initial(swarm.signed.manifest)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=5.0)
+        await swarm.until("a", "training")
+        store = swarm.store("a")
+        shard = store.put(bytes(2000))
+        index = swarm.store("organiser").put(ShardIndex(((shard, 1000),)).pack())
+        added = Dataset(name="more", parts=[DataPart(index=index, num_shards=1, num_tokens=1000)])
+        await sign_plan(swarm, DataPlan(datasets=[*first.datasets, added]))
+        store.path(index).unlink()
+        await sign_plan(swarm, first)
+        assert not store.has(shard)
+        swarm.stop()

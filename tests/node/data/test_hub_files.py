@@ -1,0 +1,169 @@
+"""Peers get a public base model from the Hub or its cache, and every other one from the run's nodes."""
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from bootstrap.creation.new_run import RunRequest, make_run
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from model.formats.huggingface import WEIGHT_INDEX
+from model.formats.weights import decode_tensors, encode_weights
+from node.data.hub_files import HubFile
+from node.data.initial_files import HUB_SCRATCH, fetch_initial_files
+from protocol.blobs.store import BlobStore
+from protocol.blobs.web import WebClient
+from protocol.errors import TransportError
+from protocol.identity import BlobId
+from protocol.run.signed_manifest import SignedManifest
+from protocol.wire.transport import Traffic
+from tests.llm_node.results.exports import started
+from tests.model.architectures.wrapped.families import publish, trials_in_this_process
+from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
+from tests.node.runs import write_corpus
+from tests.node.virtual_swarm import neighbourhood, recording, session_of
+from tests.protocol.samples import ORGANISER
+
+pytestmark = pytest.mark.net
+WEIGHTS = "model.safetensors"
+
+
+class HubRun:
+    """A run that starts from the model on a fake Hub."""
+
+    def __init__(self, hub: FakeHub, folder: Path, *, is_cached: bool = False, **settings: Any) -> None:
+        request = RunRequest(
+            name="hub",
+            organiser=ORGANISER.peer_id,
+            model=NAME,
+            data=[str(write_corpus(folder / "corpus"))],
+            max_chars=20_000,
+            heldout_tokens=160,
+            overrides={"inner.sequence_tokens": 16} | {key.replace("__", "."): each for key, each in settings.items()},
+        )
+        self.manifest = make_run(request, BlobStore(folder / "blobs-1"))
+        self._hub = hub
+        self._folder = folder
+        self.events, self.recorded = recording()
+        if not is_cached:
+            shutil.rmtree(folder / "cache")
+
+    async def fetch(self, stage: int | None = None) -> tuple[int, int]:
+        """Let a peer without weights fetch them; returns the bytes that the Hub and the organiser have sent."""
+        self._hub.sent_bytes = 0
+        state = self.manifest.initial_state
+        async with neighbourhood(self._folder, 2, with_organiser=True) as (peer, organiser):
+            peer.transport.permits_web = lambda ip: True
+            peer.store.take_from(organiser.store, BlobId(state.blobs[-1]))
+            session = session_of(SignedManifest.sign(self.manifest, ORGANISER), peer, self.events, folder=self._folder)
+            await fetch_initial_files(self.manifest, session.service, stage)
+            assert stage is not None or set(peer.store.blobs()) == set(state.blobs)
+            assert not (self._folder / HUB_SCRATCH).exists()
+            shutil.rmtree(peer.store.root)
+            return self._hub.sent_bytes, organiser.transport.traffic.sent_bytes
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.fixture(scope="module")
+def decoder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("decoder")
+    trained = started(folder, model="1m", settings={"model.vocab_size": 300})
+    export_model(trained, folder / "export", ExportOptions(dtype="float32"))
+    return folder / "export"
+
+
+@pytest.fixture
+def hub(decoder: Path, tmp_path: Path) -> Iterator[FakeHub]:
+    with fake_hub(tmp_path / "cache") as server, trials_in_this_process():
+        server.files = files_in(decoder)
+        yield server
+
+
+@pytest.mark.parametrize("rank", [0, 4])
+async def test_the_hub_sends_the_model_instead_of_the_organiser(hub: FakeHub, tmp_path: Path, rank: int) -> None:
+    assert await HubRun(hub, tmp_path, inner__lora_rank=rank).fetch() == (len(hub.files[WEIGHTS]), 0)
+
+
+async def test_a_stage_downloads_only_its_layers_from_several_files(hub: FakeHub, tmp_path: Path) -> None:
+    whole = hub.files.pop(WEIGHTS)
+    tensors = decode_tensors(whole)
+    places = {name: f"model-{number % 2}.safetensors" for number, name in enumerate(tensors)}
+    for file in set(places.values()):
+        hub.files[file] = encode_weights({name: tensors[name] for name in places if places[name] == file})
+    hub.files[WEIGHT_INDEX] = json.dumps({"weight_map": places}).encode()
+    from_hub, from_organiser = await HubRun(hub, tmp_path, pipeline__stages=2).fetch(stage=1)
+    assert from_organiser == 0 < from_hub < 0.6 * len(whole)
+
+
+async def test_the_cache_is_read_only_for_a_public_model(
+    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HF_TOKEN", "hf_secret")
+    run = HubRun(hub, tmp_path, is_cached=True)
+    assert await run.fetch() == (0, 0)
+    hub.is_gated = True
+    from_hub, from_organiser = await run.fetch()
+    assert from_hub == 0
+    assert from_organiser > 0.99 * len(hub.files[WEIGHTS])
+    hub.state = "disconnects"
+    assert await run.fetch() == (0, from_organiser)
+
+
+@pytest.mark.parametrize("change", ["values", "sizes", "header", "index"])
+async def test_other_weights_are_noticed_early_and_not_tried_again(hub: FakeHub, tmp_path: Path, change: str) -> None:
+    run = HubRun(hub, tmp_path)
+    whole = hub.files.pop(WEIGHTS)
+    tensors = decode_tensors(whole)
+    hub.files |= {
+        "values": {WEIGHTS: encode_weights({name: each + 1 for name, each in tensors.items()})},
+        "sizes": {WEIGHTS: encode_weights({name: each.flatten().repeat(2) for name, each in tensors.items()})},
+        "header": {WEIGHTS: b"\xff" * len(whole)},
+        "index": {WEIGHT_INDEX: b'{"weight_map": {"a": "../../../other/model/resolve/main/model.safetensors"}}'},
+    }[change]
+    assert 0 < (await run.fetch())[0] < len(whole) / 2
+    assert (await run.fetch())[0] == 0
+
+
+@pytest.mark.slow
+async def test_a_wrapped_model_is_converted(hub: FakeHub, tmp_path: Path) -> None:
+    hub.files = files_in(publish(tmp_path / "model", "gpt2"))
+    run = HubRun(hub, tmp_path, inner__lora_rank=4)
+    assert await run.fetch() == (len(hub.files[WEIGHTS]), 0), run.recorded[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["larger", "memory"])
+async def test_a_wrapped_model_beyond_the_limits_comes_from_peers(
+    hub: FakeHub, tmp_path: Path, limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub.files = files_in(publish(tmp_path / "model", "gpt2"))
+    run = HubRun(hub, tmp_path, is_cached=True)
+    hub.files[WEIGHTS] *= 2 if limit == "larger" else 1
+    monkeypatch.setattr("node.data.hub_wrapped._LIBRARIES_BYTES", 0)
+    assert (await run.fetch())[0] == 0
+    assert limit in dict(run.recorded)["hub_failed"]["reason"]
+
+
+async def test_a_broken_download_is_resumed_while_it_makes_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = bytes(range(100))
+
+    async def break_off(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=206, body=data[request.http_range][:15])
+
+    for name, value in {"_PIECE_BYTES": 10, "_PROGRESS_BYTES": 10, "_RETRY_S": 0}.items():
+        monkeypatch.setattr(f"node.data.hub_files.{name}", value)
+    async with RawTestServer(break_off) as server, WebClient(Traffic(), permits=lambda ip: True) as client:
+        file = HubFile(client=client, url=str(server.make_url("/")), size_bytes=100, cached=None)
+        assert await file.read(range(100)) == data
+        monkeypatch.setattr("node.data.hub_files._PROGRESS_BYTES", 20)
+        with pytest.raises(TransportError, match="cut off"):
+            await file.read(range(100))

@@ -1,0 +1,122 @@
+"""Rounds of 3 seconds, with wrong system clocks and with micro-batches that last longer than a round."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from protocol.simulated.links import LinkSpec
+from tests.node.runs import Run, changed, in_slices
+from tests.node.virtual_swarm import StepCompute, VirtualSwarm
+from tests.protocol.samples import ticket, virtual
+
+pytestmark = pytest.mark.slow
+
+
+def short_rounds(run: Run, folder: Path, *, num_slices: int = 1) -> VirtualSwarm:
+    run = changed(run, sync__round_s=60.0, sync__min_round_s=3.0, sync__first_round_s=3.0, sync__total_rounds=0)
+    swarm = VirtualSwarm(in_slices(run, num_slices), folder)
+    swarm.network.default_link = LinkSpec(latency_s=0.05, bytes_per_s=1e7)
+    return swarm
+
+
+def rounds_with_partner(swarm: VirtualSwarm, name: str) -> set[int]:
+    return {each["round"] for each in swarm.events(name, "exchange") if each["outcome"] in ("averaged", "clipped")}
+
+
+def spread_s(swarm: VirtualSwarm) -> float:
+    left_s = [peer.session.run.clock.left_s(0) for peer in swarm.peers.values()]
+    return max(left_s) - min(left_s)
+
+
+@pytest.mark.parametrize(("num_slices", "error_s"), [(1, 8.0), (3, -5.0), (1, -14.0), (3, 50.0)])
+@virtual
+async def test_a_joiner_with_a_wrong_clock_averages_without_the_bootstrap_node(
+    run: Run, tmp_path: Path, num_slices: int, error_s: float
+) -> None:
+    swarm = short_rounds(run, tmp_path, num_slices=num_slices)
+    right, wrong = "ab" if num_slices == 1 else "ba"
+    swarm.clock_errors_s[wrong] = error_s
+    async with asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, right)
+        await asyncio.sleep(15.0)
+        swarm.start(tasks, wrong)
+        await swarm.until(wrong, "step")
+        await asyncio.sleep(36.0)
+        swarm.stop()
+    assert len(rounds_with_partner(swarm, wrong)) >= 10
+    assert spread_s(swarm) < 0.2
+    assert swarm.peers[right].session.run.clock.correction_s == 0.0
+
+
+@virtual
+async def test_peers_whose_clocks_all_differ_agree_and_do_not_drift(run: Run, tmp_path: Path) -> None:
+    swarm = short_rounds(run, tmp_path)
+    swarm.clock_errors_s = {"a": -4.0, "b": 1.0, "c": 3.0, "d": 9.0}
+    async with asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, *"abcd", step_s=3.0)
+        await asyncio.sleep(40.0)
+        assert spread_s(swarm) < 0.2
+        clock = swarm.peers["a"].session.run.clock
+        before_s = clock.correction_s
+        swarm.clock_errors_s["d"] = 6.0
+        await asyncio.sleep(6.0)
+        assert spread_s(swarm) < 0.2, "a peer notices that its clock was set"
+        await asyncio.sleep(140.0)
+        assert clock.correction_s == pytest.approx(before_s, abs=0.01)
+        swarm.stop()
+
+
+@virtual
+async def test_public_peers_follow_the_trusted_clocks_and_have_no_vote(run: Run, tmp_path: Path) -> None:
+    swarm = short_rounds(run, tmp_path)
+    swarm.clock_errors_s = dict.fromkeys("abc", 6.0)
+    async with swarm.organiser(), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", step_s=3.0)
+        swarm.start(
+            tasks, "b", "c", step_s=3.0, invited=ticket("anyone", kind="public", run=swarm.signed.manifest.run_id)
+        )
+        await asyncio.sleep(40.0)
+        for peer in swarm.peers.values():
+            assert peer.session.run.clock.correction_s == pytest.approx(-6.0, abs=0.1)
+        swarm.stop()
+
+
+class OneThread(StepCompute):
+    """As on a real machine, a call waits for the micro-batch in progress."""
+
+    def __init__(self, step_s: float, call_s: float) -> None:
+        super().__init__(step_s, call_s)
+        self._thread = asyncio.Lock()
+
+    async def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        async with self._thread:
+            return await super().run(function, *args, **kwargs)
+
+    async def timed(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        async with self._thread:
+            return await super().timed(function, *args, **kwargs)
+
+
+@pytest.mark.parametrize(("num_slices", "micro_batch_s"), [(1, 4.3), (3, 10.3)])
+@virtual
+async def test_a_peer_whose_micro_batches_outlast_a_round_still_averages(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_slices: int, micro_batch_s: float
+) -> None:
+    monkeypatch.setattr(
+        "tests.node.virtual_swarm.StepCompute",
+        lambda step_s, call_s: (OneThread if step_s == micro_batch_s else StepCompute)(step_s, call_s),
+    )
+    swarm = short_rounds(run, tmp_path, num_slices=num_slices)
+    async with asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, *"abc", step_s=3.0, call_s=0.01)
+        swarm.start(tasks, "laptop", step_s=micro_batch_s, call_s=0.01)
+        await swarm.until("laptop", "step")
+        await asyncio.sleep(120.0)
+        swarm.stop()
+    assert len(rounds_with_partner(swarm, "laptop")) >= 120.0 / (20.0 + 2 * micro_batch_s)
+    assert len(swarm.events("laptop", "step")) >= 0.85 * 120.0 / micro_batch_s
+    assert not swarm.events("laptop", "connection_slow")
+    assert swarm.peers["laptop"].progress.useful_round_s > micro_batch_s
