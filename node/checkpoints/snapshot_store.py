@@ -24,7 +24,7 @@ class SnapshotStore:
 
     Args:
         folder: the run's folder; None writes no list.
-        name: of the list's file.
+        name: of the list's file; one of `SNAPSHOT_LISTS` (node/data/protected_blobs.py).
     """
 
     def __init__(self, store: BlobStore, folder: Path | None, *, name: str = "snapshots.json") -> None:

@@ -4,12 +4,14 @@ It deletes the blobs that only earlier plans list. Otherwise an organiser could 
 """
 
 import asyncio
+import functools
 import json
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 
 from model.data.shards import ShardIndex, index_bytes
 from node.data.data_blobs import blobs_of_plan, current_plan
+from node.data.protected_blobs import protected_blobs
 from node.data.shard_supply import ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
 from node.events.data import WaitingForData
@@ -47,6 +49,7 @@ class DataUpdates:
         self._followed: DataChange | None = None
         self._was_waiting = False
         folder = service.resources.folder
+        self._protected = functools.partial(protected_blobs, self._manifest, folder)
         self._file = folder and folder / "data-plans.json"
         self._stored = read_list(self._file) if self._file else []
         """The plans whose blobs may be here: the one in use, and one that is being downloaded."""
@@ -94,7 +97,7 @@ class DataUpdates:
             if part not in read_parts:
                 dropped.update(blob for blob, _ in index.entries)
         self._listed[change.plan].update(blob for blob, _ in entries)
-        self._supply.replace_index(ShardIndex(tuple(entries)), dropped=dropped)
+        self._supply.replace_index(ShardIndex(tuple(entries)), dropped=dropped, protected=self._protected)
         self._choice.follow(plan)
         await asyncio.to_thread(self._keep_only, [change.plan])
         self._followed = change
@@ -106,7 +109,7 @@ class DataUpdates:
         unused: set[str] = set()
         for plan in {*self._stored} - {*plans}:
             unused.update(blobs_of_plan(self._manifest, plan, store), self._listed.pop(plan, ()))
-        unused.difference_update(self._manifest.blobs, *(blobs_of_plan(self._manifest, plan, store) for plan in plans))
+        unused.difference_update(self._protected(), *(blobs_of_plan(self._manifest, plan, store) for plan in plans))
         for blob in store.files(unused):
             store.remove(blob)
         if self._file is not None:

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 
+from node.data.protected_blobs import protected_blobs
 from node.data.shard_supply import MAX_INDEX_BYTES, ShardSupply
 from node.swarm.service import Service
 from protocol.errors import LlmNodeError
@@ -38,7 +39,8 @@ class LostShards:
             return
         with contextlib.suppress(LlmNodeError):  # the next heartbeat tries again
             if self._requested != blob:
-                if self._requested is not None:  # or ever new lists could fill the disk
+                protected = protected_blobs(self._service.membership.manifest, self._service.resources.folder)
+                if self._requested and self._requested not in protected:  # or ever new lists could fill the disk
                     self._service.store.remove(BlobId(self._requested))
                 self._requested = None if blob is None or self._service.store.has(BlobId(blob)) else blob
             data = b"" if blob is None else await self._read(BlobId(blob), MAX_INDEX_BYTES)

@@ -55,6 +55,7 @@ class ShardSupply:
         self._peer = peer
         self._dropped: Container[str] = ()
         self._lost: Container[str] = ()
+        self._protected: Callable[[], set[str]] = set
         self._use(index)
         self._room_bytes = stored_shards_bytes(manifest)
         self._store = store
@@ -67,8 +68,14 @@ class ShardSupply:
         self._failures: dict[BlobId, str] = {}
         """Why the last download of a shard has failed. Its time in `_due_s` is that of the failure."""
 
-    def replace_index(self, index: ShardIndex, *, dropped: Container[str]) -> None:
-        """Use the shards of an amended run. `dropped` ones never replace a late one. Raises like the constructor."""
+    def replace_index(self, index: ShardIndex, *, dropped: Container[str], protected: Callable[[], set[str]]) -> None:
+        """Use the shards of an amended run. Raises like the constructor.
+
+        Args:
+            dropped: the shards that never replace a late one.
+            protected: returns the blobs that must not be deleted, even if `index` lists them.
+        """
+        self._protected = protected
         self._dropped = dropped
         before = self._listed
         self._use(index)
@@ -169,7 +176,7 @@ class ShardSupply:
             return
         room_bytes = self._room_bytes
         with suppress(UserError):  # the disk cannot be written
-            files = self._store.files(self._listed)
+            files = self._store.files(self._listed - self._protected())
             for number, shard in enumerate(sorted(files, key=lambda shard: -files[shard].st_mtime)):
                 room_bytes -= files[shard].st_size
                 if room_bytes < 0 or number >= MAX_SHARDS:

@@ -8,13 +8,18 @@ import pytest
 
 from bootstrap.data_change import with_plan
 from model.data.shards import ShardIndex
+from node.checkpoints.snapshot_store import SnapshotStore
+from node.checkpoints.stage_backup import BLOBS_FILE
 from protocol.blobs.store import BlobStore
+from protocol.identity import BlobId
 from protocol.run.amendments import DataChange
-from protocol.run.data_plan import DataPart, DataPlan, Dataset
+from protocol.run.data_plan import DataPart, DataPlan, Dataset, Mixture
+from protocol.run.records import LedgerState
 from tests.bootstrap.stories import story, swarm_of
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
+from tests.waiting import eventually
 
 
 @pytest.fixture(autouse=True)
@@ -84,5 +89,34 @@ async def test_replaced_shards_are_deleted_although_their_list_was_evicted(run: 
         await sign_plan(swarm, DataPlan(datasets=[*first.datasets, added]))
         store.path(index).unlink()
         await sign_plan(swarm, first)
+        assert not store.has(shard)
+        swarm.stop()
+
+
+@virtual
+async def test_snapshots_that_are_named_as_shards_are_neither_evicted_nor_deleted_with_the_plan(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = swarm_of(run, tmp_path, sync__snapshot_rounds=1000)
+    first = DataPlan.initial(swarm.signed.manifest)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=5.0)
+        await swarm.until("a", "snapshot_published")
+        store = swarm.store("a")
+        copy = store.put(b"the copy of a stage")
+        SnapshotStore(store, swarm.folder("a"), name=BLOBS_FILE).add(copy)
+        named = [swarm.peers["a"].session.announcement.snapshots[0].root, copy, swarm.signed.manifest.tokenizer_blob]
+        shard = swarm.store("organiser").put(bytes(2000))
+        index = ShardIndex(((shard, 1000), *((blob, 1) for blob in named)))
+        part = DataPart(index=swarm.store("organiser").put(index.pack()), num_shards=4, num_tokens=1000)
+        mixture = Mixture(since=LedgerState(), weights=[0, 1])
+        monkeypatch.setattr("node.data.shard_supply.MAX_SHARDS", 1)
+        await sign_plan(
+            swarm, DataPlan(datasets=[*first.datasets, Dataset(name="more", parts=[part])], mixtures=[mixture])
+        )
+        await eventually(lambda: store.has(shard))
+        assert all(store.has(BlobId(blob)) for blob in named)
+        await sign_plan(swarm, first)
+        assert all(store.has(BlobId(blob)) for blob in named)
         assert not store.has(shard)
         swarm.stop()
