@@ -1,0 +1,49 @@
+"""How far the loss of an approved checkpoint may rise."""
+
+from pathlib import Path
+
+import pytest
+
+from bootstrap.checkpoints.approval import MAX_AMENDED_RISE
+from protocol.run.amendments import DataNote, LengthChange
+from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
+from tests.node.runs import Run
+from tests.protocol.samples import ORGANISER, virtual
+from tests.waiting import eventually
+
+BEST_LOSS = 2.0
+LONGER = LengthChange(from_round=0, total_tokens=0, total_rounds=100, num_steps=0, done_share=0.0, lr_share=1.0)
+AMENDMENTS: dict[str, dict[str, object]] = {
+    "more data": {"data_notes": [DataNote(from_round=0, added_tokens=1000)]},
+    "a new warmup": {"length_changes": [LONGER.model_copy(update={"lr_share": 0.1})]},
+    "a new length without a warmup": {"length_changes": [LONGER]},
+}
+
+
+@pytest.mark.parametrize(
+    ("amendment", "share_of_margin", "is_approved"),
+    [
+        ("more data", 0.9, True),
+        ("more data", 1.1, False),
+        ("a new warmup", 0.9, True),
+        ("a new length without a warmup", 0.9, False),
+    ],
+)
+@virtual
+async def test_the_loss_may_rise_further_after_new_data_or_a_new_warmup(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, amendment: str, share_of_margin: float, is_approved: bool
+) -> None:
+    swarm = swarm_of(run, tmp_path, sync__snapshot_rounds=1)
+    risen = BEST_LOSS + share_of_margin * MAX_AMENDED_RISE * (swarm.signed.manifest.guessing_loss - BEST_LOSS)
+    losses = iter([BEST_LOSS])
+    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: next(losses, risen))
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=STEP_S)
+        await swarm.until("organiser", "approved")
+        with swarm.controls().file.locked() as control:
+            swarm.controls().file.sign(control.amended(**AMENDMENTS[amendment]), ORGANISER)
+        await eventually(
+            lambda: len(swarm.events("organiser", "approved") + swarm.events("organiser", "not_approved")) > 1
+        )
+        swarm.stop()
+    assert kept(swarm)[-1].approved.loss == pytest.approx(risen if is_approved else BEST_LOSS)
