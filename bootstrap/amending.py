@@ -65,8 +65,10 @@ def amended(control: Control, options: AmendOptions, *, manifest: Manifest, earl
     end = end_round(manifest, control)
     if 0 < end <= from_round:
         raise UserError(f"{manifest.name} ends after {end} rounds, before this change would hold; make it longer too")
+    check_rate_and_pace(options, manifest=manifest)
     if options.lr is not None:
-        control = _with_rate(control, options.lr, manifest=manifest, from_round=from_round)
+        change = RateChange(from_round=from_round, lr=options.lr)
+        control = control.amended(rate_changes=with_rate_change(control.rate_changes, change))
     if options.round_s is not None:
         control = _with_pace(control, options.round_s, manifest=manifest, from_round=from_round)
     return control, from_round
@@ -94,24 +96,18 @@ def check_length_and_data(control: Control, options: AmendOptions, *, manifest: 
         raise UserError(f"{manifest.name} has reached its end; make it longer too, with --epochs, --tokens or --days")
 
 
-def _with_rate(control: Control, lr: float, *, manifest: Manifest, from_round: int) -> Control:
-    if manifest.custom:
+def check_rate_and_pace(options: AmendOptions, *, manifest: Manifest) -> None:
+    """The checks of `amended` that do not depend on how far the run has come."""
+    lr = options.lr
+    if lr is not None and manifest.custom:
         raise UserError(f"the scripts of {manifest.name} set their own learning rate; change it there")
-    if not 0.0 < lr <= 1.0:
+    if lr is not None and not 0.0 < lr <= 1.0:
         raise UserError(f"--lr {lr:g} is not a learning rate; use a number above 0 and up to 1")
-    return control.amended(
-        rate_changes=with_rate_change(control.rate_changes, RateChange(from_round=from_round, lr=lr))
-    )
-
-
-def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: Manifest, from_round: int) -> Control:
-    if control.last_round or control.data_end_round:
-        raise UserError(f"{manifest.name} is in its last rounds, whose length is fixed; make it longer too")
-    if round_s == "auto":
-        if manifest.pipeline.stages > 1:
-            raise UserError("stages need their uplinks for activations, so their pace cannot be measured; name a time")
-        earlier = [each for each in control.pace_changes if each.from_round <= from_round]
-        return control.amended(pace_changes=earlier, pace_adapts=True)
+    round_s = options.round_s
+    if round_s == "auto" and manifest.pipeline.stages > 1:
+        raise UserError("stages need their uplinks for activations, so their pace cannot be measured; name a time")
+    if round_s is None or round_s == "auto":
+        return
     shortest_s = manifest.sync.shortest_round_s
     if round_s < shortest_s:
         raise UserError(
@@ -119,6 +115,14 @@ def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: 
         )
     if not round_s <= 86_400.0:
         raise UserError("a round can last at most a day; choose a shorter time")
+
+
+def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: Manifest, from_round: int) -> Control:
+    if control.last_round or control.data_end_round:
+        raise UserError(f"{manifest.name} is in its last rounds, whose length is fixed; make it longer too")
+    if round_s == "auto":
+        earlier = [each for each in control.pace_changes if each.from_round <= from_round]
+        return control.amended(pace_changes=earlier, pace_adapts=True)
     change = PaceChange(from_round=from_round, round_s=round_s)
     return control.amended(pace_changes=with_change(control.pace_changes, change), pace_adapts=False)
 

@@ -56,7 +56,7 @@ class Controls:
         self.manifest = manifest
         self.folder: Path = home.run(manifest.run_id)
         self.file = ControlFile(self.folder, manifest)
-        self._home = home
+        self.home = home
         self._identity = identity
         self._unix_time = unix_time
 
@@ -76,13 +76,13 @@ class Controls:
     @contextlib.contextmanager
     def book(self) -> Iterator[InvitationBook]:
         """The home's invitations; see `opened_book`."""
-        with opened_book(self._home.organiser_folder(), published_revocations=self._published_revocations) as book:
+        with opened_book(self.home.organiser_folder(), published_revocations=self._published_revocations) as book:
             yield book
 
     def _published_revocations(self) -> list[str]:
         """The revoked keys in the control records of all runs that this home controls."""
         keys: list[str] = []
-        for folder in self._home.runs():
+        for folder in self.home.runs():
             with contextlib.suppress(UserError):  # a run of an older version
                 control = ControlFile(folder, kept_manifest(folder).manifest).read()
                 keys += control.revoked if control.leader == self._identity.peer_id else []

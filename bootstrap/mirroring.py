@@ -1,5 +1,6 @@
 """The organiser's side of mirrors (protocol/blobs/mirrors.py): writing their files, and naming them."""
 
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -40,8 +41,9 @@ def write_mirror(controls: Controls, folder: Path) -> MirrorSummary:
     controls.check_leads()
     store = blobs_of(controls.folder)
     summary = MirrorSummary()
-    if store.root.resolve().is_relative_to(folder.resolve()):
-        raise UserError(f"{folder} contains private files of this node; name a new folder")
+    target = Path(os.path.realpath(folder))  # unlike `resolve`, this accepts a loop of links
+    if store.root.resolve().is_relative_to(target) or target.is_relative_to(controls.home.root.resolve()):
+        raise UserError(f"{folder} may contain private files of this node; name a new folder outside its home")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for blob in static_files(controls):

@@ -79,8 +79,9 @@ def amend(
     home: HomeOption = None,
 ) -> None:
     """Change a published run. Its invitation links, weights and curves stay. Without options, list its changes."""
-    from bootstrap.amending import AmendOptions, check_length_and_data
+    from bootstrap.amending import AmendOptions, check_length_and_data, check_rate_and_pace
     from bootstrap.creation.run_length import RunLength, parse_tokens
+    from bootstrap.mirroring import changed_mirrors
     from llm_node.cli.amend_report import length_line, mixture_lines
 
     options = AmendOptions(
@@ -90,18 +91,20 @@ def amend(
     options = replace(options, length=length)
     if not data and (text_field or where or max_chars):
         raise UserError("--text-field, --where and --max-chars apply only to new data; name it with --data")
-    if mirror or remove_mirror:
+    if (mirror or remove_mirror) and not data and options == AmendOptions(from_round=from_round):
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
-        if not data and options == AmendOptions(from_round=from_round):
-            return
+        return
     if not data and options == AmendOptions():
         _list_amendments(home, run)
         return
     if not data and options == AmendOptions(from_round=from_round):
         raise UserError("name what to change; `llm-node amend --help` lists the options")
     controls = controls_of(home, run)
+    # Check all options first, because preparing can take hours, and a refused command must change nothing.
+    check_rate_and_pace(options, manifest=controls.manifest)
+    changed_mirrors(controls.file.read().mirrors, added=mirror or [], removed=remove_mirror or [])
     if data:
-        check_length_and_data(controls.file.read(), options, manifest=controls.manifest)  # preparing can take hours
+        check_length_and_data(controls.file.read(), options, manifest=controls.manifest)
         reading = ReadOptions.parse(text_field, where=where)
         options = replace(options, data=_prepare(controls, data, home=home, reading=reading, max_chars=max_chars))
     first = controls.amend(options, is_node_running=is_node_running(home))
@@ -110,6 +113,8 @@ def amend(
     if length and controls.file.read().is_paused:
         say("No peer trains now. Peers that have left continue when their owners repeat their command.")
     say(f"The change holds from round {first}.", when_it_holds(home))
+    if mirror or remove_mirror:
+        amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
 
 
 def _prepare(

@@ -176,6 +176,21 @@ def test_a_mirror_gets_only_the_runs_public_files_and_only_once(run: Run, at: st
     assert "cannot write" in refused("mirror", str(folder / manifest.tokenizer.blob), at)
 
 
+def test_a_refused_amendment_signs_and_prepares_nothing(at: str, home: Path) -> None:
+    before = control_in(home)
+    assert "has trained" in refused("amend", "--mirror=http://127.0.0.1:1/run", "--tokens=1", at)
+    assert "needs a URL" in refused("amend", "--mirror=example.org", "--lr=0.001", at)
+    assert "not a learning rate" in refused("amend", "--data=unread", "--lr=5", at)
+    assert "more traffic" in refused("amend", "--data=unread", "--pace=1s", at)
+    assert control_in(home) == before
+
+
+def test_a_mirror_is_not_written_into_the_home_or_a_loop_of_links(at: str, home: Path, tmp_path: Path) -> None:
+    assert "private files" in refused("mirror", home / "organiser", at)
+    (tmp_path / "loop").symlink_to(tmp_path / "loop")
+    assert "cannot write" in refused("mirror", tmp_path / "loop", at)
+
+
 def test_mirrors_are_named_and_removed_without_excluding_older_peers(at: str, home: Path) -> None:
     url = "http://127.0.0.1:1/run"
     shown = done("amend", f"--mirror={url}/", at)
