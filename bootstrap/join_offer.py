@@ -34,7 +34,8 @@ class JoinOfferer:
     async def poll(self) -> None:
         """Put the current offer into the status document."""
         manifest = self._controls.manifest
-        ticket = self._service.membership.control.open_ticket
+        control = self._service.membership.control
+        ticket = control.open_ticket
         if ticket is None:
             return
         with contextlib.suppress(UserError):  # no address is stored yet
@@ -43,6 +44,6 @@ class JoinOfferer:
                 memory_bytes=round(PROGRAM_BYTES + self._model_bytes),
                 disk_bytes=round(max_disk_bytes(manifest)),
                 download_bytes=round(first_download_bytes(manifest)),
-                daily_bytes=round(daily_traffic(manifest).total_bytes),
+                daily_bytes=round(daily_traffic(manifest, control=control).total_bytes),
             )
             self._service.show(join=offer.model_dump(mode="json"))

@@ -8,14 +8,18 @@ from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
 from node.units import count, duration, epochs_text, length_text, size
+from protocol.run.control import Control
 from protocol.run.manifest import Manifest
+from protocol.run.membership import ledger_under
+from protocol.run.round_times import RoundTimes
 
 if TYPE_CHECKING:
     from node.peer.summary import Summary
 
 
-def run_lines(manifest: Manifest) -> list[str]:
-    """A description of the run, one sentence per line."""
+def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
+    """A description of the run with the amendments in `control`, one sentence per line."""
+    control = control or Control.initial(manifest)
     sync, pipeline = manifest.sync, manifest.pipeline
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
     partners = averaging.get(sync.partners, f"up to {manifest.num_partners} partners each")
@@ -23,56 +27,66 @@ def run_lines(manifest: Manifest) -> list[str]:
     download = size(first_download_bytes(manifest))
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
-        _model_line(manifest),
+        _model_line(manifest, control),
         *([stages] if pipeline.stages > 1 else []),
-        f"Length: {_length(manifest)}",
-        f"{rounds_text(manifest).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
-        *_traffic_lines(manifest),
+        f"Length: {_length(manifest, control)}",
+        f"{_rounds(manifest, control).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
+        *_traffic_lines(manifest, control),
         f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
     ]
 
 
-def rounds_text(manifest: Manifest) -> str:
-    """How long the rounds are at the start, and how short they can become."""
-    first_s = manifest.sync.starting_round_s
+def _rounds(manifest: Manifest, control: Control) -> str:
+    """How long the rounds are, and how short they can become."""
+    round_s = RoundTimes(manifest.sync, control.pace_changes).newest_s
     shortest_s = manifest.sync.shortest_round_s
-    return f"rounds of {duration(first_s)}" + f" at first, never below {duration(shortest_s)}" * (shortest_s < first_s)
+    when = " at first" * (shortest_s < round_s)
+    if control.pace_changes:
+        when = f" from round {control.pace_changes[-1].from_round:,}"
+    return f"rounds of {duration(round_s)}{when}" + f", never below {duration(shortest_s)}" * (shortest_s < round_s)
 
 
-def _model_line(manifest: Manifest) -> str:
+def _model_line(manifest: Manifest, control: Control) -> str:
     if manifest.custom:
         return f"Model: {count(manifest.num_trained)} values of the organiser's own model; data: each script's own"
     model, data = manifest.model, manifest.data
     text = (
         f"{count(manifest.train_tokens)} tokens ({data.kind})" if data.train_tokens else "each volunteer's local data"
     )
+    if control.data is not None:
+        ledger = ledger_under(manifest, control)
+        text = f"about {count(ledger.epoch_units * ledger.units.mean_tokens)} tokens"
     layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
     return f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}"
 
 
-def _length(manifest: Manifest) -> str:
-    sync = manifest.sync
-    if sync.total_rounds:
-        rounds = "" if sync.pace_adapts else f" ({sync.total_rounds:,} rounds)"
-        return f"{length_text(sync.total_rounds * sync.round_s)} of training{rounds}"
-    if not sync.total_tokens:
+def _length(manifest: Manifest, control: Control) -> str:
+    length = control.length(manifest)
+    if control.last_round:
+        return f"the organiser ends the run after {control.last_round:,} rounds"
+    if length.total_rounds:
+        rounds = "" if manifest.sync.pace_adapts or control.pace_changes else f" ({length.total_rounds:,} rounds)"
+        return f"{length_text(length.total_rounds * manifest.sync.round_s)} of training{rounds}"
+    if not length.total_tokens:
         return "no fixed end"
-    tokens = f"{count(sync.total_tokens)} {manifest.unit}"
-    if manifest.num_epochs is None:
+    tokens = f"{count(length.total_tokens)} {manifest.unit}"
+    if (num_epochs := ledger_under(manifest, control).total_epochs(manifest)) is None:
         return tokens
-    epochs = epochs_text(manifest.num_epochs)
+    epochs = epochs_text(num_epochs)
     return f"{epochs} epoch{'s' * (epochs != '1')} ({tokens})"
 
 
-def _traffic_lines(manifest: Manifest) -> list[str]:
+def _traffic_lines(manifest: Manifest, control: Control) -> list[str]:
     """What a peer sends and receives in a day."""
     sync, num_stages = manifest.sync, manifest.pipeline.stages
-    traffic = daily_traffic(manifest)
+    traffic = daily_traffic(manifest, control=control)
     part = f", of which {size(traffic.per_partner_bytes)} per partner" if sync.partners else ""
     lines = [f"Traffic: up to {size(traffic.total_bytes)} a day each way{part}"]
-    if (first_s := sync.starting_round_s) > sync.shortest_round_s:
-        first_bytes = daily_traffic(manifest, round_s=first_s).total_bytes
-        lines.append(f"That is with the shortest rounds; with the first ones it is up to {size(first_bytes)}")
+    if (round_s := RoundTimes(sync, control.pace_changes).newest_s) > sync.shortest_round_s:
+        now_bytes = daily_traffic(manifest, control=control, round_s=round_s).total_bytes
+        lines.append(
+            f"That is with the shortest rounds; with rounds of {duration(round_s)} it is up to {size(now_bytes)}"
+        )
     if traffic.text_bytes > 0.01 * traffic.total_bytes:
         lines.append(f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer downloads less")
     return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole uplink"]

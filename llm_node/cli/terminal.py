@@ -108,7 +108,9 @@ def run_peer(
             async def on_start(peer: Peer) -> None:
                 _on_signals(lambda: _leave(peer, this, log))
                 if has_lines:
-                    _print_lines(console, [*run_lines(peer.manifest), limits_line(monitor.limits)])
+                    _print_lines(
+                        console, [*run_lines(peer.manifest, peer.session.run.control), limits_line(monitor.limits)]
+                    )
                 if live is not None:
                     await stack.enter_async_context(live.showing(peer))
 

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from model.data.shards import token_dtype
 from model.training.speed_trial import FLOPS_PER_WEIGHT
+from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 
 DIRECTORY_BYTES_PER_DAY = 9e9
@@ -21,11 +22,16 @@ class DailyTraffic(NamedTuple):
 
 
 def daily_traffic(
-    manifest: Manifest, *, tokens_per_s: float | None = None, round_s: float | None = None
+    manifest: Manifest,
+    *,
+    control: Control | None = None,
+    tokens_per_s: float | None = None,
+    round_s: float | None = None,
 ) -> DailyTraffic:
     """The traffic of a peer that has as many partners as the run allows.
 
     Args:
+        control: has the run's amendments.
         tokens_per_s: the speed at which the peer reads text; None for that of a fast GPU.
         round_s: None for the shortest rounds that the run allows.
     """
@@ -37,13 +43,17 @@ def daily_traffic(
     )
     if tokens_per_s is None:
         tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.num_parameters)
-    text = _text_bytes(manifest, 86_400 * tokens_per_s)
+    text = _text_bytes(manifest, control, num_tokens=86_400 * tokens_per_s)
     total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY + text
     return DailyTraffic(per_partner, text, total)
 
 
-def _text_bytes(manifest: Manifest, num_tokens: float) -> float:
-    """The download for training on this many tokens. It is at most the whole dataset, if its size is known."""
+def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:
+    """The download for training on this many tokens. It is at most the whole dataset, if its size is known.
+
+    A peer has little room for added data, and may download it again in each epoch. Then only the run's length is a limit.
+    """
     if manifest.custom or manifest.data.kind == "local":
         return 0.0
-    return min(num_tokens, manifest.train_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize
+    most_tokens = control.length(manifest).total_tokens if control and control.data_notes else manifest.train_tokens
+    return min(num_tokens, most_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize

@@ -8,6 +8,10 @@ import pytest
 from llm_node.cli.descriptions import run_lines, summary_lines
 from node.peer.summary import Summary
 from node.units import count
+from protocol.run.amendments import DataChange, DataNote, LengthChange
+from protocol.run.control import Control
+from protocol.run.round_times import PaceChange
+from protocol.run.work_units import WorkUnits
 from tests.node.runs import Run, changed
 
 
@@ -66,3 +70,24 @@ def test_the_traffic_includes_the_text_up_to_the_whole_dataset(run: Run) -> None
     signed, _ = changed(run, data__train_tokens=10**9)
     assert run_lines(signed.manifest)[4].startswith("Traffic: up to 13.2 GB a day")
     assert run_lines(signed.manifest)[5].startswith("This includes 2.00 GB of text")
+
+
+def test_an_amended_run_is_described_as_it_is_now(run: Run) -> None:
+    manifest = changed(run, sync__round_s=60.0, sync__min_round_s=3.0)[0].manifest
+    units = WorkUnits.of_run(manifest)
+    length = LengthChange(from_round=2, total_tokens=10**9, total_rounds=0, num_steps=9, done_share=0.0, lr_share=1.0)
+    control = Control.initial(manifest).amended(
+        length_changes=[length],
+        num_length_changes=1,
+        data=DataChange(plan="0" * 64, epoch_units=round(5e8 / units.mean_tokens)),
+        data_notes=[DataNote(from_round=2, added_tokens=5 * 10**8)],
+        pace_changes=[PaceChange(from_round=4, round_s=6.0)],
+    )
+    lines = run_lines(manifest, control)
+    assert lines[1].endswith(f"data: about {count(5e8)} tokens")
+    assert lines[2] == f"Length: 2 epochs ({count(10**9)} tokens)"
+    assert lines[3].startswith("Rounds of 6 s from round 4, never below 3 s;")
+    assert lines[4].endswith("of which 281 MB per partner"), "the most that the run can cause"
+    assert lines[5].startswith("That is with the shortest rounds; with rounds of 6 s it is up to")
+    assert lines[6].startswith("This includes 2.00 GB of text")
+    assert "ends the run after 7 rounds" in run_lines(manifest, control.amended(last_round=7))[2]
