@@ -33,6 +33,7 @@ class ExchangeResult:
         remote: the partner's update if averaged, else None.
         seconds: time since the search for this partner began.
         is_silent: see `ExchangeNote.is_silent`.
+        has_transfer: whether the peers began to send their payloads.
     """
 
     outcome: Ending
@@ -40,6 +41,7 @@ class ExchangeResult:
     remote: RemoteUpdate | None
     seconds: float
     is_silent: bool = False
+    has_transfer: bool = False
 
 
 class PayloadTransfer:
@@ -117,6 +119,7 @@ class PayloadTransfer:
             seconds=self._search_s + self.ended_s - self.started_s,
             # On a slow connection, the payloads take most of the time, and the deadline may pass just before the Ack.
             is_silent=self.ending != "averaged" and self.ended_s - self.started_s > 4 * self._payload_s,
+            has_transfer=True,
         )
 
     async def _send(self, payload: memoryview, may_send: asyncio.Event | None) -> None:

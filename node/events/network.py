@@ -179,10 +179,18 @@ class ConnectionSlow(NodeEvent):
     LEVEL = "warning"
 
     mbit_per_s: float
+    round_s: float
+    is_limited: bool
+    """Whether one of the owner's rate limits is below `mbit_per_s`."""
 
     def sentence(self) -> str:
+        cause = (
+            f"The last exchanges took too long, so this peer's training does not reach the others. Rounds of "
+            f"{duration(self.round_s)} need an upload speed of {self.mbit_per_s} Mbit/s"
+        )
+        if self.is_limited:
+            return f"{cause}. Your limit is lower; raise it with `llm-node limits`"
         return (
-            f"The last exchanges took too long. This run needs an upload speed of {self.mbit_per_s} Mbit/s here and at "
-            "the other peers. End other uploads, or join a run with a smaller model. If peers are behind routers, the "
-            "bootstrap node may be too slow to connect them"
+            f"{cause} here and at the other peers. End other uploads, or ask the organiser for longer rounds. If peers "
+            "are behind routers, the bootstrap node may be too slow to connect them"
         )

@@ -16,7 +16,7 @@ from node.limits.schedule import is_scheduled
 from node.limits.sensors import Sensors
 from node.limits.settings import BYTES_PER_MBIT, read_limits, repair_limits
 from node.runtime.home import Home
-from node.units import size
+from node.units import duration, size
 from protocol.errors import UserError
 from protocol.run.records import PauseReason
 from protocol.wire.transport import Traffic
@@ -45,11 +45,13 @@ class RunNeeds:
     Attributes:
         disk_bytes: the most disk space that it may use.
         bytes_per_s: the lowest rate, in each direction, at which one exchange ends in time.
+        round_s: the length of the rounds that need this rate.
         round_bytes: the traffic of a round. A peer pauses before a round that would exceed its quota.
     """
 
     disk_bytes: float = 0.0
     bytes_per_s: float = 0.0
+    round_s: float = 0.0
     round_bytes: float = 0.0
 
 
@@ -190,7 +192,8 @@ class LimitsMonitor:
             if _bytes_per_s(mbit) < self.needs.bytes_per_s:
                 least = math.ceil(10 * WIRE_OVERHEAD * self.needs.bytes_per_s / BYTES_PER_MBIT) / 10
                 command = f"llm-node limits --{direction}-mbit {least:g}"
-                return Pause("rate", f"your {direction} limit is too low for this run; raise it with `{command}`")
+                too_low = f"your {direction} limit is too low for this run's rounds of {duration(self.needs.round_s)}"
+                return Pause("rate", f"{too_low}; raise it with `{command}`")
         return None
 
     def _passing_pause(self) -> Pause | None:

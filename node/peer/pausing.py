@@ -20,15 +20,19 @@ from node.swarm.session import Session
 from protocol.run.manifest import Manifest
 
 
-def run_needs(manifest: Manifest) -> RunNeeds:
-    """What the owner's limits must allow for this run. The activations of a pipeline are not included."""
+def run_needs(manifest: Manifest, *, round_s: float | None = None) -> RunNeeds:
+    """What the owner's limits must allow for this run. The activations of a pipeline are not included.
+
+    Args:
+        round_s: None for base rounds.
+    """
+    round_s = round_s or manifest.sync.round_s
     has_partners = manifest.num_partners > 0
     busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
     return RunNeeds(
         disk_bytes=max_disk_bytes(manifest),
-        bytes_per_s=has_partners
-        * manifest.payload_bytes
-        / (busy_share * manifest.exchange_rounds * manifest.sync.round_s),
+        bytes_per_s=has_partners * manifest.payload_bytes / (busy_share * manifest.exchange_rounds * round_s),
+        round_s=round_s,
         round_bytes=2 * manifest.num_partners * manifest.payload_bytes,
     )
 
@@ -51,7 +55,7 @@ class Pausing:
         self.has_missed_end = False
         """Whether the peer has left because the run ended during a pause."""
         if monitor is not None:
-            monitor.needs = run_needs(session.manifest)
+            monitor.needs = run_needs(session.manifest, round_s=self._exchange_round_s())
             monitor.on_poll(lambda: self._apply(monitor))
 
     @property
@@ -104,7 +108,17 @@ class Pausing:
         # The owner may also ask for a pause while the memory is measured.
         return self.wanted or await self._workload.pause() or self.wanted
 
+    def _exchange_round_s(self) -> float:
+        """The round that the owner's rates must suit. The automatic pace can grow to a base round for a trusted peer, but only
+        while that peer trains."""
+        run = self._session.run
+        round_s = self._session.service.membership.present_round_s
+        can_slow_the_pace = run.member.is_trusted and run.control.has_automatic_pace(run.manifest)
+        return max(round_s, run.times.base_s) if can_slow_the_pace else round_s
+
     def _apply(self, monitor: LimitsMonitor) -> None:
+        if (round_s := self._exchange_round_s()) != monitor.needs.round_s:
+            monitor.needs = run_needs(self._session.manifest, round_s=round_s)
         limits = monitor.limits
         self._session.compute.duty = limits.duty / 100
         self._session.announcement.duty = limits.duty

@@ -18,17 +18,16 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from averaging.clock import SUSPENDED_S
-from averaging.config import DEFAULT_CONFIG
 from averaging.pace import useful_round_s
 from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from model.training.trainer import StepStats
-from node.events.network import ConnectionSlow
 from node.events.rounds import ExchangeEnded, LossMeasured, StepDone, TrainingDiverged
 from node.rounds.divergence import report_divergence
 from node.rounds.learner import Learner
 from node.rounds.partners import Partners
 from node.rounds.schedule import Schedule
+from node.rounds.uplink_warning import UplinkWarning
 from node.swarm.session import Session
 from protocol.discovery.directory import GONE_AFTER_S, SwarmView, bucket_to_visit
 
@@ -87,7 +86,9 @@ class RoundLoop:
         """By round, the tasks that exchange a slice and then call `after_round`."""
         self._unapplied: set[asyncio.Event] = set()
         """One for each exchange in progress. It is set when the partners' updates are applied."""
-        self._has_warned = False
+        self._uplink_warning = UplinkWarning(
+            session.run, traffic=session.service.transport.traffic, events=session.events
+        )
         self._delays_s: deque[float] = deque(maxlen=9)
         """How long after their ends the last rounds were packed. That includes the wait for a micro-batch."""
         self._late_since: int | None = None
@@ -265,7 +266,9 @@ class RoundLoop:
         )
         session.progress.payload_s = self.partners.averager.payload_s
         session.progress.useful_round_s = self._useful_round_s()
-        self._warn_of_slow_uplink(update)
+        self._uplink_warning.count_round(
+            results, payload_bytes=update.payload.nbytes, is_measured_slow=self.partners.averager.is_uplink_too_slow
+        )
         if earlier:
             await asyncio.wait(earlier)
         await self._evaluate(update.round + 1)
@@ -278,14 +281,6 @@ class RoundLoop:
         paying_s = useful_round_s(step_s=step_s, averaging_s=self._state.averaging_s, num_slices=num_slices)
         late_s = min(statistics.median(self._delays_s), step_s)  # public partners could cause longer waits
         return max(paying_s, late_s / MAX_LATE_SHARE)
-
-    def _warn_of_slow_uplink(self, update: Update) -> None:
-        manifest, is_too_slow = self._session.manifest, self.partners.averager.is_uplink_too_slow
-        if is_too_slow and not self._has_warned:
-            busy_share = DEFAULT_CONFIG.matchmaking.uplink.max_busy_share
-            bytes_per_s = update.payload.nbytes / (busy_share * manifest.exchange_rounds * self._run.round_s)
-            self._session.events.emit(ConnectionSlow(mbit_per_s=round_to(8e-6 * bytes_per_s, 2)))
-        self._has_warned = is_too_slow
 
     async def _exchange(self, update: Update) -> list[ExchangeResult]:
         if self._session.manifest.sync.partners == 0:

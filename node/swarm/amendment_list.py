@@ -21,8 +21,7 @@ def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int,
     found = [(each.from_round, f"The peak learning rate is {each.lr:g}") for each in control.rate_changes]
     if control.pace_changes:
         round_s = RoundTimes(manifest.sync, control.pace_changes).newest_s
-        adapts = manifest.sync.pace_adapts if control.pace_adapts is None else control.pace_adapts
-        text = f"Rounds last {round(round_s, 1):g} s" + " (automatic pace)" * adapts
+        text = f"Rounds last {round(round_s, 1):g} s" + " (automatic pace)" * control.has_automatic_pace(manifest)
         found.append((control.pace_changes[-1].from_round, text))
     for change in control.length_changes:
         time = duration(change.total_rounds * manifest.sync.round_s)
@@ -46,7 +45,7 @@ class AmendmentWatch:
         """Report what is new since the last call."""
         amendments = describe_amendments(self._membership.manifest, self._membership.control)
         new = [each for each in amendments if each not in self._known]
-        lengths = [each for each in new if each[1].startswith(_LENGTH)]  # `join` has printed that of the manifest
+        lengths = [each for each in new if each[1].startswith(_LENGTH)]  # `join` may have printed an older one
         for from_round, text in [each for each in new if each in new[-MAX_REPORTED:] + lengths[-1:]]:
             self._events.emit(RunAmended(round=from_round, text=text))
         self._known = amendments

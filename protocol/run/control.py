@@ -153,6 +153,10 @@ class Control(Message):
         """The object whose `total_tokens` and `total_rounds` hold now."""
         return self.length_changes[-1] if self.length_changes else manifest.sync
 
+    def has_automatic_pace(self, manifest: Manifest) -> bool:
+        """Whether the bootstrap node chooses the length of the rounds."""
+        return manifest.sync.pace_adapts if self.pace_adapts is None else self.pace_adapts
+
     @property
     def admits_strangers(self) -> bool:
         """Whether the run is open, and its open invitation has not been revoked."""

@@ -53,6 +53,12 @@ class Membership:
         return earliest_end(self.control.last_round, self.planned_rounds, self.ledger.last_round)
 
     @property
+    def present_round_s(self) -> float:
+        """The length of the present round according to the control record. A peer that does not train knows it too."""
+        started_at_s = self.control.started_at_s
+        return self.times.length_s(0 if started_at_s is None else self.times.position(self._unix_time() - started_at_s))
+
+    @property
     def has_ended(self) -> bool:
         """Whether the bootstrap node has approved the weights of the last round."""
         approved = self.control.approved

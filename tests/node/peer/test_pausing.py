@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from bootstrap.amending import AmendOptions
 from node.limits import own_pause
 from node.limits.settings import change_limits
 from node.runtime.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
+from tests.bootstrap.stories import key_of, public_ticket, story
 from tests.node.runs import Run, changed, in_slices, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
@@ -255,3 +257,48 @@ async def test_a_rollback_during_a_pause_applies_afterwards_and_a_revocation_at_
     error = living.exception()
     assert error is not None
     assert isinstance(first_leaf(error), UserError)
+
+
+def limited_in_short_rounds(run: Run, folder: Path, monkeypatch: pytest.MonkeyPatch) -> VirtualSwarm:
+    """Rounds last 3 s, base rounds a minute, and the upload limit of "a" allows one payload in 6 s."""
+    swarm, home = swarm_with_limits(
+        run, folder, sync__round_s=60.0, sync__min_round_s=3.0, sync__first_round_s=3.0, sync__pace_adapts=True
+    )
+    monkeypatch.setattr("node.limits.monitor.BYTES_PER_MBIT", swarm.signed.manifest.payload_bytes / 6.0)
+    change_limits(home.limits, {"upload_mbit": 1.0})
+    return swarm
+
+
+@virtual
+async def test_a_public_peer_pauses_while_the_rounds_are_too_short_for_its_limit(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = limited_in_short_rounds(run, tmp_path, monkeypatch)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "b", step_s=3.0)
+        swarm.start(tasks, "a", step_s=3.0, invited=public_ticket(swarm))
+        await swarm.until("b", "exchange")
+        assert "upload limit is too low for this run's rounds of 3 s" in swarm.events("a", "paused")[0]["why"]
+        swarm.controls().amend(AmendOptions(round_s=10.0))
+        await swarm.until("a", "pause_ended")
+        await swarm.until("a", "exchange", outcome="averaged")
+        swarm.stop()
+
+
+@pytest.mark.parametrize("has_limit", [True, False])
+@virtual
+async def test_a_peer_that_sends_too_slowly_for_short_rounds_is_told_why(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_limit: bool
+) -> None:
+    """With a limit, the peer is trusted. It does not pause, because the bootstrap node might make the rounds longer for it."""
+    swarm = limited_in_short_rounds(run, tmp_path, monkeypatch)
+    if not has_limit:
+        swarm.with_limits.clear()
+    slow = LinkSpec(latency_s=0.01, bytes_per_s=swarm.signed.manifest.payload_bytes / 6.0)
+    swarm.network.link = lambda source, _: slow if source == key_of("a").peer_id else swarm.network.default_link
+    async with story() as tasks:
+        swarm.start(tasks, "a", step_s=3.0, invited=None if has_limit else public_ticket(swarm))
+        swarm.start(tasks, "b", step_s=3.0)
+        await swarm.until("a", "connection_slow", round_s=3.0, is_limited=has_limit)
+        swarm.stop()
+    assert not swarm.events("a", "paused")

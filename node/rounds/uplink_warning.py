@@ -1,0 +1,46 @@
+"""Tells the owner when this peer's exchanges keep taking longer than the rounds allow.
+
+The measured capacity (averaging/matchmaking/uplink_capacity.py) does not always show this. It ignores a missing Ack, which a
+partner can withhold. But if the network's buffers take the whole payload, a missing Ack is all that a slow sender sees.
+"""
+
+from collections.abc import Sequence
+
+from averaging.config import DEFAULT_CONFIG
+from averaging.transfer import ExchangeResult
+from node.events.log import EventLog
+from node.events.network import ConnectionSlow
+from node.swarm.run_state import RunState
+from protocol.wire.transport import Traffic
+
+
+class UplinkWarning:
+    """Emits `ConnectionSlow` once, and again only after an exchange has succeeded."""
+
+    def __init__(self, run: RunState, *, traffic: Traffic, events: EventLog) -> None:
+        self._run = run
+        self._traffic = traffic
+        self._events = events
+        self._num_late_rounds = 0
+        """The rounds since the last successful exchange in which the uplink seemed too slow."""
+        self._has_warned = False
+
+    def count_round(self, results: Sequence[ExchangeResult], *, payload_bytes: int, is_measured_slow: bool) -> None:
+        """Count the exchanges of one round. `is_measured_slow` is `Averager.is_uplink_too_slow`."""
+        if any(each.outcome == "averaged" for each in results):
+            self._num_late_rounds = 0
+            self._has_warned = False
+            return
+        config = DEFAULT_CONFIG.matchmaking.uplink
+        round_s = self._run.round_s
+        allowed_s = self._run.manifest.exchange_rounds * round_s
+        bytes_per_s = payload_bytes / (config.max_busy_share * allowed_s)
+        is_limited = min(self._traffic.upload.bytes_per_s, self._traffic.download.bytes_per_s) < bytes_per_s
+        # The outcome is "lost" instead of "timeout" if the partner's deadline passes first.
+        has_long_transfer = any(each.has_transfer and each.seconds > allowed_s / 2 for each in results)
+        if has_long_transfer or (is_limited and any(each.outcome == "timeout" for each in results)):
+            self._num_late_rounds += 1
+        if not self._has_warned and (is_measured_slow or self._num_late_rounds >= config.num_measurements):
+            self._has_warned = True
+            mbit_per_s = round(8e-6 * bytes_per_s, 2)
+            self._events.emit(ConnectionSlow(mbit_per_s=mbit_per_s, round_s=round_s, is_limited=is_limited))
