@@ -8,7 +8,8 @@ A round must be long enough for
 - the run not to have far more periods than were measured to pay.
 
 Only the first can make a round longer than a base round. `init` assumes `sync.uplink_mbit`. Later the bootstrap node uses
-what trusted peers have measured (bootstrap/pace_setter.py).
+what trusted peers have measured (bootstrap/pace_setter.py). A peer that trains alone gets base rounds, because packing
+more often would only cost it time.
 """
 
 import itertools
@@ -44,17 +45,26 @@ def planned_round_s(
 
 
 def wanted_round_s(
-    manifest: Manifest, trainers: Iterable[PeerRecord], *, run_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
+    manifest: Manifest,
+    trainers: Iterable[PeerRecord],
+    *,
+    run_s: float,
+    has_public_peers: bool = False,
+    config: PaceConfig = DEFAULT_CONFIG.pace,
 ) -> float | None:
     """The length of a round that suits these trainers; None if no trusted one has a speed. Public ones are ignored.
 
     Args:
         run_s: the expected duration of the whole run.
+        has_public_peers: whether a public peer has ever joined. So it cannot move the pace by coming and going.
     """
     sync = manifest.sync
-    peers = [record for record in trainers if record.is_trusted and record.tokens_per_s]
+    trusted = [record for record in trainers if record.is_trusted]
+    peers = [record for record in trusted if record.tokens_per_s]
     if not peers:
         return None
+    if len(trusted) == 1 and not has_public_peers:
+        return sync.round_s
     measured = [record for record in peers if record.payload_s]
     usual_s = slow_s = _assumed_payload_s(manifest)
     if measured:

@@ -50,7 +50,13 @@ class PaceSetter:
         from_round = first_amendable_round(times, max(position, median_low(record.round for record in trainers)))
         if 0 < membership.total_rounds < from_round + config.num_settling_rounds:
             return None
-        round_s = wanted_round_s(membership.manifest, trainers, run_s=self._run_s(elapsed_s), config=config)
+        round_s = wanted_round_s(
+            membership.manifest,
+            trainers,
+            run_s=self._run_s(elapsed_s),
+            has_public_peers=membership.has_public_peers,
+            config=config,
+        )
         if round_s is None or 1 / config.min_change_factor < round_s / times.newest_s < config.min_change_factor:
             return None
         return PaceChange(from_round=from_round, round_s=round_s)

@@ -55,6 +55,14 @@ def test_the_claims_of_public_peers_change_nothing(mbit: float) -> None:
     assert wanted_round_s(LARGE, public, run_s=3600.0) is None
 
 
+def test_a_peer_gets_short_rounds_only_if_it_can_have_a_partner() -> None:
+    alone = peers(1, mbit=100, run=SMALL)
+    assert wanted_s(alone, run=SMALL) == 60.0
+    short_s = wanted_s(alone + peers(1, mbit=100, run=SMALL, speed=0.0), run=SMALL)
+    assert short_s < 10.0
+    assert wanted_round_s(SMALL, alone, run_s=3600.0, has_public_peers=True) == short_s
+
+
 def test_slow_steps_or_a_long_run_keep_rounds_at_a_minute() -> None:
     assert wanted_s(peers(8, mbit=100, useful_round_s=500.0)) == 60.0
     assert wanted_s(peers(8, mbit=100), run_s=30 * 86_400.0) == 60.0
