@@ -257,6 +257,9 @@ class PaceConfig:
     """The longest round."""
     min_change_factor: float = 1.15
     """A smaller change is not worth an amendment."""
+    num_congested_base_rounds: int = 4
+    """Rounds become longer only if they were too short for this long.
+    Measured against 0 and 2: "The pace changes only the length of a round"."""
     num_settling_rounds: int = 6
     """Rounds after a change in which the peers measure again."""
 

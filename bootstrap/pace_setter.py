@@ -20,6 +20,7 @@ class PaceSetter:
         self._membership = service.membership
         self._file = file
         self._config = config
+        self._too_short_since_s: float | None = None
 
     async def poll(self) -> None:
         """Sign a new pace if the present one is clearly too fast or too slow."""
@@ -45,7 +46,9 @@ class PaceSetter:
             abs(times.between_s(record.round + 1, position)) <= max(times.base_s, times.newest_s) for record in trainers
         ):
             return None
-        if control.pace_changes and position < control.pace_changes[-1].from_round + config.num_settling_rounds:
+        # Base rounds are long, and friends who join a lone peer should not have to wait for several of them.
+        num_settling_rounds = 0 if times.newest_s == times.base_s else config.num_settling_rounds
+        if control.pace_changes and position < control.pace_changes[-1].from_round + num_settling_rounds:
             return None
         from_round = first_amendable_round(times, max(position, median_low(record.round for record in trainers)))
         if 0 < membership.total_rounds < from_round + config.num_settling_rounds:
@@ -57,9 +60,22 @@ class PaceSetter:
             has_public_peers=membership.has_public_peers,
             config=config,
         )
-        if round_s is None or 1 / config.min_change_factor < round_s / times.newest_s < config.min_change_factor:
+        if round_s is None or not self._is_worth_it(round_s):
             return None
+        self._too_short_since_s = None
         return PaceChange(from_round=from_round, round_s=round_s)
+
+    def _is_worth_it(self, round_s: float) -> bool:
+        """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly."""
+        config = self._config
+        times = self._membership.times
+        if round_s < config.min_change_factor * times.newest_s:
+            self._too_short_since_s = None
+            return config.min_change_factor * round_s <= times.newest_s
+        now_s = asyncio.get_running_loop().time()
+        if self._too_short_since_s is None:
+            self._too_short_since_s = now_s
+        return now_s >= self._too_short_since_s + config.num_congested_base_rounds * times.base_s
 
     def _run_s(self, elapsed_s: float) -> float:
         """The expected duration of the whole run. One without end is assumed to be half done."""

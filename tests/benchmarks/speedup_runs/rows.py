@@ -127,7 +127,7 @@ CURVES = {
     "single": alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
     "adamw_single": alone(_ADAMW8, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
     "tune_single": alone(_TUNE8, {1: 3e-3, 2: 3e-3, 4: 3e-3, 8: 3e-3}),
-    "lora_single": alone(_LORA8, {1: 1e-2, 2: 1e-2, 4: 1e-2, 8: 1e-2}),  # no other rate has been tried yet
+    "lora_single": alone(_LORA8, {1: 1e-2, 2: 7e-3, 4: 4e-3, 8: 2.8e-3}),
     "single_1m_": alone(_WIDER, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
 }
 
