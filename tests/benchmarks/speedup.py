@@ -4,7 +4,8 @@
 
 A single peer trains 1, 2, 4 and 8 times as long as the swarms. A swarm's speed-up is the length at which that peer would
 reach the swarm's loss. It is interpolated linearly in the logarithm of the length, and extrapolated beyond the ends.
-tests/benchmarks/speedup_runs/rows.py describes the swarms. `fibre8` alone takes 12 minutes of CPU time.
+tests/benchmarks/speedup_runs/rows.py describes the swarms. The default rows take 80 minutes of CPU time, of which
+`fibre_crowd` takes 44.
 
 The last line is one JSON object. `rows[name]` has `loss` (held-out, nats per token), `speedup` (null without the rows of
 the single peer), `pace` (rounds per base round), `bytes_per_peer` and
@@ -33,7 +34,7 @@ from tests.benchmarks.speedup_runs.setup import Result, Setup
 
 ALL_ROWS = {name: row for rows in (*CURVES.values(), FULL) for name, row in rows.items()}
 METHODS = {"peers": train_peers, "diloco": train_diloco, "synchronous": train_synchronously}
-PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers", "fibre8": "8 on fibre"}
+PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers", "fibre8": "8 peers at 100 Mbit/s"}
 
 
 def train(row: Row, pretrained: Path) -> Result:
@@ -111,11 +112,9 @@ def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
     axes = figure.subplots()
     for name, label in PLOTTED.items():
         periods, losses = zip(*results[name][0].curve, strict=True)
-        (line,) = axes.plot(periods, losses, marker=".")
-        axes.annotate(f"  {label}: {losses[-1]:.2f}", (periods[-1], losses[-1]), color=line.get_color(), va="center")
-    axes.set(
-        xlabel="time in periods", ylabel="held-out loss", xlim=(0, 1.2 * PERIODS), xticks=range(0, PERIODS + 1, 20)
-    )
+        axes.plot(periods, losses, marker=".", label=f"{label}: {losses[-1]:.2f}")
+    axes.legend(frameon=False)
+    axes.set(xlabel="time in periods", ylabel="held-out loss", xticks=range(0, PERIODS + 1, 20))
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(alpha=0.3)
     figure.savefig(path, dpi=130)
@@ -124,7 +123,7 @@ def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--full", action="store_true", help="all rows; takes more than an hour")
+    parser.add_argument("--full", action="store_true", help="all rows; takes several hours")
     parser.add_argument("--seeds", type=int, default=1, help="runs of each row")
     parser.add_argument("--rows", nargs="+", choices=list(ALL_ROWS), metavar="NAME", help=", ".join(ALL_ROWS))
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")

@@ -3,10 +3,13 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from averaging.config import PaceConfig
 from bootstrap.amending import AmendOptions
+from bootstrap.pace_setter import PaceSetter
 from node.rounds.schedule import Schedule
 from protocol.errors import UserError
 from tests.bootstrap.stories import approved_round, story, swarm_of
@@ -78,3 +81,20 @@ async def test_a_wrong_amendment_changes_nothing(run: Run, tmp_path: Path, optio
     with pytest.raises(UserError, match=cause):
         controls.amend(AmendOptions(**options))
     assert controls.file.read_signed() == before
+
+
+@virtual
+async def test_rounds_grow_only_after_lasting_congestion_and_shrink_at_once() -> None:
+    service = Mock(**{"membership.times": Mock(base_s=60.0, newest_s=10.0)})
+    setter = PaceSetter(service, Mock(), PaceConfig(num_congested_base_rounds=4))
+
+    async def is_worth_it(round_s: float, *, after_s: float) -> bool:
+        await asyncio.sleep(after_s)
+        return setter._is_worth_it(round_s)
+
+    assert not await is_worth_it(25.0, after_s=0.0)
+    assert not await is_worth_it(10.0, after_s=200.0)
+    assert not await is_worth_it(25.0, after_s=100.0)
+    assert not await is_worth_it(25.0, after_s=239.0)
+    assert await is_worth_it(25.0, after_s=2.0)
+    assert await is_worth_it(5.0, after_s=0.0)

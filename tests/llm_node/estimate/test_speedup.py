@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from bootstrap.creation.new_run import planned_run
-from llm_node.estimate.speedup import ADAMW, FINE_TUNING, MUON, Speedup, measured_speedup
+from llm_node.estimate.speedup import ADAMW, ADAPTERS, FIBRE, FINE_TUNING, MUON, Speedup, measured_speedup
 
 
 def speedup_of(settings: dict[str, Any] | None = None, *, model: str = "1b", **changes: Any) -> Speedup:
@@ -19,8 +19,9 @@ def speedup_of(settings: dict[str, Any] | None = None, *, model: str = "1b", **c
 def test_the_figures_are_those_of_the_benchmark() -> None:
     table = (Path(__file__).parents[3] / "docs" / "benchmarks.md").read_text()
     rows = {name: float(value) for name, value in re.findall(r"\| `(\w+)` \| [^|]+ \| [\d.]+ \| ([\d.]+) ", table)}
-    eight = min(rows["equal8"], rows["gpu8"])
-    assert MUON.speedups == {1: 1.0, 2: rows["fast2"], 8: eight, 32: rows["equal32"]}
+    assert MUON.speedups == {1: 1.0, 2: rows["fast2"], 8: rows["equal8"], 32: rows["equal32"]}
+    assert FIBRE.speedups == {1: 1.0, 2: rows["fast2"], 8: rows["fibre8"]}
+    assert ADAPTERS.speedups == {1: 1.0, 8: rows["lora8"]}
     assert ADAMW.speedups == {1: 1.0, 8: rows["adamw8"]}
     assert FINE_TUNING.speedups == {1: 1.0, 8: rows["tune8"]}
 
@@ -30,6 +31,11 @@ def test_each_optimizer_has_its_own_figure_and_none_is_continued_to_more_peers()
     assert speedup_of({"inner.optimizer": "adamw"}).factor == pytest.approx(ADAMW.speedups[8])
     assert MUON.speedups[2] < (speedup_of(num_peers=4).factor or 0.0) < MUON.speedups[8]
     assert speedup_of(num_peers=1000).factor == pytest.approx(max(MUON.speedups.values()))
+
+
+def test_fast_uplinks_count_only_if_the_pace_follows_them() -> None:
+    assert speedup_of(uplink_bytes_per_s=12.5e6).factor == pytest.approx(FIBRE.speedups[8])
+    assert speedup_of({"sync.pace_adapts": False}, uplink_bytes_per_s=12.5e6).factor == pytest.approx(MUON.speedups[8])
 
 
 @pytest.mark.parametrize(

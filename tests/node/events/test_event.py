@@ -33,6 +33,7 @@ VALUES: dict[str, Any] = {
     "outcome": "averaged",
     "partner": identity(1).peer_id,
     "peers": 3,
+    "round_s": 60.0,
     "seconds": 12.5,
     "source": "snapshot",
     "sources": {"books": 3.5, "code": 3.0},
