@@ -1,24 +1,25 @@
 """The exchanges of one round: takes our update, and returns those of the partners.
 
-Trusted peers must average with each other as if the run had no public invitation link. So each peer has two *partner pools*
-(averaging/partner_pool.py), each with its own protocol, search, places and measurement of the uplink:
+Peers that use each other's updates must average as if there were no unverified public peers. So each peer has two
+*partner pools* (averaging/partner_pool.py), each with its own protocol, search, places and measurement of the uplink:
 
-    main pool    partners of our own kind: trusted with trusted, public with public
-    mixed pool   a trusted peer with a public one
+    main pool    both sides use the other's update
+    mixed pool   only one side does, because the other side is not verified yet (averaging/defence/reputations.py)
 
-The mixed pool gets the places that the main pool cannot fill, or else one more place if the uplink has room for it. A
-trusted peer searches its mixed pool after its main pool is done, so that public partners do not share its uplink.
-One search that ranks trusted peers first would not be enough: a public partner could stall it between two attempts.
+The mixed pool gets the places that the main pool cannot fill, or else one more place if the uplink has room for it. It is
+searched after the main pool is done, so that unverified partners do not share the uplink.
+One search that ranks them last would not be enough: such a partner could stall it between two attempts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
-from collections import Counter
+import itertools
+import statistics
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Self
+from typing import Literal, Self
 
 from averaging.config import DEFAULT_CONFIG, MatchmakingConfig
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL, Terms
@@ -30,6 +31,9 @@ from averaging.transfer import ExchangeResult
 from protocol.identity import Identity, PeerId, RunId
 from protocol.wire.slots import Member
 from protocol.wire.transport import Transport
+
+OneWay = Literal["giver", "taker"]
+"""The role of a candidate in the mixed pool. We use the update of a giver, and a taker uses ours."""
 
 
 class Averager:
@@ -75,8 +79,10 @@ class Averager:
         )
         self._is_uplink_free = asyncio.Event()
         """Not set while the main pool has its head start."""
+        self._sent: deque[tuple[float, int]] = deque(maxlen=4)
+        """The loop time and all bytes sent so far, after each of the last rounds."""
         self.payload_s = 0.0
-        """See `PeerRecord`. For a trusted peer, only trusted partners count, so that public ones cannot move the pace."""
+        """See `PeerRecord`. It is 0 without a trusted candidate, so that public peers cannot move the pace."""
         self.is_uplink_too_slow = False
         """Whether the exchanges have timed out in many rounds in a row."""
 
@@ -101,6 +107,7 @@ class Averager:
         limits: ExchangeLimits,
         speeds: Mapping[PeerId, float] | None = None,
         members: Mapping[PeerId, Member] | None = None,
+        one_way: Mapping[PeerId, OneWay] | None = None,
         on_update: Callable[[RemoteUpdate], None] = lambda update: None,
     ) -> list[ExchangeResult]:
         """Exchange weights with some of the candidates. This may be called for the next round before it has returned.
@@ -111,6 +118,7 @@ class Averager:
             update: our update. Its payload must not change until this returns.
             speeds: tokens per second of this peer and of the candidates, as far as they are known.
             members: the membership of this peer and of all candidates; None if all are trusted alike.
+            one_way: those candidates that belong to the mixed pool.
             on_update: called with each partner's update as soon as its exchange is committed.
 
         Returns:
@@ -119,30 +127,32 @@ class Averager:
         """
         me = self.transport.peer_id
         speeds = speeds or {}
-        chosen = self._with_few_public([peer for peer in candidates if peer != me], members or {}, round=update.round)
-        gaps = {peer: speed_gap(speeds.get(me, 0.0), speeds.get(peer, 0.0)) for peer in chosen}
-        main, mixed = self._divide(
-            PoolRound(
-                update=update, limits=limits, gaps=gaps, members=members or {}, num_partners=0, on_update=on_update
-            )
+        gaps = {peer: speed_gap(speeds.get(me, 0.0), speeds.get(peer, 0.0)) for peer in candidates if peer != me}
+        work = PoolRound(
+            update=update, limits=limits, gaps=gaps, members=members or {}, num_partners=0, on_update=on_update
         )
-        if not mixed.gaps:
-            await self._mixed.exchange(mixed)  # rejects the proposals that it holds
-            results = await self._main.exchange(main)
-        elif main.is_trusted(me):
+        main, mixed = self._divide(work, one_way or {})
+        if mixed.gaps:
             results = await self._main_first(main, mixed)
         else:
-            results = await self._both_at_once(main, mixed)
+            await self._mixed.exchange(mixed)  # rejects the proposals that it holds
+            results = await self._main.exchange(main)
         self.is_uplink_too_slow = (self._main if main.gaps or not mixed.gaps else self._mixed).capacity.is_too_slow
-        measured_s = self._main.capacity.payload_s if main.gaps else 0.0
+        measured_s = self._main.capacity.payload_s if any(map(main.is_trusted, main.gaps)) else 0.0
+        measured_s = min(measured_s, update.payload.nbytes / max(self._sustained_bytes_per_s(), 1e-9))
         self.payload_s = measured_s and max(measured_s, update.payload.nbytes / max(limits.bytes_per_s, 1e-9))
         return [each for each in results if each.partner is not None] or results[:1]
 
-    def _divide(self, work: PoolRound) -> tuple[PoolRound, PoolRound]:
+    def _sustained_bytes_per_s(self) -> float:
+        """The uplink is at least this fast. Otherwise a peer that serves snapshots would seem slow, and lengthen all rounds."""
+        self._sent.append((asyncio.get_running_loop().time(), self.transport.traffic.sent_bytes))
+        rates = [(b[1] - a[1]) / (b[0] - a[0]) for a, b in itertools.pairwise(self._sent) if b[0] > a[0]]
+        return statistics.median_low(rates) if len(rates) > 1 else 0.0
+
+    def _divide(self, work: PoolRound, one_way: Mapping[PeerId, OneWay]) -> tuple[PoolRound, PoolRound]:
         """The candidates and places of the main pool, and those of the mixed pool."""
-        is_trusted = work.is_trusted(self.transport.peer_id)
-        alike = {peer: gap for peer, gap in work.gaps.items() if work.is_trusted(peer) == is_trusted}
-        others = {peer: gap for peer, gap in work.gaps.items() if peer not in alike}
+        mutual = {peer: gap for peer, gap in work.gaps.items() if peer not in one_way}
+        others = {peer: gap for peer, gap in work.gaps.items() if peer in one_way}
         for pool in (self._main, self._mixed):
             pool.capacity.begin_round(round_s=work.limits.round_s, pace=work.limits.pace)
         allowed = work.limits.bytes_per_s * work.limits.round_s / work.update.payload.nbytes
@@ -150,19 +160,22 @@ class Averager:
             pool.capacity.num_partners(work.update.round, allowed_payloads=allowed, is_sending=pool.is_sending)
             for pool in (self._main, self._mixed)
         )
-        if alike:
-            num_taken = min(num_main, len(alike))
+        if mutual:
+            num_taken = min(num_main, len(mutual))
             has_room = num_taken > 0 and num_taken + 1 <= min(self._main.capacity.best, allowed)
             num_mixed = min(num_mixed, max(num_main - num_taken, int(has_room)))
+        # Givers serve their main pool first, so they answer late and pause their payloads.
+        givers = {peer for peer in others if one_way[peer] == "giver"}
+        max_pause_s = self._config.head_start_share * work.limits.round_s if givers else 0.0
         return (
-            replace(work, gaps=alike, num_partners=num_main),
-            replace(work, gaps=others, num_partners=num_mixed if others else 0),
+            replace(work, gaps=mutual, num_partners=num_main),
+            replace(work, gaps=others, num_partners=num_mixed if others else 0, max_pause_s=max_pause_s, late=givers),
         )
 
     async def _main_first(self, main: PoolRound, mixed: PoolRound) -> list[ExchangeResult]:
-        """Payloads of earlier rounds that are still on their way to public partners wait too."""
+        """Payloads of earlier rounds that are still on their way in the mixed pool wait too."""
         search_s = main.limits.search_deadline_s - asyncio.get_running_loop().time()
-        head_start_s = self._config.trusted_head_start_share * search_s
+        head_start_s = self._config.head_start_share * search_s
         async with asyncio.TaskGroup() as tasks:
             self._is_uplink_free.clear()
             try:
@@ -172,27 +185,3 @@ class Averager:
                 self._is_uplink_free.set()
             results = await self._mixed.exchange(replace(mixed, may_send=self._is_uplink_free))
         return [*first.result(), *results]
-
-    async def _both_at_once(self, main: PoolRound, mixed: PoolRound) -> list[ExchangeResult]:
-        """Trusted peers answer late and pause their payloads on purpose, so waiting for them is not a failure."""
-        max_pause_s = self._config.trusted_head_start_share * mixed.limits.round_s
-        async with asyncio.TaskGroup() as tasks:
-            first = tasks.create_task(self._main.exchange(main))
-            results = await self._mixed.exchange(replace(mixed, max_pause_s=max_pause_s, reports_waiting=False))
-        return [*first.result(), *results]
-
-    def _with_few_public(self, peers: list[PeerId], members: Mapping[PeerId, Member], *, round: int) -> list[PeerId]:
-        """The candidates, with only a secret random choice from each public invitation other than our own. So no peer can
-        make itself the partner from its invitation, by its key or by the speed that it claims."""
-        order = sorted(peers)
-        random.Random(self.identity.sign("candidates", b"%d" % round)).shuffle(order)
-        own = members.get(self.transport.peer_id)
-        num_seen: Counter[Member | None] = Counter()
-        chosen = []
-        for peer in order:
-            member = members.get(peer)
-            num_seen[member] += 1
-            is_limited = member is not None and not member.is_trusted and member != own
-            if not is_limited or num_seen[member] <= self._config.num_candidates_per_public_invitation:
-                chosen.append(peer)
-        return chosen

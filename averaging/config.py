@@ -117,79 +117,105 @@ class AdmissionConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class LossCheckConfig:
-    """When the loss check is made, and what passes (defence/partner_checks.py, defence/public_partners.py)."""
+    """When the loss check is made, and what passes (defence/partner_checks.py)."""
 
     unequal_token_ratio: float = 2.0
-    """A trusted partner with more than this many times our tokens is checked. A public one is not
-    refused for old weights if we have more than this many times its tokens. Chosen, not measured."""
+    """A partner with more than this many times our tokens is checked. Chosen, not measured."""
     max_trusted_loss_rise: float = 0.03
     """With a trusted partner, the loss may rise by this share, because the loss on a short text is
     noisy. It is multiplied by the swarm's factor for the learning rate, because higher learning rates make
     honest weights noisier too. Chosen, not measured."""
     max_public_loss_rise: float = 0.005
     """With a public partner, the loss may rise by this share.
-    Set between measured honest and reversed updates: "Public partners must pass a stricter loss check"."""
+    Set between measured honest and reversed updates: "Outlier updates are clipped, unless they pass a loss check"."""
     max_relative_distance: float = 8.0
-    """Trusted partners beyond this many times the norm of our weights get no check. At first, a fast
+    """Partners beyond this many times the norm of our weights get no check. At first, a fast
     peer's weights become several times as large as a slow one's. Chosen, not measured."""
-    min_public_check_share: float = 0.1
-    """At least this share of a public partner's updates is checked. Chosen, not measured."""
-    num_passes_to_forgive: int = 5
-    """A failed check is forgotten after this many passed ones in a row. Honest partners fail now
-    and then by chance. Chosen, not measured."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class LagConfig:
-    """How much of our recent progress a public partner can undo (defence/recent_progress.py)."""
+class HarmConfig:
+    """The bound on steady harm (defence/steady_harm.py).
 
-    max_lag: float = 0.25
-    """An update that lags by more than this share of our path counts less.
-    Set between measured honest and old weights: "A public update counts less the more it lags"."""
-    on_path_cosines: tuple[float, ...] = (0.9, 0.75, 0.66)
-    """A partner lies on our path if two vectors from our weights have a larger cosine than this: one
-    to its weights, and one to the start of the path. The values are for a path of 1, 2, … periods,
-    including the present one; no longer path is kept. Set above 0.71, 0.67 and 0.62, which an honest
-    partner that uses our updates has if all steps are independent noise."""
+    The values are set between measured honest partners and attackers: "Steady harm is found by its direction".
+    """
+
+    decay: float = 0.85
+    """The share of a partner's earlier differences that is kept from one measurement to the next."""
+    max_persistence: float = 0.3
+    max_growth: float = 0.2
+    """The cosines that cause no excess."""
+    max_excess: float = 1.5
+    """A partner is harmful if the sum of its excess in all n slices is more than √n times this."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class PublicCandidatesConfig:
-    """A public peer's chance to be a candidate in a round (defence/public_candidates.py)."""
+class ReputationConfig:
+    """Verdicts on public peers (defence/reputations.py). Periods are those of base rounds. Unless noted, the values are
+    chosen, not measured."""
 
+    evidence_to_pass: float = 5.0
+    """A peer that has not trained reaches this with a probability below e⁻⁵."""
+    evidence_to_fail: float = 4.0
+    evidence_of_missing_proof: float = 2.0
+    max_doublings: int = 6
+    """Harmful peers double `evidence_to_pass` for the newcomers of their invitation at most this often."""
+    max_unaudited_harmful: int = 3
+    """In a run without audits, no peer of an invitation counts while it has this many harmful ones."""
+    first_pass_periods: float = 16.0
+    max_pass_periods: float = 128.0
+    """How long a pass holds. Each further one holds up to twice as long as the last."""
+    renewal_share: float = 0.75
+    """The next audit is due within this share of that time."""
+    max_failure_periods: float = 32.0
+    harmful_periods: float = 128.0
+    speed_margin: float = 1.5
+    """A verified peer's tokens count up to this many times the speed that its last audit has shown."""
     first_chance: float = 2.0
-    """The chance of a new peer. Values above 1 count as 1, and are a reserve against rare failures:
-    an honest peer that waits for a silent candidate also seems silent. Chosen, not measured."""
+    """A new peer's chance to be a candidate in a round. Values above 1 count as 1, and are a reserve against rare
+    failures: an honest peer that waits for a silent candidate also seems silent."""
     max_chance: float = 4.0
-    """The limit of that reserve. Chosen, not measured."""
     min_chance: float = 1 / 16
-    """The chance of a peer that always fails. Chosen, not measured."""
     success_factor: float = 2.0
-    """A used update multiplies the chance by this. Measured against restoring the full chance:
-    "Public partners have a pool of their own, and are never banned"."""
     failure_factor: float = 1 / 4
-    """A failed exchange multiplies the chance by this. Chosen, not measured."""
-    invitation_failure_factor: float = 1 / 2
-    """A failed first exchange multiplies the invitation's chance by this. Chosen, not measured."""
+    """An exchange multiplies the chance by one of these. So a peer that fails half of the time is seldom drawn."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditConfig:
+    """Audits of public peers (node/audits/). The measurements are in "Audits test a volunteer's own progress"."""
+
+    num_sequences: int = 24
+    """The claimed sequences in an audit, each with one control sequence. A claim has at least this many."""
+    max_weights: int = 1 << 22
+    """A proof covers at most this many weights, and at most as many as a slice. Chosen for a download of 2 MB."""
+    min_shift: float = 0.02
+    max_shift: float = 0.1
+    """The progress is scaled to a norm between these shares of that of the weights. From 0.01 to 0.2, results were alike."""
+    honest_auc: float = 0.8
+    """How often an honest peer's claimed sequence is expected to beat a control sequence. 0.85 and more were measured."""
+    evidence_scale: float = 2 / 3
+    """A margin for sequences that are not independent. Chosen, not measured."""
+    max_loss_share: float = 0.7
+    """Audits with weights whose loss is above this share of random guessing also miss honest peers."""
+    time_share: float = 0.03
+    """Of a training peer."""
+    bootstrap_time_share: float = 1 / 3
+    traffic_share: float = 0.05
+    """Downloads for audits take at most this share of `sync.uplink_mbit`. Chosen, not measured."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DefenceConfig:
     """The defence against bad updates (defence/)."""
 
-    max_public_share: float = 0.5
-    """All public partners of a round together have at most this share of the mean.
-    Measured against 0.15: "A public update counts less the more it lags"."""
-    public_weight_in_swarm_size: float = 0.25
-    """Factor for a public partner's weight in the swarm's size, in rounds that also have a trusted
-    partner. It may not have trained at all, and higher learning rates would then only add noise.
-    Measured against 0 and 1: "A public update counts less the more it lags"."""
     max_unreadable_share: float = 0.5
     """An update with a larger share of unreadable blocks is refused. Chosen, not measured."""
     admission: AdmissionConfig = AdmissionConfig()
     loss_check: LossCheckConfig = LossCheckConfig()
-    lag: LagConfig = LagConfig()
-    public_candidates: PublicCandidatesConfig = PublicCandidatesConfig()
+    harm: HarmConfig = HarmConfig()
+    reputation: ReputationConfig = ReputationConfig()
+    audit: AuditConfig = AuditConfig()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -222,11 +248,9 @@ class MatchmakingConfig:
     answer_time_share: float = 0.25
     """A candidate that has kept us waiting for this share of that time is tried last.
     Chosen, not measured."""
-    trusted_head_start_share: float = 0.6
-    """Public partners wait for our exchanges with trusted ones for at most this share of that time.
+    head_start_share: float = 0.6
+    """Unverified partners wait for our other exchanges for at most this share of that time.
     Set above the half round that those need on the expected uplink: "Each round exchanges one slice"."""
-    num_candidates_per_public_invitation: int = 4
-    """The most candidates in a round from a public invitation other than ours. Chosen, not measured."""
     coarser_payload_ratio: float = 1.5
     """A partner that expects this many times our distance might not be able to read our payload, so it
     gets a coarser one. Only a ratio of 2 has figures: "Partners agree on the coarser rounding"."""

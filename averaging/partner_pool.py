@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -65,7 +64,7 @@ class PoolRound:
         on_update: called with each partner's update as soon as its exchange is committed.
         may_send: our payloads wait while this is not set; None if they never wait.
         max_pause_s: how long a partner's payload may wait in that way.
-        reports_waiting: whether a candidate that has timed out gets a result.
+        late: candidates that are expected to keep us waiting. They get no result for that.
     """
 
     update: Update
@@ -76,7 +75,7 @@ class PoolRound:
     on_update: Callable[[RemoteUpdate], None]
     may_send: asyncio.Event | None = None
     max_pause_s: float = 0.0
-    reports_waiting: bool = True
+    late: Collection[PeerId] = ()
 
     def is_trusted(self, peer: PeerId) -> bool:
         """Whether `peer` has a trusted invitation."""
@@ -168,7 +167,7 @@ class PartnerPool:
         missed = [
             ExchangeResult(outcome="timeout", partner=peer, remote=None, seconds=seconds, is_silent=True)
             for peer, seconds in patience.exhausted().items()
-            if work.reports_waiting and all(peer != each.partner for each in results)
+            if peer not in work.late and all(peer != each.partner for each in results)
         ]
         search = ExchangeResult(outcome=ending, partner=None, remote=None, seconds=loop.time() - started_s)
         return [*missed, *results] or [search]
@@ -231,21 +230,13 @@ class PartnerPool:
                         if search.partner is not None:
                             partners.append(search.partner)
                             time_limit.reschedule(search_ends_s)
-                        done = {*search.unreachable, *partners, *self._crowded_out(work, partners)}
+                        done = {*search.unreachable, *partners}
                         gaps = {peer: gap for peer, gap in gaps.items() if peer not in done}
                         is_late = loop.time() >= (time_limit.when() or deadline_s)
                         if len(partners) == work.num_partners or not gaps or is_late:
                             break
         finally:
             self.proposals.detach(next_attempt=first + num_attempts)
-
-    def _crowded_out(self, work: PoolRound, partners: list[PeerId]) -> list[PeerId]:
-        """The candidates of public invitations that have half of the run's number of partners. Our own invitation is not
-        limited, because it may be the only one."""
-        own = work.members.get(self._identity.peer_id)
-        counts = Counter(work.members[peer] for peer in partners if not work.is_trusted(peer))
-        full = {member for member, count in counts.items() if member != own and count >= self.capacity.most // 2}
-        return [peer for peer in work.gaps if work.members[peer] in full] if full else []
 
 
 class _Payloads:

@@ -2,7 +2,7 @@
 
 It publishes the signed manifest and the control record, provides the tokenizer and the data shards, relays connections to
 peers behind firewalls, and serves the status page. It also approves and keeps checkpoints, so that the organiser gets the
-model and can roll the run back. It does not train, and the peers can continue without it.
+model and can roll the run back. It audits public peers, but it does not train, and the peers can continue without it.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from bootstrap.auditing import checkpoint_weights
 from bootstrap.blob_repair import BlobRepair
 from bootstrap.checkpoints.approval import DEFAULT_BUDGET_BYTES, Approval
 from bootstrap.checkpoints.sampler import Sampler
@@ -32,6 +33,7 @@ from bootstrap.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.timekeeper import Timekeeper
 from model.data.shards import Tokens, decode_tokens
 from model.training.initial_model import model_shapes
+from node.audits.auditor import Auditor
 from node.checkpoints.disk_check import repair_small_files
 from node.data.initial_files import fetch_initial_files
 from node.data.shard_supply import listed_shards
@@ -88,7 +90,6 @@ class ServeOptions:
         name: shown on the status page.
         budget_bytes: disk space for approved checkpoints.
         tensorboard: the folder for the run's curves, or None.
-        allows_public_start: whether the first checkpoint may come from a public peer.
         is_new_run: whether an edited manifest may start a new run.
     """
 
@@ -96,7 +97,6 @@ class ServeOptions:
     name: str = ""
     budget_bytes: int = DEFAULT_BUDGET_BYTES
     tensorboard: Path | None = None
-    allows_public_start: bool = False
     is_new_run: bool = False
 
 
@@ -208,6 +208,8 @@ async def serve(
         name=options.name,
         progress=Progress(traffic=transport.traffic),
         control_version=lambda: service.membership.control.version,
+        ledger=lambda: service.membership.ledger.state if service.membership.ledger.public_tokens else None,
+        verdicts=lambda: service.reputations.next_to_publish(),  # `service` is made below
         unix_time=resources.unix_time,
         role="bootstrap",
         state="serving",
@@ -263,13 +265,11 @@ def _start_callbacks(
     manifest = controls.manifest
     tokens = _private_tokens(home, manifest, service.store)
     approval = Approval(
-        service,
-        folder=controls.folder,
-        compute=compute,
-        tokens=tokens,
-        budget_bytes=options.budget_bytes,
-        allows_public_start=options.allows_public_start,
+        service, folder=controls.folder, compute=compute, tokens=tokens, budget_bytes=options.budget_bytes
     )
+    if not manifest.why_no_audits:
+        for callback in Auditor(service, checkpoint_weights(service, approval), compute=compute).callbacks:
+            service.on_heartbeat(callback)
     service.on_heartbeat(Timekeeper(service, controls.file).poll)
     service.on_heartbeat(PaceSetter(service, controls.file).poll)
     service.on_heartbeat(approval.poll)
@@ -315,6 +315,7 @@ def _private_tokens(home: Home, manifest: Manifest, store: BlobStore) -> Tokens:
 def _announce_approved(announcement: Announcement, control: Control, manifest: Manifest) -> None:
     """Show the round of the approved checkpoint in this node's record. If there is none yet, ask the peers for a snapshot."""
     announcement.progress.round = 0 if control.approved is None else control.approved.round
+    announcement.num_rollbacks = control.num_rollbacks
     announcement.wants_state = control.approved is None and manifest.pipeline.stages == 1
 
 

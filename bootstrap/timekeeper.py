@@ -5,12 +5,14 @@ this node signs the median of their start times. If only public peers train afte
 the current round is that of the newest approved checkpoint. Public peers that only pretend to train also end a pause.
 
 When the data of the run is used up, this node also signs the last round that the trusted peers have proposed.
+If only public peers train, it proposes that round itself.
 """
 
 import asyncio
 from collections.abc import Mapping
 
 from averaging.clock import claimed_start_s, median_per_invitation
+from node.data.work_unit_choice import earliest_end_round
 from node.swarm.control_file import ControlFile
 from node.swarm.service import Service
 from protocol.run.control import Control
@@ -41,11 +43,21 @@ class Timekeeper:
             is_paused = self._was_offline = False
         elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
             is_paused = True
+        self._propose_end(started_at_s)
         last_round = self._service.membership.ledger.last_round
         changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round}
         if control.model_copy(update=changes) != control:
             await asyncio.to_thread(self._sign, control, changes)
             self._service.control_gossip.read_file()
+
+    def _propose_end(self, started_at_s: float) -> None:
+        service, directory = self._service, self._service.directory
+        ledger, times = service.membership.ledger, service.membership.times
+        if ledger.is_used_up and not ledger.last_round and directory.trainers and not directory.trusted_trainers:
+            position = times.position(service.resources.unix_time() - started_at_s)
+            ledger.end_after(
+                earliest_end_round(position, times, heartbeat_s=service.heartbeat_s, level=directory.level)
+            )
 
     def _observed_start_s(self, control: Control) -> float:
         times = self._service.membership.times

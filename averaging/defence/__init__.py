@@ -1,4 +1,5 @@
-"""The defence against bad updates: they are clipped or refused, unless they pass a loss check.
+"""The defence against bad updates.
 
-Start with partner_checks.py, which puts the checks together. admission.py has the limits on distances.
+reputations.py says which public peers count at all. Their outlier updates, and those of trusted peers, are clipped or
+refused unless they pass a loss check (partner_checks.py, admission.py). steady_harm.py finds small harm that adds up.
 """

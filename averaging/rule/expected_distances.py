@@ -32,27 +32,26 @@ class ExpectedDistances:
         *,
         accepted: Sequence[MeasuredUpdate],
         proven: Mapping[PeerId, float],
-        public_limit: float,
+        limit: float,
     ) -> None:
-        """Learn from the partners of an exchange. Public ones count only if they were accepted, and no trusted one was.
+        """Learn from the partners of an exchange. Public ones count only if they were accepted.
 
         Args:
             proven: from `PartnerChecks.judge`.
-            public_limit: the distance at which public updates are clipped.
+            limit: the distance at which updates are clipped.
         """
         config = self._config
         # An unreadable partner cannot read our weights either, where our steps are no larger than its own.
         for each in partners:
             if each.is_trusted and not each.is_readable:
                 self.per_block.mul_(torch.where(self._expected_by(each) >= self.per_block, config.max_rise_factor, 1.0))
-        for each in [each for each in accepted if each.is_trusted] or accepted:
+        for each in accepted:
             found = config.headroom * (each.squares / lattice.block_sizes(self._num_values)).sqrt()
             if_unreadable = config.max_rise_factor * self._expected_by(each)
             if not each.is_trusted:  # it could otherwise double our steps in every exchange
-                found *= public_limit / max(each.distance, public_limit, 1e-30)
-                if_unreadable.clamp_(
-                    max=config.max_rise_factor * config.headroom * public_limit / math.sqrt(self._num_values)
-                )
+                most = max(limit, proven.get(each.peer, 0.0))
+                found *= most / max(each.distance, most, 1e-30)
+                if_unreadable.clamp_(max=config.max_rise_factor * config.headroom * most / math.sqrt(self._num_values))
             is_proven = proven.get(each.peer, 0.0) >= each.distance > 0.0
             self._follow(torch.where(each.squares < 0.0, if_unreadable, found), (each.squares >= 0.0) & is_proven)
         self.drift.fill_(float(not accepted))

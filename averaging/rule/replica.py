@@ -14,18 +14,18 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
-from averaging.defence.admission import Admission
 from averaging.rule.slice import Slice, Update
 from averaging.rule.swarm_size import SwarmSize
 from kernels import lattice
 from kernels.huge_pages import in_huge_pages
+from protocol.identity import PeerId
 
 
 def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
@@ -56,6 +56,7 @@ class Replica:
         config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self._rule = config.rule
+        self._max_excess = config.defence.harm.max_excess
         self.theta = theta
         self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
         """Each slice as it was after its last exchange; fp32 [N], in main memory."""
@@ -125,35 +126,33 @@ class Replica:
         for each in self.slices:
             each.is_behind = num_rounds > self._rule.max_missed_periods * len(self.slices)
 
-    def has_diverged(self, *, believes_public: bool) -> bool:
-        """Whether some slice is so far from all recent partners that this peer should fetch other weights.
-
-        Args:
-            believes_public: whether public partners can show this too.
-        """
-        return any(
-            each.admission.has_diverged or (believes_public and each.public_admission.has_diverged)
-            for each in self.slices
-        )
+    @property
+    def has_diverged(self) -> bool:
+        """Whether some slice is so far from all recent partners that this peer should fetch other weights."""
+        return any(each.admission.has_diverged for each in self.slices)
 
     @property
     def usual_distance(self) -> float:
         """The distance (L2 norm over all weights) up to which the update of a partner is not scaled down."""
-        return math.hypot(*(max(each.admission.limit(0.0), each.public_admission.limit(0.0)) for each in self.slices))
+        return math.hypot(*(each.admission.limit(0.0) for each in self.slices))
+
+    def take_harmful(self, partners: Iterable[PeerId]) -> list[PeerId]:
+        """Those of these partners that have exceeded the bound on steady harm. Their histories begin again."""
+        most = self._max_excess * math.sqrt(len(self.slices))
+        harmful = [peer for peer in partners if sum(each.harm.excess(peer) for each in self.slices) > most]
+        for each in self.slices:
+            each.harm.forget(harmful)
+        return harmful
 
     def reset_divergence_evidence(self) -> None:
         """See `Admission.reset_divergence_evidence`."""
-        for each in self._admissions:
-            each.reset_divergence_evidence()
+        for each in self.slices:
+            each.admission.reset_divergence_evidence()
 
     def forget_meetings(self) -> None:
         """See `Admission.forget_meetings`."""
-        for each in self._admissions:
-            each.forget_meetings()
-
-    @property
-    def _admissions(self) -> list[Admission]:
-        return [admission for each in self.slices for admission in (each.admission, each.public_admission)]
+        for each in self.slices:
+            each.admission.forget_meetings()
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """The state without θ: the tensors themselves, not copies, and the histories in types that JSON can represent."""
@@ -162,9 +161,8 @@ class Replica:
             tensors |= {f"{number}.{name}": tensor for name, tensor in each.state_dict().items()}
         histories = {
             "tokens": self._tokens,
-            "admission": [each.state_dict() for each in self._admissions],
+            "admission": [each.admission.state_dict() for each in self.slices],
             "swarm_size": self.swarm_size.state_dict(),
-            "public_partners": [each.public_partners.state_dict() for each in self.slices],
         }
         return tensors, histories
 
@@ -180,9 +178,8 @@ class Replica:
                 raise ValueError(f"averaging state lacks {name!r} of shape {tuple(tensor.shape)}")
         for name, tensor in own.items():
             tensor.copy_(tensors[name])
-        for admission, state in zip(self._admissions, histories["admission"], strict=True):
-            admission.load_state_dict(state)
-        for each, public in zip(self.slices, histories["public_partners"], strict=True):
-            each.public_partners.load_state_dict(public)
+        step = 2 if "public_partners" in histories else 1  # version 1.0 had a second history for public partners
+        for each, state in zip(self.slices, histories["admission"][::step], strict=True):
+            each.admission.load_state_dict(state)
         self._tokens = list(histories["tokens"])
         self.swarm_size.load_state_dict(histories["swarm_size"])

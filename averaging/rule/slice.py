@@ -33,8 +33,7 @@ from torch import Tensor
 from averaging.config import DefenceConfig, RuleConfig
 from averaging.defence.admission import REFUSED, Admission, Verdict
 from averaging.defence.partner_checks import MeasuredUpdate, PartnerChecks
-from averaging.defence.public_partners import PublicPartners
-from averaging.defence.recent_progress import RecentProgress
+from averaging.defence.steady_harm import SteadyHarm
 from averaging.rule.expected_distances import ExpectedDistances
 from averaging.rule.swarm_size import SwarmSize
 from kernels import lattice, outer_step
@@ -67,13 +66,15 @@ class Update:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteUpdate:
     """The update of a partner. Its payload has the right length and is writable, but may contain any bytes. `tokens`
-    cannot be checked. `is_trusted` is false if the partner has a public invitation."""
+    cannot be checked. `is_trusted` is false if the partner has a public invitation, and `is_unaudited` is true if
+    such a partner counts although no audit has verified it."""
 
     peer: PeerId
     round: int
     tokens: int
     payload: memoryview
     is_trusted: bool = True
+    is_unaudited: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,11 +86,13 @@ class Outcome:
             update was used.
         verdicts: one per partner.
         unreadable_share: share of the blocks in the partners' payloads that were unreadable.
+        harmful: the partners that have now exceeded the bound on steady harm.
     """
 
     kind: Literal["alone", "averaged", "clipped", "refused"]
     verdicts: Mapping[PeerId, Verdict]
     unreadable_share: float = 0.0
+    harmful: Collection[PeerId] = ()
 
 
 @dataclass(slots=True, kw_only=True)
@@ -136,10 +139,9 @@ class Slice:
         self.theta = theta
         self.base = base
         self.admission = Admission(defence.admission)
-        """Limits how far a trusted partner can move θ. Public partners have a history of their own."""
+        """Limits how far a partner can move θ."""
         self.swarm_size = swarm_size
-        self.public_admission = Admission(defence.admission)
-        self.public_partners = PublicPartners(defence.loss_check)
+        self.harm = SteadyHarm(defence.harm)
         self.is_behind = False
         """See `Replica.fall_behind`."""
         self._loss = loss
@@ -148,9 +150,9 @@ class Slice:
         self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
         """The outer momentum v, bf16 [N], in main memory."""
         self._expected = ExpectedDistances(theta.numel(), config=rule.rounding)
-        self._progress = RecentProgress(defence.lag)
         self._pending: _PendingExchanges | None = None
         self._motion = 0.0
+        self._pace = 1.0
 
     @property
     def payload_bytes(self) -> int:
@@ -171,6 +173,7 @@ class Slice:
             pace: rounds per base round. The momentum keeps its half-life and its effect in seconds.
             num_values: only this many values at the beginning take part; None for all.
         """
+        self._pace = pace
         step = self.swarm_size.gains.momentum_step / pace
         if not step:
             self._momentum.zero_()
@@ -200,7 +203,6 @@ class Slice:
         theta = self.theta.cpu().float()
         payload = in_huge_pages(torch.empty(self.payload_bytes, dtype=torch.uint8))
         expected = self._expected
-        self._progress.begin_round(start=self.base, end=theta)
         self._motion = outer_step.pack(theta, self.base, expected.per_block, payload, drift=float(expected.drift))
         own = Update(
             round=round,
@@ -235,6 +237,7 @@ class Slice:
             return _outcome({each.peer: REFUSED for each in partners}, [])
         self._judge(pending, partners)
         accepted = pending.accepted
+        self._measure_harm(pending)
         shares = self._final_shares(pending)
         parts = [(each.payload, shares[each.peer]) for each in accepted]
         if pending.added:
@@ -244,9 +247,10 @@ class Slice:
             self._move_to_mean(parts)
 
         if own.tokens:  # if no step has ended since the last exchange, the shares say nothing about the speeds
-            self.swarm_size.count_round(self._sizes(accepted, shares))
-        public_limit = self.public_admission.limit(self._motion)
-        self._expected.adapt(pending.measured, accepted=accepted, proven=pending.proven, public_limit=public_limit)
+            own_share = 1.0 - sum(shares.values())
+            self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
+        limit = self.admission.limit(self._motion)
+        self._expected.adapt(pending.measured, accepted=accepted, proven=pending.proven, limit=limit)
         self.is_behind = self.is_behind and not accepted
         self._pending = None
         return _outcome(pending.verdicts, pending.measured)
@@ -269,8 +273,7 @@ class Slice:
         for tensor in self.state_dict().values():
             tensor.zero_()
         self.admission.forget_distances()
-        self.public_admission.forget_distances()
-        self._progress.forget()
+        self.harm.forget()
         self._pending = None
 
     def _measure(self, partner: RemoteUpdate) -> MeasuredUpdate:
@@ -283,6 +286,7 @@ class Slice:
             round=partner.round,
             tokens=partner.tokens,
             is_trusted=partner.is_trusted,
+            is_unaudited=partner.is_unaudited,
             payload=payload,
             squares=squares,
             distance=math.sqrt(float(squares.clamp(min=0.0).double().sum())) if is_readable else math.inf,
@@ -294,12 +298,8 @@ class Slice:
         measured = [self._measure(each) for each in new]
         verdicts, proven = PartnerChecks(
             config=self._defence.loss_check,
-            max_public_share=self._defence.max_public_share,
             admission=self.admission,
-            public_admission=self.public_admission,
-            public_partners=self.public_partners,
             base=self.base,
-            progress=self._progress,
             motion=self._motion,
             tokens=pending.own.tokens,
             shares=functools.partial(self._shares, pending.own),
@@ -311,18 +311,20 @@ class Slice:
         pending.verdicts |= verdicts
         pending.proven |= proven
 
+    def _measure_harm(self, pending: _PendingExchanges) -> None:
+        """A peer that has not trained cannot judge, because honest partners then keep pulling it the same way."""
+        for each in pending.accepted if pending.own.tokens else ():
+            if not each.is_trusted and self.harm.is_due(each.peer, base=self.base, pace=self._pace):
+                difference = self._mean_with([(each.payload, 1.0)]).sub_(self.base)
+                token_ratio = max(each.tokens, 1) / pending.own.tokens
+                if each.peer not in pending.proven:
+                    token_ratio = min(token_ratio, 1.0)  # as in `Admission.token_shares`
+                self.harm.count(each.peer, difference, base=self.base, token_ratio=token_ratio)
+
     def _final_shares(self, pending: _PendingExchanges) -> dict[PeerId, float]:
-        """The accepted partners' shares of the mean, after clipping and with the limit for public partners."""
-        accepted = pending.accepted
-        shares = self._shares(pending.own, accepted, pending.proven)
-        public_share = sum(shares[each.peer] for each in accepted if not each.is_trusted)
-        public_scale = self._defence.max_public_share / max(public_share, self._defence.max_public_share)
-        return {
-            each.peer: shares[each.peer]
-            * pending.verdicts[each.peer].weight
-            * (1.0 if each.is_trusted else public_scale)
-            for each in accepted
-        }
+        """The accepted partners' shares of the mean, after clipping."""
+        shares = self._shares(pending.own, pending.accepted, pending.proven)
+        return {peer: share * pending.verdicts[peer].weight for peer, share in shares.items()}
 
     def _shares(
         self, own: Update, partners: Sequence[MeasuredUpdate], proven: Collection[PeerId]
@@ -361,14 +363,6 @@ class Slice:
         vectors = (torch.split(vector, _PIECE) for vector in (self.theta, self.base, mean))
         for theta, base, new in zip(*vectors, strict=True):
             outer_step.write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
-
-    def _sizes(self, accepted: Sequence[MeasuredUpdate], shares: Mapping[PeerId, float]) -> dict[PeerId, float]:
-        """How much each partner counts in the swarm's size, if we count as 1."""
-        own_share = 1.0 - sum(shares.values())
-        public_size = self._defence.public_weight_in_swarm_size if any(each.is_trusted for each in accepted) else 1.0
-        return {
-            each.peer: shares[each.peer] / own_share * (1.0 if each.is_trusted else public_size) for each in accepted
-        }
 
 
 def _outcome(verdicts: Mapping[PeerId, Verdict], measured: Sequence[MeasuredUpdate]) -> Outcome:

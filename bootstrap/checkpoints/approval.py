@@ -2,7 +2,8 @@
 
 A checkpoint is approved if all its weights are finite, and its loss on the organiser's private text is at most MAX_RISE above
 the best one so far. The stages of a split model are checked together, as one model. Snapshots of public peers are used only
-while no trusted peer trains, and not as the first checkpoint, which trusted peers would adopt when they start.
+while no trusted peer trains, and approved only if the peer is verified. Until one is, the others give this node the weights
+that it needs for its audits (bootstrap/auditing.py). In a run without audits, the first checkpoint must be a trusted peer's.
 A public peer can list old weights under a new round. So a checkpoint from a public peer is also replaced by a
 snapshot of about the same round that has a lower loss.
 
@@ -25,7 +26,7 @@ from node.checkpoints.approved import KeptCheckpoint, best, current, read_approv
 from node.checkpoints.offers import final_patience_s, vouched_snapshots
 from node.checkpoints.snapshot_store import SnapshotStore
 from node.checkpoints.stage_backup import serve_copies
-from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen, TrustedPeerNeeded
+from node.events.control import CheckpointApproved, CheckpointNotApproved, EarlierModelChosen
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
 from node.swarm.service import Service
@@ -70,7 +71,6 @@ class Approval:
         folder: the run's folder.
         tokens: the private text, [T].
         budget_bytes: disk space for the kept checkpoints.
-        allows_public_start: whether the first checkpoint may come from a public peer.
     """
 
     def __init__(
@@ -81,7 +81,6 @@ class Approval:
         compute: Compute,
         tokens: Tokens,
         budget_bytes: int,
-        allows_public_start: bool,
     ) -> None:
         self._service = service
         self._membership = service.membership
@@ -92,8 +91,8 @@ class Approval:
         num_targets = int((tokens >= 0).sum())
         self._noise_nats = 1 / math.sqrt(num_targets) if 0 < num_targets < FEW_TOKENS else 0.0
         self._budget_bytes = budget_bytes
-        self._allows_public_start = allows_public_start
-        self._has_asked_for_trusted = False
+        self._unapproved: Approved | None = None
+        """The newest good snapshot of an unverified peer."""
         self._control_file = ControlFile(folder, self._manifest)
         self._blobs = SnapshotStore(service.store, folder, name="approved-blobs.json")
         self._pending: dict[int, _OfferedSnapshot] = {}
@@ -106,12 +105,19 @@ class Approval:
         """For each public invitation, the loop time before which none of its snapshots is downloaded."""
         serve_copies(service.transport, self._manifest.run_id, self._copy_of)
 
+    @property
+    def newest_checked(self) -> Approved | None:
+        """The newest good weights, whether they are approved or not."""
+        found = filter(None, (self._membership.control.approved, self._unapproved))
+        return max(found, key=lambda each: each.round, default=None)
+
     async def poll(self) -> None:
         """Download newer snapshots, and check them once every stage has one."""
         control = self._membership.control
         if control.num_rollbacks != self._num_rollbacks:
             self._num_rollbacks = control.num_rollbacks
             self._pending.clear()
+            self._unapproved = None
         kept = current(read_approved(self._folder))
         if kept is None:  # the list may be lost, and then its checkpoints must not count as unused
             self._blobs.spare_others(offer.ref.root for offer in self._pending.values())
@@ -182,12 +188,13 @@ class Approval:
             return
         if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in directory.departed.values()):
             return
-        if control.approved is None and not self._allows_public_start:
-            if not self._has_asked_for_trusted and any(record.snapshots for record in trainers.values()):
-                self._has_asked_for_trusted = True
-                self._service.events.emit(TrustedPeerNeeded())
+        if verified := {peer: record for peer, record in trainers.items() if self._may_approve(record)}:
+            trainers = verified
+        elif self._manifest.why_no_audits:
             return
-        rivals = self._rivals(trainers.values())
+        elif self._unapproved is not None:
+            after_round = max(after_round, self._unapproved.round)
+        rivals = self._rivals(verified.values())
         offered = [(r, ref) for r in trainers.values() for ref in r.snapshots if is_wanted(ref) or ref in rivals]
         if self._pending:  # it must be checked first, or an attacker could always replace it
             offered = [(record, ref) for record, ref in offered if self._is_final(ref)]
@@ -200,6 +207,11 @@ class Approval:
             if (now_s := asyncio.get_running_loop().time()) >= self._next_try_s.get(record.invitation, -math.inf):
                 self._next_try_s[record.invitation] = now_s + self._manifest.sync.round_s / 4
                 yield offer_of(ref, record)
+
+    def _may_approve(self, source: PeerRecord | None) -> bool:
+        standing = "trusted" if source is None else self._service.reputations.standing(source)
+        has_first = self._membership.control.approved is not None
+        return standing in ("trusted", "verified") or (standing == "unaudited" and has_first)
 
     def _rivals(self, trainers: Iterable[PeerRecord]) -> set[SnapshotRef]:
         """Unchecked snapshots that are no newer than the current checkpoint, but may replace it, because it is from a public
@@ -274,6 +286,9 @@ class Approval:
             if not is_beaten:
                 service.events.emit(CheckpointNotApproved(round=round, source=name, reason=problem))
             return
+        if not self._may_approve(source):
+            self._keep_for_audits(Approved(parts=parts, loss=loss))
+            return
         checkpoint = KeptCheckpoint(
             approved=Approved(parts=parts, loss=loss, ledger=self._ledger_of(source)),
             approved_at_s=service.resources.unix_time(),
@@ -285,6 +300,14 @@ class Approval:
             service.control_gossip.read_file()
             is_custom = self._manifest.custom is not None
             service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss, is_custom=is_custom))
+
+    def _keep_for_audits(self, checked: Approved) -> None:
+        """Only a lower loss replaces the last one, so that an attacker cannot spoil the audits."""
+        last = self._unapproved
+        if last is None or (checked.loss or 0.0) < (last.loss or 0.0):
+            self._unapproved = checked
+        else:
+            self._refused |= set(checked.parts)
 
     def _has_better(self, loss: float | None, *, is_usable: bool) -> bool:
         """Whether a kept checkpoint should replace the final weights of a trusted peer. That of a public peer could have a
@@ -366,8 +389,8 @@ class Approval:
         """Delete thinned-out and refused snapshots, and partial downloads that no trusted peer offers any more."""
         refs = [part for each in read_approved(self._folder) for part in each.approved.parts]
         refs += [offer.ref for offer in self._pending.values()]
-        if (approved := self._membership.control.approved) is not None:
-            refs += approved.parts
+        for checked in filter(None, (self._membership.control.approved, self.newest_checked)):
+            refs += checked.parts
         offered = [ref for record in self._service.directory.trusted_trainers.values() for ref in record.snapshots]
         partial = [ref for ref in offered if not self._service.store.has(BlobId(ref.root))]
         self._blobs.remove_others(ref.root for ref in [*refs, *partial])

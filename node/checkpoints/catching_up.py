@@ -45,7 +45,7 @@ class CatchUp:
             self._sleep = _Sleep(after_round=self._last_round, poll_until_round=round + snapshot_rounds)
         self._last_round = round
         with contextlib.suppress(UserError):
-            if self._snapshots.has_diverged:
+            if self._state.replica.has_diverged:
                 await self._after_divergence(round)
             elif self._sleep is not None and round <= self._sleep.poll_until_round:
                 await self._after_sleep(self._sleep)

@@ -220,8 +220,8 @@ class Joining:
     def _why_no_snapshot(self) -> str:
         if self._offers.approved is None and not self._offers.view.trusted_trainers and not self._snapshots.refused:
             return (
-                "this run has no approved checkpoint, and no trusted peer trains; ask the organiser to start one, or to "
-                "restart the bootstrap node with --allow-public-start"
+                "this run has no approved checkpoint yet, because no trusted or verified peer has trained; try again later, "
+                "or ask the organiser to start a trusted peer"
             )
         return "no usable weights of this run could be downloaded; try again in a minute"
 

@@ -2,8 +2,8 @@
 
 The weights of the replicas always differ a little, so new peers cannot download parts from different replicas. Instead,
 every few rounds one random trusted peer publishes its weights. A few other peers download this snapshot, compare its loss
-with their own, and also offer it if it is as good. If no trusted peer trains, a public one publishes, and its snapshot is
-copied only after the bootstrap node has approved it.
+with their own, and also offer it if it is as good. If no trusted peer trains, a verified one publishes, or else
+any public one. Its snapshot is copied only after the bootstrap node has approved it.
 """
 
 import functools
@@ -93,8 +93,12 @@ class Sharing:
         return 0 < self._run.total_rounds <= round
 
     def _order(self, round: int) -> list[PeerId]:
-        """`drawn_order` of all trainers, with the trusted ones first. Among those, peers with a limited rate come last,
-        because a snapshot is as large as eight exchanges."""
-        ranks = {peer: (not each.is_trusted, each.is_throttled) for peer, each in self._offers.view.trainers.items()}
-        ranks[self._peer] = not self._run.member.is_trusted, self._announcement.is_throttled
+        """`drawn_order` of all trainers: first the trusted ones, then the verified ones. Among each, peers with a limited
+        rate come last, because a snapshot is as large as eight exchanges."""
+        rank = self._run.reputations.rank
+        ranks = {
+            peer: (rank(peer, is_trusted=each.is_trusted), each.is_throttled)
+            for peer, each in self._offers.view.trainers.items()
+        }
+        ranks[self._peer] = rank(self._peer, is_trusted=self._run.member.is_trusted), self._announcement.is_throttled
         return sorted(drawn_order(self._run.manifest.run_id, round, ranks), key=ranks.__getitem__)

@@ -67,11 +67,6 @@ class Snapshots:
         """Held-out loss of the last snapshot that was checked, whether it passed or not."""
         self._store = SnapshotStore(self._service.store, service.resources.folder)
 
-    @property
-    def has_diverged(self) -> bool:
-        """Whether this peer is so far from its partners that it needs other weights. A trusted peer asks only trusted ones."""
-        return self.state.replica.has_diverged(believes_public=not self.offers.run.member.is_trusted)
-
     async def publish(self, round: int) -> None:
         """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning."""
         try:
@@ -102,7 +97,7 @@ class Snapshots:
         else:
             distance = await self.learner.compute.run(self.state.distance, weights)
             is_final = self.offers.run.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
-            can_compare = self.state.is_shared and not self.has_diverged and not is_final
+            can_compare = self.state.is_shared and not self.state.replica.has_diverged and not is_final
             is_near = distance <= MAX_DISTANCE or not can_compare
             problem = "" if is_near else "they are too far from the weights of this peer"
         if problem:

@@ -25,6 +25,7 @@ from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from node.data.data_order import WorkUnit
 from node.data.data_updates import DataUpdates
 from node.data.lost_shards import LostShards
+from node.data.public_order import PublicOrder, first_position
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
@@ -36,6 +37,7 @@ from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.data_plan import DataPlan
+from protocol.run.manifest import Manifest
 
 MAX_SHARD_BYTES = 16 << 20
 NUM_OPEN_SHARDS = 16
@@ -60,6 +62,15 @@ class BatchSource(ABC):
         self._unit: WorkUnit | None = None
         self._num_read = 0
         """Sequences of the current work unit that have been used."""
+        self._public_order: PublicOrder | None = None
+        """That of the current work unit, on a public peer."""
+        self._unit_sequences = 1
+
+    @property
+    def public_position(self) -> tuple[str | None, float]:
+        """A public peer's data plan, and how far it has read in its order (public_order.py)."""
+        unread = 0.0 if self._unit is None else 1.0 - self._num_read / self._unit_sequences
+        return self._public_order and self._public_order.plan_blob, self._choice.public_position - unread
 
     async def next(self, num_sequences: int) -> Tensor:
         """The next sequences, int64 [num_sequences, T + 1]. This may wait for the network.
@@ -69,6 +80,10 @@ class BatchSource(ABC):
         """
         parts = [torch.empty(0, self._sequence_tokens + 1, dtype=torch.int64)]
         num_missing = num_sequences
+        if self._public_order is not self._choice.public:  # a public peer has started, or has a new plan
+            self._public_order = self._choice.public
+            self._choice.public_position = first_position(self._run.times.elapsed_s(self._progress.round))
+            self._unit = None
         if self._unit is None:
             self._prefetch(num_sequences)
         while num_missing:
@@ -80,6 +95,7 @@ class BatchSource(ABC):
             if (unit := self._current_unit()) is None:
                 break
             self.windows, places = await self._open(unit)
+            self._unit_sequences = len(places)
             places = places[self._num_read :]
             parts.append(self._read(self.windows, places[:num_missing]))
             self._num_read += len(parts[-1])
@@ -97,7 +113,7 @@ class BatchSource(ABC):
 
     def resume(self, saved: dict[str, Any] | None) -> None:
         """Continue from the result of `state_dict`; with None, from a new work unit."""
-        self._unit = None
+        self._unit = self._public_order = None
         if saved is not None:
             self._choice.load_state_dict(saved)
             self._unit = None if saved["lot"] is None else WorkUnit(*saved["lot"])
@@ -111,11 +127,6 @@ class BatchSource(ABC):
             self._unit = self._choice.take()
             self._num_read = 0
         return self._unit
-
-    def _places(self, unit: WorkUnit, num_sequences: int) -> range:
-        """The share of a work unit in a shard with this many sequences."""
-        num_parts = unit.num_parts or self._choice.units.num_parts
-        return range(unit.part * num_sequences // num_parts, (unit.part + 1) * num_sequences // num_parts)
 
     async def _instead_of_next_unit(self) -> Windows | None:
         """Wait for the data of the next work unit. If it does not arrive in time, return other text."""
@@ -152,9 +163,8 @@ class LocalSource(BatchSource):
 
     async def _open(self, unit: WorkUnit) -> tuple[Windows, range]:
         units = self._choice.units
-        return self._local, self._places(
-            unit, max(1, round(units.num_parts * units.mean_tokens / self._sequence_tokens))
-        )
+        num_sequences = max(1, round(units.num_parts * units.mean_tokens / self._sequence_tokens))
+        return self._local, unit.places(num_sequences, units)
 
     def _read(self, windows: Windows, places: range) -> Tensor:
         return windows.next(len(places))
@@ -184,7 +194,7 @@ class ShardSource(BatchSource):
 
     async def _open(self, unit: WorkUnit) -> tuple[Windows, range]:
         windows = await self._windows_of(unit, await self._supply.choose(unit.shard))
-        return windows, self._places(unit, windows.num_sequences)
+        return windows, unit.places(windows.num_sequences, self._choice.units)
 
     async def _windows_of(self, unit: WorkUnit, blob: BlobId) -> Windows:
         while (windows := self._opened.pop((blob, unit.epoch), None) or await self._load(blob, unit.epoch)) is None:
@@ -197,9 +207,8 @@ class ShardSource(BatchSource):
     async def _load(self, blob: BlobId, epoch: int) -> Windows | None:
         if (data := await self._supply.read(blob)) is None:
             return None
-        tokens = decode_tokens(data, self._run.manifest.model.vocab_size)
-        seed = _seed(f"{self._choice.seed}/{epoch}/{blob}")
-        return await asyncio.to_thread(Windows, tokens, seed=seed, sequence_tokens=self._sequence_tokens)
+        seed = f"{self._choice.seed}/{epoch}/{blob}"
+        return await asyncio.to_thread(shard_windows, data, self._run.manifest, seed=seed)
 
     def _read(self, windows: Windows, places: range) -> Tensor:
         windows.cursor = places.start
@@ -209,7 +218,7 @@ class ShardSource(BatchSource):
         # Only work units that are needed soon. Faster peers would take the others meanwhile.
         unit_tokens = self._choice.units.mean_tokens
         needed_tokens = num_sequences * self._sequence_tokens + PREFETCH_S * self._run.tokens_per_s
-        if self._unit is not None:
+        if self._unit is not None and self._choice.public is None:
             needed_tokens -= (
                 unit_tokens - (self._num_read + 2) * self._sequence_tokens
             )  # a work unit may be two sequences short
@@ -283,6 +292,12 @@ async def open_source(
         source = ShardSource(supply, choice=choice, progress=progress)
         source.updates = updates
     return source, heldout
+
+
+def shard_windows(data: bytes, manifest: Manifest, *, seed: str) -> Windows:
+    """The sequences of a shard. `seed` is that of the order, the epoch and the blob, joined by slashes."""
+    tokens = decode_tokens(data, manifest.model.vocab_size)
+    return Windows(tokens, seed=_seed(seed), sequence_tokens=manifest.inner.sequence_tokens)
 
 
 def _seed(text: str) -> int:

@@ -35,6 +35,11 @@ class WorkUnit(NamedTuple):
     part: int
     num_parts: int = 0
 
+    def places(self, num_sequences: int, units: WorkUnits) -> range:
+        """The share of this work unit in a shard with this many sequences."""
+        num_parts = self.num_parts or units.num_parts
+        return range(self.part * num_sequences // num_parts, (self.part + 1) * num_sequences // num_parts)
+
 
 @dataclass(frozen=True, slots=True)
 class _Unread:

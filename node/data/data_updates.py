@@ -98,7 +98,7 @@ class DataUpdates:
                 dropped.update(blob for blob, _ in index.entries)
         self._listed[change.plan].update(blob for blob, _ in entries)
         self._supply.replace_index(ShardIndex(tuple(entries)), dropped=dropped, protected=self._protected)
-        self._choice.follow(plan)
+        self._choice.follow(plan, blob=change.plan)
         await asyncio.to_thread(self._keep_only, [change.plan])
         self._followed = change
 

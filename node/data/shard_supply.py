@@ -84,7 +84,7 @@ class ShardSupply:
         self._room_bytes = stored_shards_bytes(self._manifest) + ADDED_DATA_BYTES
 
     def _use(self, index: ShardIndex) -> None:
-        shards = [BlobId(blob) for blob, tokens in index.entries if tokens > self._manifest.inner.sequence_tokens]
+        shards = usable_shards(index.entries, self._manifest)
         if not shards:
             raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
         self._shards = shards
@@ -185,6 +185,11 @@ class ShardSupply:
     def _stored_shards(self) -> list[BlobId]:
         stored = set(self._store.blobs())  # lists the folder only once, because there may be thousands of shards
         return [shard for shard in self._shards if shard in stored and shard not in self._dropped]
+
+
+def usable_shards(entries: Iterable[tuple[str, int]], manifest: Manifest) -> list[BlobId]:
+    """The shards of an index that have at least one sequence. A shard's number is its place in this list."""
+    return [BlobId(blob) for blob, tokens in entries if tokens > manifest.inner.sequence_tokens]
 
 
 def stored_shards_bytes(manifest: Manifest) -> int:

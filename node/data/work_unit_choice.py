@@ -4,7 +4,7 @@ Other peers see a mark in the ledger only after a few seconds. So each trusted p
 of the block, and then helps with the rest. It takes both in a random order of its own, so that two peers rarely choose
 the same work unit in these seconds.
 
-The marks of a public peer do not count. It has a private ledger without end, and its own order of the shards.
+The marks of a public peer do not count. It reads the data in an order of its own (public_order.py).
 """
 
 import functools
@@ -13,11 +13,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from node.data.data_order import DataOrder, WorkUnit, permutation
+from node.data.public_order import PublicOrder
 from node.swarm.run_state import RunState
-from protocol.run.data_plan import DataPlan, Mixture
-from protocol.run.ledger import Ledger
+from protocol.run.data_plan import DataPlan
 from protocol.run.records import MAX_ROUND, LedgerState, reads_data
-from protocol.run.work_units import WorkUnits
+from protocol.run.round_times import RoundTimes
+from protocol.run.work_units import BLOCK_UNITS, WorkUnits
 
 END_NOTICE_HEARTBEATS = 3
 """A proposed end is at least this far away, so that all peers learn of it in time."""
@@ -30,41 +31,44 @@ class WorkUnitChoice:
         self.run = run
         self._heartbeat_s = heartbeat_s
         self._peer = self.run.peer
-        self._is_trusted = self.run.member.is_trusted
-        run_id = run.manifest.run_id
-        self.seed = run_id if self._is_trusted else f"{run_id}/{self._peer}"
+        self._order = DataOrder(self.units, seed=run.manifest.run_id)
+        self.public = None if run.member.is_trusted else PublicOrder(run.manifest, peer=self._peer)
+        """The order of a public peer."""
+        self.public_position = 0
+        """The next position in that order."""
+        self.seed = run.manifest.run_id if self.public is None else self.public.seed
         """Determines the order of the data. It is the same on all trusted peers."""
-        self._private = Ledger(self.units.without_end())
-        self._order = DataOrder(self.units, seed=self.seed)
 
     @property
     def units(self) -> WorkUnits:
         return self.run.ledger.units
 
-    def follow(self, plan: DataPlan) -> None:
-        """Take the next work units from this plan."""
-        if not self._is_trusted:  # its private ledger is elsewhere in the data, so it needs only the newest weights
-            mixture = Mixture(since=LedgerState(), weights=plan.weights)
-            plan = DataPlan(datasets=plan.datasets, mixtures=[mixture])
-        self._order = DataOrder(self.units, plan, seed=self.seed)
-
-    @property
-    def _ledger(self) -> Ledger:
-        return self.run.ledger if self._is_trusted else self._private
+    def follow(self, plan: DataPlan, *, blob: str | None = None) -> None:
+        """Take the next work units from this plan. `blob` is its id, unless it is that of the manifest."""
+        if self.public is None:
+            self._order = DataOrder(self.units, plan, seed=self.seed)
+        else:
+            self.public = PublicOrder(self.run.manifest, peer=self._peer, plan=plan, plan_blob=blob)
 
     def take(self) -> WorkUnit | None:
-        """Mark the next free work unit and return it; None if all work units of the run are marked, or the
+        """Mark the next free work unit and return it; None if all work units of the run are used, or the
         others have no data yet."""
+        if self.public is not None and not self.run.ledger.is_used_up:
+            self.public_position += 1
+            return self.public.unit(self.public_position - 1)
         if self.run.ledger.is_used_up or (place := next(self._free_places(), None)) is None:
             return None
-        ledger = self._ledger
+        ledger = self.run.ledger
         unit = self._order.unit(ledger.units.block(ledger.block)[place])
         ledger.mark(place)
         return unit
 
     def upcoming(self, num_units: int) -> list[WorkUnit]:
         """The work units that `take` will return, unless other peers take them first. They reach into the next block at most."""
-        ledger = self._ledger
+        if self.public is not None:
+            num_halves = min(2 * num_units, BLOCK_UNITS)
+            return [self.public.unit(self.public_position + number) for number in range(num_halves)]
+        ledger = self.run.ledger
         current = ledger.units.block(ledger.block)
         following = ledger.units.block(ledger.block + 1)
         numbers = itertools.chain(
@@ -75,29 +79,26 @@ class WorkUnitChoice:
 
     def propose_end(self) -> None:
         """Call this when there is nothing left to train on. The run then ends with this round, or with one of the next."""
-        if not self._is_trusted or self.run.ledger.last_round:
+        if self.public is not None or self.run.ledger.last_round:
             return
-        notice = END_NOTICE_HEARTBEATS * self._heartbeat_s / self.run.round_s
-        notice += self.run.times.in_rounds(self.run.directory.level)  # records reach other buckets once per base round
-        self.run.ledger.end_after(min(int(self.run.clock.position + notice) + 1, MAX_ROUND))
+        run = self.run
+        run.ledger.end_after(
+            earliest_end_round(run.clock.position, run.times, heartbeat_s=self._heartbeat_s, level=run.directory.level)
+        )
 
     def state_dict(self) -> dict[str, Any]:
-        """The ledgers, in types that JSON can represent."""
-        return {
-            "ledger": self.run.ledger.state.model_dump_json(),
-            "private": self._private.state.model_dump_json(),
-        }
+        """The ledger, in types that JSON can represent."""
+        return {"ledger": self.run.ledger.state.model_dump_json()}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """Merge the ledgers of a checkpoint into the current ones."""
+        """Merge the ledger of a checkpoint into the current one."""
         self.run.ledger.merge(LedgerState.model_validate_json(saved["ledger"]))
-        self._private.merge(LedgerState.model_validate_json(saved["private"]))
 
     def _free_places(self) -> Iterator[int]:
-        return itertools.filterfalse(self._ledger.is_marked, self._preferred(self._ledger.block))
+        return itertools.filterfalse(self.run.ledger.is_marked, self._preferred(self.run.ledger.block))
 
     def _preferred(self, block: int) -> list[int]:
-        trainers = self.run.directory.trusted_trainers if self._is_trusted else {}
+        trainers = self.run.directory.trusted_trainers
         readers = sorted([self._peer, *(peer for peer, record in trainers.items() if reads_data(record.stage))])
         size = len(self._prepared(block))
         number = readers.index(self._peer)
@@ -106,8 +107,15 @@ class WorkUnitChoice:
 
     def _prepared(self, block: int) -> range:
         """The work units of a block that have data."""
-        numbers = self._ledger.units.block(block)
+        numbers = self.run.ledger.units.block(block)
         return range(numbers.start, min(numbers.stop, self._order.num_prepared))
+
+
+def earliest_end_round(position: float, times: RoundTimes, *, heartbeat_s: float, level: int) -> int:
+    """The smallest number of rounds that can be proposed at this position, with this level of the directory."""
+    notice = END_NOTICE_HEARTBEATS * heartbeat_s / times.length_s(position)
+    notice += times.in_rounds(level)  # records reach other buckets once per base round
+    return min(int(position + notice) + 1, MAX_ROUND)
 
 
 @functools.lru_cache(maxsize=16)

@@ -113,20 +113,6 @@ class CheckpointNotApproved(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrustedPeerNeeded(NodeEvent):
-    """Only public peers offer weights, and no checkpoint is approved yet."""
-
-    NAME = "trusted_peer_needed"
-    LEVEL = "warning"
-
-    def sentence(self) -> str:
-        return (
-            "No checkpoint is kept, because only public peers have trained, and one of them could supply the whole model. Join "
-            "with a trusted invitation link, or start `llm-node bootstrap` again with --allow-public-start"
-        )
-
-
-@dataclass(frozen=True, kw_only=True)
 class NoticeRaised(NodeEvent):
     """The trusted peers report that the run has diverged, or that an invitation harms it. `text` is the page's notice."""
 

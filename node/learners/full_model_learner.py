@@ -11,6 +11,8 @@ from torch import Tensor
 from model.data.batches import Windows
 from model.evaluate import LossSum
 from model.training.trainer import FullModelTrainer, StepStats
+from node.audits.proof import AuditModel, audited_span
+from node.audits.prover import Prover
 from node.data.batches import BatchSource
 from node.events.rounds import TrainingStarted
 from node.learners.training_started import training_started
@@ -40,6 +42,8 @@ class FullModelLearner(Learner):
         """The tokens of a loss check. It has at least one sequence."""
         self.least_noise = self.recipe.noise
         """The smallest noise of any training step in this run (model/training/privacy.py)."""
+        self.prover: Prover | None = None
+        """Set on a public peer."""
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
@@ -59,7 +63,10 @@ class FullModelLearner(Learner):
         self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
         self.trainer.fit_batch_size(tokens_per_s=tokens_per_s, run_tokens=self._run.expected_tokens)
         sequences = await self._next_sequences(self.trainer.batch_size.sequences)
-        return await self.compute.timed_in_parts(functools.partial(self.train, sequences, lr_share=lr_share))
+        stats, seconds = await self.compute.timed_in_parts(functools.partial(self.train, sequences, lr_share=lr_share))
+        if self.prover is not None:
+            await self.prover.after_step(*self._source.public_position)
+        return stats, seconds
 
     def train(
         self, sequences: Tensor, must_pause: Callable[[], bool] = lambda: False, *, lr_share: float = 1.0
@@ -105,14 +112,28 @@ class FullModelLearner(Learner):
                 return None
             raise
 
+    def audit_model(self) -> AuditModel:
+        """This peer's model, for audits of public peers."""
+        span = audited_span(
+            self.flat.shapes, num_slices=self.manifest.num_slices, config=self.state.config.defence.audit
+        )
+        return AuditModel(
+            weights=self.state.replica.base[span].clone(),
+            loss_with=lambda sequences, values: self.trainer.loss_with(sequences, span=span, values=values),
+        )
+
     def read_weights(self, span: slice) -> None:
         self.trainer.backend.read_weights(span)
 
-    def changing(self, span: slice) -> contextlib.AbstractContextManager[None]:
-        return self.trainer.changing(span)
+    @contextlib.contextmanager
+    def changing(self, span: slice) -> Iterator[None]:
+        with self.trainer.changing(span), self.prover.excluding(span) if self.prover else contextlib.nullcontext():
+            yield
 
     def restart(self) -> None:
         self.trainer.restart()
+        if self.prover is not None:
+            self.prover.restart()
 
     def state_dict(self) -> dict[str, Tensor]:
         return self.trainer.optimizer.named_tensors()

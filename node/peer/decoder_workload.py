@@ -12,6 +12,8 @@ from model.training.privacy import epsilon
 from model.training.recipe import Recipe
 from model.training.savings import NO_SAVINGS
 from model.training.trainer import FullModelTrainer
+from node.audits.auditor import Auditor, AuditWeights
+from node.audits.prover import Prover
 from node.data.batches import BatchSource, open_source
 from node.data.initial_files import fetch_initial_files
 from node.events.data import WaitingForData
@@ -108,12 +110,21 @@ class DecoderWorkload(Workload):
             backend = ClusterBackend(manifest, cluster=cluster, store=store, recipe=recipe)
         else:
             backend = DeviceBackend(manifest, store=store, recipe=recipe)
-        return FullModelLearner(
+        learner = FullModelLearner(
             FullModelTrainer(manifest, backend, heldout=heldout),
             source=source,
             compute=session.compute,
             run=session.run,
         )
+        if not (session.run.member.is_trusted or manifest.why_no_audits):
+            learner.prover = Prover(
+                learner.flat,
+                read_weights=learner.read_weights,
+                service=session.service,
+                announcement=session.announcement,
+                compute=session.compute,
+            )
+        return learner
 
     def heartbeat_callbacks(self) -> list[HeartbeatCallback]:
         learner = self._learner
@@ -121,8 +132,19 @@ class DecoderWorkload(Workload):
         found = stage_callbacks(learner, self._assignment, self._lifecycle) if isinstance(learner, StageLearner) else []
         if self._data is not None and (updates := self._data[0].updates) is not None:
             found = [*found, updates.poll]
+        if isinstance(learner, FullModelLearner) and not self._session.manifest.why_no_audits:
+            found = [*found, *self._auditor(learner).callbacks]
         is_slowed = learner.recipe.savings != NO_SAVINGS and not self._options.saves_memory
         return [*found, self._use_freed_memory] if is_slowed else found
+
+    def _auditor(self, learner: FullModelLearner) -> Auditor:
+        progress = self._session.progress
+        weights = AuditWeights(
+            loss=lambda: progress.train_loss or progress.val_loss,
+            model=learner.audit_model,
+            time_share=learner.state.config.defence.audit.time_share,
+        )
+        return Auditor(self._session.service, weights, compute=self._session.compute)
 
     async def _use_freed_memory(self) -> None:
         """Otherwise one evening with a game would slow this peer for the rest of the run."""

@@ -8,7 +8,7 @@
 4. The peers stay until the bootstrap node has approved a final model. That is an earlier checkpoint if it is better,
    for example after overfitting (bootstrap/checkpoints/approval.py). The peers then adopt that one.
 
-If no trusted peer trains, a public one publishes. The others adopt its weights when the bootstrap node has approved them.
+If no trusted peer trains, a verified one publishes. The others adopt its weights when the bootstrap node has approved them.
 If that node is offline, they adopt only weights that are as near to their own as those of a usual partner.
 """
 
@@ -199,11 +199,14 @@ class FinalModel:
                 return
             elif is_late and best is None:
                 skipped.add(publisher)
-                if (record := self._view.trainers.get(publisher)) is not None and not record.is_trusted:
-                    # Its invitation may have any number of further identities.
-                    skipped |= {peer for peer, other in self._view.trainers.items() if not other.is_trusted}
+                unverified = {peer for peer, record in self._view.trainers.items() if not self._is_proven(record)}
+                if publisher in unverified:  # its invitation may have any number of further identities
+                    skipped |= unverified
                 deadline_s = loop.time() + patience_s
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _is_proven(self, record: PeerRecord) -> bool:
+        return record.is_trusted or self._session.run.reputations.is_verified(record.peer)
 
     def _own(self) -> SnapshotRef | None:
         return next((ref for ref in self._snapshots.held if ref.round == self._round), None)
@@ -236,11 +239,12 @@ class FinalModel:
         return max(available, key=lambda ref: (num_invitations[ref], num_peers[ref], ref.root), default=None)
 
     def _publishers(self) -> list[PeerId]:
-        """All live trainers: trusted ones first, and among those the one with the lowest held-out loss."""
+        """All live trainers: trusted ones first, then verified ones, and among each the one with the lowest held-out loss."""
         reported = {peer: (record.is_trusted, record.val_loss) for peer, record in self._view.trainers.items()}
         reported[self._peer] = self._session.run.member.is_trusted, self._session.progress.val_loss
         ranks = {
-            peer: (not is_trusted, math.inf if loss is None else loss) for peer, (is_trusted, loss) in reported.items()
+            peer: (self._session.run.reputations.rank(peer, is_trusted=is_trusted), math.inf if loss is None else loss)
+            for peer, (is_trusted, loss) in reported.items()
         }
         return sorted(drawn_order(self._session.manifest.run_id, self._round, ranks), key=lambda peer: ranks[peer])
 

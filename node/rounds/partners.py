@@ -1,11 +1,14 @@
-"""Chooses the candidates for a peer's exchanges from the directory, and runs the exchanges of a round."""
+"""Chooses the candidates for a peer's exchanges from the directory, and runs the exchanges of a round.
+
+The update of a public peer that does not count (averaging/defence/reputations.py) is dropped here.
+"""
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
-from averaging.averager import Averager
-from averaging.defence.public_candidates import PublicCandidates
+from averaging.averager import Averager, OneWay
 from averaging.partner_pool import ExchangeLimits
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
@@ -35,9 +38,7 @@ class Partners:
         self._identity = identity
         self._compute = compute
         self._state = state
-        self.public_candidates = PublicCandidates(state.config.defence.public_candidates)
-        self._invitations: dict[int, dict[PeerId, str]] = {}
-        """By round, the invitations of the public candidates, between `exchange` and `average`."""
+        self._reputations = run.reputations
         num_partners = max(self._run.manifest.num_partners, 1)
         self.averager = Averager(
             transport=self._transport,
@@ -77,7 +78,7 @@ class Partners:
             is_final: whether training has ended. Then speeds do not matter, and all updates are averaged together.
         """
         own = self._run.peer
-        candidates = self._candidates(trainers, round=update.round)
+        candidates, one_way = self._candidates(trainers, round=update.round)
         members = {peer: member_of(peer, record.certificate) for peer, record in candidates.items()}
         speeds = {peer: record.tokens_per_s for peer, record in candidates.items()}
         arrived: asyncio.Queue[RemoteUpdate | None] = asyncio.Queue()
@@ -88,6 +89,7 @@ class Partners:
                     candidates=candidates,
                     speeds=None if is_final else speeds | {own: self._run.tokens_per_s},
                     members=members | {own: self._run.member},
+                    one_way=one_way,
                     limits=limits,
                     on_update=arrived.put_nowait,
                 )
@@ -98,31 +100,56 @@ class Partners:
                 if exchanging.done():
                     break
                 further = [arrived.get_nowait() for _ in range(arrived.qsize())]
-                await self._compute.run(self._state.add, update, [first, *filter(None, further)])
-        self._invitations[update.round] = {p: each.invitation for p, each in members.items() if not each.is_trusted}
+                if usable := self._usable([first, *further]):
+                    await self._compute.run(self._state.add, update, usable)
         return exchanging.result()
 
     async def average(self, update: Update, results: list[ExchangeResult], *, round: int) -> list[ExchangeNote]:
-        """Finish the average; returns a note about each exchange, and about each candidate that timed out."""
-        remotes = [each.remote for each in results if each.remote is not None]
-        outcome = await self._compute.run(self._state.apply, update, remotes)
-        notes = [_note(each, outcome, round) for each in results]
-        invitations = self._invitations.pop(update.round, {})
-        for result, note in zip(results, notes, strict=True):
-            if result.partner is not None and result.partner in invitations:
-                self.public_candidates.count(result.partner, invitations[result.partner], note.outcome)
-        return notes
+        """Finish the average; returns a note about each exchange and each timeout with a peer that counts."""
+        outcome = await self._compute.run(self._state.apply, update, self._usable(each.remote for each in results))
+        notes = []
+        for result in results:
+            note = _note(result, outcome, round)
+            peer = result.partner
+            if peer is None or self._run.is_trusted(peer):
+                notes.append(note)
+                continue
+            if peer in outcome.verdicts or (result.remote is None and self._reputations.counts(peer)):
+                notes.append(note)
+            self._reputations.count_exchange(peer, has_succeeded=note.outcome in ("averaged", "clipped"))
+            if peer in outcome.harmful:
+                self._reputations.condemn(peer)
+        return notes or [ExchangeNote(round=round, partner=None, outcome="alone", seconds=0.0)][: len(results)]
 
-    def _candidates(self, trainers: Mapping[PeerId, PeerRecord], *, round: int) -> dict[PeerId, PeerRecord]:
-        """All trusted trainers, and a secret random choice of the public ones."""
-        public = {peer: record.invitation for peer, record in trainers.items() if not record.is_trusted}
-        secret = self._identity.sign("public-candidates", b"%d" % round) if public else b""
-        drawn = set(self.public_candidates.draw(public, secret=secret))
-        return {peer: record for peer, record in trainers.items() if record.is_trusted or peer in drawn}
+    def _candidates(
+        self, trainers: Mapping[PeerId, PeerRecord], *, round: int
+    ) -> tuple[dict[PeerId, PeerRecord], dict[PeerId, OneWay]]:
+        """The trainers with which at least one side would gain, and those with which only one would."""
+        reputations = self._reputations
+        gives = {peer for peer, record in trainers.items() if record.is_trusted or reputations.counts(peer)}
+        takes = {peer for peer in trainers if reputations.counts_us(peer)}
+        public = {peer for peer in gives | takes if not trainers[peer].is_trusted}
+        chosen = {*((gives | takes) - public), *reputations.draw(public, round=round)}
+        candidates = {peer: record for peer, record in trainers.items() if peer in chosen}
+        return candidates, {peer: "giver" if peer in gives else "taker" for peer in gives ^ takes}
+
+    def _usable(self, updates: Iterable[RemoteUpdate | None]) -> list[RemoteUpdate]:
+        """Those that count. A verified partner's tokens are limited by the speed that its audit has shown."""
+        period_s = self._run.manifest.num_slices * self._run.round_s
+        usable = []
+        for each in filter(None, updates):
+            if each.is_trusted:
+                usable.append(each)
+            elif tokens_per_s := self._reputations.max_tokens_per_s(each.peer):
+                usable.append(replace(each, tokens=min(each.tokens, math.ceil(tokens_per_s * period_s))))
+            elif self._reputations.counts(each.peer):
+                usable.append(replace(each, is_unaudited=True))
+        return usable
 
 
 def _note(result: ExchangeResult, outcome: Outcome, number: int) -> ExchangeNote:
-    kind = result.outcome if result.remote is None else outcome.verdicts[result.remote.peer].kind
+    verdict = None if result.remote is None else outcome.verdicts.get(result.remote.peer)
+    kind = result.outcome if verdict is None else verdict.kind
     return ExchangeNote(
         round=number, partner=result.partner, outcome=kind, seconds=round(result.seconds, 3), is_silent=result.is_silent
     )

@@ -8,19 +8,19 @@ All methods run on the compute thread, between two steps.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import math
 import statistics
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
+from averaging.defence.steady_harm import secret_of
 from averaging.rule.replica import Replica
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from model.formats.weights import decode_weights, encode_weights
@@ -205,11 +205,11 @@ class TrainingState:
                 max(ema.share_of_run * self.round / len(replica.slices), 1.0), ema.max_periods * replica.pace
             )
             self._ema[span].lerp_(replica.base[span], 1.0 / num_periods)
-        return outcome
+        return replace(outcome, harmful=replica.take_harmful(outcome.verdicts))
 
     def secret_seed(self, span: slice) -> int:
         """A seed for the data of a loss check: a hash of our exact weights. Partners receive those only rounded."""
-        return int.from_bytes(hashlib.sha256(self.replica.base[span][:1024].numpy().tobytes()).digest(), "big")
+        return secret_of(self.replica.base[span])
 
     def snapshot(self) -> bytes:
         """`result` as a safetensors file, from which new peers start."""

@@ -4,7 +4,7 @@
     <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
     <home>/prepared/               the blobs that `llm-node init` has made; never served from here
     <home>/train/                  the manifests that `llm-node train` has made (bootstrap/saved_run.py)
-    <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, peers.json, events.jsonl, status.db
+    <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, peers.json, reputations.json, events.jsonl, status.db
 
 Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).
 The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node. Sockets are in another private folder with a short path,

@@ -37,11 +37,6 @@ def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Seque
             f"The held-out loss has begun to rise; it was lowest in round {best.round}, at {lowest}. The model may "
             f"be overfitting. The organiser can end the run with `llm-node finish`{keeps_best}."
         )
-    if manifest.sync.total_tokens and training and not any(record.is_trusted for record in training):
-        found.append(
-            "No trusted peer is training, so the run gets no closer to its end. The work of public peers improves the "
-            "model, but does not count towards the run's length. The organiser should start a trusted peer."
-        )
     return found
 
 

@@ -9,7 +9,16 @@ from node.swarm.progress import Progress
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import Certificate, member_of
-from protocol.run.records import MAX_LINKS, MAX_SECONDS, LedgerState, PauseReason, PeerRecord, SnapshotRef
+from protocol.run.records import (
+    MAX_LINKS,
+    MAX_SECONDS,
+    AuditVerdict,
+    Commitment,
+    LedgerState,
+    PauseReason,
+    PeerRecord,
+    SnapshotRef,
+)
 from protocol.version import VERSION
 
 AnnouncedState = Literal["joining", "training", "paused", "serving", "leaving"]
@@ -21,15 +30,15 @@ LINK_BYTES = 56
 INVITATION_NOTE_BYTES = 66
 """Size of an `InvitationNote` with counts below 65,536."""
 LISTS_BYTES = 2200
-"""Size limit of the addresses, network links and invitation notes in a record. The rest of a record takes at most 2.3 KiB."""
+"""Size limit of the addresses, network links and invitation notes in a record. The rest of a record takes at most 3.3 KiB."""
 
 
 @dataclass(kw_only=True)
 class Announcement:
     """A node's role, state and offers. Other peers see a change after the next heartbeat.
 
-    `PeerRecord` explains the fields. On a training peer, `Lifecycle` sets the state, `Assignment` the stages, and
-    `Snapshots` the snapshots.
+    `PeerRecord` explains the fields. On a training peer, `Lifecycle` sets the state, `Assignment` the stages,
+    `Snapshots` the snapshots, and `Prover` the commitment.
     """
 
     run: RunId
@@ -39,6 +48,7 @@ class Announcement:
     certificate: Certificate | None = None
     control_version: Callable[[], int] = lambda: 0
     ledger: Callable[[], LedgerState | None] = lambda: None
+    verdicts: Callable[[], list[AuditVerdict]] = list
     unix_time: Callable[[], float] = time.time
     role: Literal["trainer", "bootstrap"] = "trainer"
     state: AnnouncedState = "joining"
@@ -52,6 +62,7 @@ class Announcement:
     num_rollbacks: int = 0
     run_started_at_s: float | None = None
     snapshots: Sequence[SnapshotRef] = ()
+    commitment: Commitment | None = None
     wants_state: bool = False
     _sequence: int = 0
 
@@ -111,6 +122,8 @@ class Announcement:
             exchanges_failed=progress.exchanges_failed,
             recent=list(progress.recent),
             invitations=progress.partners.notes[: room_bytes // INVITATION_NOTE_BYTES] if is_trusted else [],
+            commitment=self.commitment,
+            verdicts=self.verdicts(),
             snapshots=list(self.snapshots[-2:]),
             wants_state=self.wants_state,
         )

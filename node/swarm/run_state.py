@@ -3,6 +3,7 @@
 import math
 
 from averaging.clock import RoundClock
+from averaging.defence.reputations import Reputations
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from protocol.discovery.directory import Directory
@@ -27,6 +28,7 @@ class RunState:
         membership: Membership,
         *,
         directory: Directory,
+        reputations: Reputations,
         clock: RoundClock,
         member: Member,
         announcement: Announcement,
@@ -34,6 +36,7 @@ class RunState:
     ) -> None:
         self.manifest = membership.manifest
         self.directory = directory
+        self.reputations = reputations
         self.clock = clock
         self.member = member
         self.peer = announcement.peer
@@ -68,7 +71,7 @@ class RunState:
 
     @property
     def ledger(self) -> Ledger:
-        """The data that the trusted peers have used. A rollback replaces this object."""
+        """The data that trusted and verified peers have used. A rollback replaces this object."""
         return self._membership.ledger
 
     @property
@@ -82,7 +85,7 @@ class RunState:
         known = self.total_rounds or math.inf
         if not self.ledger.units.total or self.ledger.last_round:
             return known
-        if not (tokens_per_s := self._trusted_tokens_per_s()):
+        if not (tokens_per_s := self._counted_tokens_per_s()):
             return known
         position = self._progress.round if self.clock.started_at_s is None else self.clock.position
         return min(known, self.times.after(position, self.ledger.tokens_left / tokens_per_s))
@@ -93,7 +96,7 @@ class RunState:
         length = self.control.length(self.manifest)
         if not (tokens_per_s := self.tokens_per_s):
             return math.inf
-        share = tokens_per_s / (self._trusted_tokens_per_s() or tokens_per_s)
+        share = tokens_per_s / (self._counted_tokens_per_s() or tokens_per_s)
         run_s = self.times.elapsed_s(self.total_rounds or math.inf)
         return min(share * (length.total_tokens or math.inf), tokens_per_s * run_s)
 
@@ -109,13 +112,21 @@ class RunState:
         ledgers = [record.ledger for record in directory.trusted_trainers.values()]
         return all(each is not None and each.last_round == self.ledger.last_round for each in ledgers)
 
-    def _trusted_tokens_per_s(self) -> float:
-        directory = self.directory
-        trainers = directory.trusted_trainers
+    def is_trusted(self, peer: PeerId) -> bool:
+        """Whether another peer is known to have a trusted invitation."""
+        member = self._membership.member(peer)
+        return member is not None and member.is_trusted
+
+    def _counted_tokens_per_s(self) -> float:
+        """The speed at which the ledger fills."""
+        directory, reputations = self.directory, self.reputations
+        trainers = directory.trainers
         speeds = [
-            r.tokens_per_s for peer, r in directory.neighbours.items() if peer in trainers and reads_data(r.stage)
+            r.tokens_per_s if r.is_trusted else min(r.tokens_per_s, reputations.max_tokens_per_s(peer))
+            for peer, r in directory.neighbours.items()
+            if peer in trainers and reads_data(r.stage)
         ]
-        if self.member.is_trusted and reads_data(self.stage):
+        if (self.member.is_trusted or reputations.is_verified(self.peer)) and reads_data(self.stage):
             speeds.append(self.tokens_per_s)
         return sum(speeds) * (1 << directory.level)  # the neighbours are one bucket of the directory
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from averaging.defence.reputations import Reputations
 from node.events.data import MirrorFailed
 from node.events.log import EventLog
 from node.events.network import IdentityShared
@@ -33,10 +34,10 @@ from protocol.blobs.transfer import serve_blobs
 from protocol.discovery.directory import Directory
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.errors import LlmNodeError
-from protocol.helpers.state_files import write_state
+from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import Identity, PeerId
 from protocol.run.gate import Gate
-from protocol.run.invitations import Certificate
+from protocol.run.invitations import Certificate, member_of
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
 from protocol.run.records import PeerRecord
@@ -51,6 +52,7 @@ HeartbeatCallback = Callable[[], Coroutine[Any, Any, None]]
 HEARTBEAT_S = 3.0
 """Seconds between two heartbeats. At each heartbeat a node publishes its record and reads the directory."""
 NUM_CACHED_ADDRESSES = 64
+REPUTATIONS_FILE = "reputations.json"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +100,17 @@ class Service:
         self.directory = Directory(
             dht=self.transport.dht, identity=resources.identity, run=membership.run, membership=membership
         )
+        self.reputations = Reputations(
+            membership,
+            identity=resources.identity,
+            is_trusted=member_of(resources.identity.peer_id, resources.certificate).is_trusted,
+            unix_time=resources.unix_time,
+        )
+        self._num_saved_verdicts = 0
+        if self._folder is not None:
+            with contextlib.suppress(OSError):
+                consequence = "public peers are audited again"
+                load_state(self._folder / REPUTATIONS_FILE, self.reputations.load_json, consequence=consequence)
         self.control_gossip = ControlGossip(
             membership, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
         )
@@ -108,7 +121,7 @@ class Service:
         )
         self.speed_groups = SpeedGroups(self.directory, dht=self.transport.dht, identity=resources.identity)
         self._callbacks: dict[HeartbeatCallback, asyncio.Task[None] | None] = dict.fromkeys(
-            [self.control_gossip.poll, self._update_speed_groups]
+            [self.control_gossip.poll, self._update_speed_groups, self._save_reputations]
         )
         self._cached: list[str] = []
         has_met = self._folder is not None and (self._folder / "peers.json").exists()  # in an earlier session
@@ -201,6 +214,15 @@ class Service:
     async def _read_directory(self) -> None:
         await self.directory.refresh()
         self.membership.merge_ledgers(self.directory.all_records.values())
+        self.reputations.read(self.directory.all_records.values())
+
+    async def _save_reputations(self) -> None:
+        if self._folder is not None and self.reputations.num_changes != self._num_saved_verdicts:
+            self._num_saved_verdicts = self.reputations.num_changes
+            with contextlib.suppress(OSError):  # the next session then audits the public peers again
+                await asyncio.to_thread(
+                    write_state, self._folder / REPUTATIONS_FILE, self.reputations.to_json(), is_cache=True
+                )
 
     async def _update_speed_groups(self) -> None:
         if await self.speed_groups.update():

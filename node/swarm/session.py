@@ -65,6 +65,7 @@ class Session:
             certificate=resources.certificate,
             control_version=lambda: service.membership.control.version,
             ledger=lambda: service.membership.ledger.state if member.is_trusted else None,
+            verdicts=lambda: service.reputations.next_to_publish(),  # `service` is made below
             unix_time=unix_time,
         )
         service: Service = service_type(signed, resources, record=announcement.record)
@@ -82,6 +83,7 @@ class Session:
             run=RunState(
                 service.membership,
                 directory=service.directory,
+                reputations=service.reputations,
                 clock=clock,
                 member=member,
                 announcement=announcement,

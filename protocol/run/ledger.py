@@ -3,14 +3,15 @@
 A peer marks a work unit when it starts to read it. Trusted peers publish their ledger in their records, and every node merges
 these into its own. Merging only moves forward, and its order does not matter (a CRDT). So no node has to hand out work,
 and the count goes on while the organiser is offline. Two peers use the same work unit only if both take it before they have read
-each other's record. Ledgers of public peers are never merged, because a false one could end the run.
+each other's record. Ledgers of public peers are never merged, because a false one could end the run. Instead, trusted nodes
+count the tokens of verified public peers (node/audits/claims.py). These add to the progress, and the highest count holds.
 
 The organiser can change the run's length. The marks then keep their meaning, but the proposed end is forgotten.
 """
 
 import bisect
 
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
 from protocol.run.records import MAX_BLOCK, MAX_ROUND, LedgerState
 from protocol.run.work_units import BLOCK_UNITS, WorkUnits
 
@@ -59,6 +60,7 @@ class Ledger:
         self.num_steps = 0
         """Sent as `warmup_steps`."""
         self.last_round = 0
+        self.public_tokens = 0
         self._marks = 0
 
     @property
@@ -70,16 +72,18 @@ class Ledger:
             warmup_steps=min(self.num_steps, MAX_ROUND),
             last_round=self.last_round,
             num_length_changes=self.num_length_changes,
+            public_tokens=min(self.public_tokens, MAX_TOTAL_TOKENS),
         )
 
     @property
     def num_used(self) -> int:
-        """The number of marked work units since the run began."""
-        return self._blocks.block(self.block).start + self._marks.bit_count()
+        """The number of marked work units since the run began, and as many more as the public tokens would fill."""
+        num_marked = self._blocks.block(self.block).start + self._marks.bit_count()
+        return num_marked + int(self.public_tokens / self.units.mean_tokens)
 
     @property
     def used_share(self) -> float:
-        """The marked share of the run's work units; 0 if the run has no length in tokens."""
+        """The used share of the run's work units; 0 if the run has no length in tokens."""
         return min(self.num_used / self.units.total, 1.0) if self.units.total else 0.0
 
     @property
@@ -89,7 +93,7 @@ class Ledger:
 
     @property
     def is_used_up(self) -> bool:
-        """Whether all work units of the run are marked."""
+        """Whether all work units of the run are used."""
         return 0 < self.units.total <= self.num_used
 
     @property
@@ -141,6 +145,7 @@ class Ledger:
         if state.block == self.block:
             self._add_marks(int.from_bytes(state.marks, "little"))
         self.num_steps = max(self.num_steps, state.warmup_steps)
+        self.public_tokens = max(self.public_tokens, state.public_tokens)
         self.end_after(state.last_round)
 
     def _add_marks(self, marks: int) -> None:

@@ -47,6 +47,8 @@ UPLINK_BYTES_PER_S = 2.5e6
 UPLINK_SHARE = 0.5
 """Slices are so small that sending one to the partners takes at most this share of a round."""
 MIN_ROUND_S = 1.0
+MIN_AUDITED_SEQUENCES = 500
+"""On a GPU, a volunteer would read smaller data so often between two commitments that no control sequence is left."""
 MAX_SLICES = 4096
 MAX_EXCHANGE_ROUNDS = 4
 """On a slow uplink, an exchange may last this many rounds, but it ends before its slice is due again."""
@@ -559,6 +561,15 @@ class Manifest(Section):
         if self.pipeline.stages > 1:
             return "the work of a stranger on one stage cannot be checked"
         return ""
+
+    @property
+    def why_no_audits(self) -> str:
+        """Why the public peers of this run cannot prove their training (node/audits/); empty if they can."""
+        if self.custom:
+            return "each script has its own data, which no other peer can read"
+        if self.train_tokens < MIN_AUDITED_SEQUENCES * self.inner.sequence_tokens:
+            return f"its data has fewer than {MIN_AUDITED_SEQUENCES} sequences"
+        return self.why_only_trusted
 
     @model_validator(mode="before")
     @classmethod

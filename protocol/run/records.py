@@ -24,6 +24,7 @@ MAX_LINKS = 24
 """Maximum number of network links in a record. A record with long addresses has room for fewer."""
 MAX_INVITATION_NOTES = 16
 """Maximum number of invitations about which a record reports. One with long addresses has room for fewer."""
+MAX_VERDICTS = 4
 _DOMAIN = "record"
 
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
@@ -32,6 +33,8 @@ Loss = Annotated[float, Field(ge=-1e6, le=1e6)]
 Seconds = Annotated[float, Field(ge=0.0, le=MAX_SECONDS)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
 Stage = Annotated[int, Field(ge=0, lt=64)]
+Speed = Annotated[float, Field(ge=0.0, le=1e12)]
+Position = Annotated[float, Field(ge=0.0, le=1e12)]
 
 
 class SnapshotRef(Message):
@@ -55,11 +58,41 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """After all work units of the run were used, the number of rounds after which it ends; until then 0."""
     num_length_changes: Round = 0
     """That of the control record. `last_round` holds only for this length."""
+    public_tokens: Count = 0
+    """The tokens of verified public peers, which mark no work units."""
+
+
+class Commitment(Message):
+    """What a public peer claims to have trained lately, and the hash of the proof (node/audits/)."""
+
+    start: Position
+    end: Position
+    """Places in the peer's own order of the data (node/data/public_order.py)."""
+    plan: Hash | None = None
+    """The data plan of that order; None for the data of the manifest."""
+    proof: Hash
+    """Blob id of the change that this training has made to some weights."""
+
+
+VerdictKind = Literal["verified", "untrained", "undelivered", "harmful"]
+"""untrained: the proofs did not show the claimed training; undelivered: they could not be downloaded; harmful: the peer's
+updates kept pulling in one direction."""
+
+
+class AuditVerdict(Message):
+    """What a node has found out about a public peer (averaging/defence/reputations.py)."""
+
+    peer: PeerIdText
+    kind: VerdictKind
+    made_at_s: UnixTime
+    lasts_s: Seconds
+    tokens_per_s: Speed = 0.0
+    """The speed that the audit of a verified peer has shown."""
 
 
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
 """averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
-from ours, old, or failed the loss check; alone: no partner was free; timeout: the deadline passed; lost: the stream broke,
+from ours, or failed the loss check; alone: no partner was free; timeout: the deadline passed; lost: the stream broke,
 or the partner broke the protocol."""
 
 
@@ -105,7 +138,7 @@ class InvitationNote(Message):
 
 
 class PeerRecord(Message):
-    """What one peer says about itself at one moment. Signed, it has at most 4.5 of the 8 KiB that the DHT accepts."""
+    """What one peer says about itself at one moment. Signed, it has at most 5.5 of the 8 KiB that the DHT accepts."""
 
     run: Hash
     peer: PeerIdText
@@ -164,13 +197,13 @@ class PeerRecord(Message):
     """When round 0 began, as far as this peer knows; None before it trains."""
     tokens: Count = 0
     """Tokens that this peer has trained in this run."""
-    tokens_per_s: Annotated[float, Field(ge=0.0, le=1e12)] = 0.0
+    tokens_per_s: Speed = 0.0
     payload_s: Seconds = 0.0
     """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
     useful_round_s: Seconds = 0.0
     """Shorter rounds would not pay for this peer, even on a fast uplink (averaging/pace.py)."""
     ledger: LedgerState | None = None
-    """Only trusted trainers publish one."""
+    """Only trusted nodes publish one."""
     train_loss: Loss | None = None
     val_loss: Loss | None = None
     """Loss on the held-out data after `val_round` rounds, in nats per token."""
@@ -185,6 +218,10 @@ class PeerRecord(Message):
     """The last exchanges, newest last."""
     invitations: list[InvitationNote] = Field(default=[], max_length=MAX_INVITATION_NOTES)
     """Only trusted trainers publish these."""
+    commitment: Commitment | None = None
+    """Only public trainers publish one."""
+    verdicts: list[AuditVerdict] = Field(default=[], max_length=MAX_VERDICTS)
+    """Some of this node's own. The next record has others."""
     snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
     """Newest last."""
     wants_state: bool = False

@@ -2,78 +2,73 @@
 
     python -m tests.benchmarks.attack [--json] [--rows NAME …] [--jobs 2]
 
-The run has the default settings and scaled home links, so two partners and five slices. Two peers are trusted. All public
-peers use the same link. In rows that end in `_only`, all of them attack; in the others, seven are honest. The attacks are in
-tests/benchmarks/attack_runs/attackers.py. The last line is one JSON object:
+The run has the default settings, a bootstrap node without a GPU, and scaled home links, so two partners and five slices. It
+lasts 80 periods. All public peers use the same link. In rows that end in `_only`, two peers are trusted and three attack.
+The attacks are in tests/benchmarks/attack_runs/attackers.py. The last line is one JSON object:
 
-    trusted_alone    `loss` (held-out, of the first trusted peer) and `speedup` over one peer, without public peers
+    trusted_alone    `loss` (held-out, of the first peer) and `speedup` over one peer, for two trusted peers
     clean            the same with seven honest public peers
+    all_trusted      the same for nine trusted peers
+    public_only      the same for eight public peers, and a length in tokens; `speedup` allows for its `periods`
     rows[name]       the same with attackers, and:
-        kept             the share of the honest public peers' gain in speed-up that is left
-        attacks_used     the share of the exchanges with attackers whose update was used
+        kept             its speed-up, divided by that of `trusted_alone`
+        attacks_used     the updates of attackers that were used, per round and honest peer
         honest_refused   the share of the honest public peers' updates that was refused
         honest_shut_out  the number of honest public peers whose updates no trusted peer used in the second half
     honest_refused   the largest of all rows
 """
 
-import functools
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
 from multiprocessing import get_context
 from pathlib import Path
 
 import torch
 
+from tests.benchmarks.attack_runs.attackers import ATTACKS
 from tests.benchmarks.attack_runs.swarm import AttackedSwarm, Cast
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.speedup import speedup
 from tests.benchmarks.speedup_runs.peers import train_peers, train_swarm
-from tests.benchmarks.speedup_runs.rows import FAST, Row, alone
+from tests.benchmarks.speedup_runs.rows import CURVES, FAST, PERIODS, Row
 from tests.benchmarks.speedup_runs.setup import Setup
 
-PERIODS = 20
-SINGLES = alone(Row(speeds=(FAST,), periods=PERIODS), {1: 1e-2, 2: 1e-2, 4: 1e-2})
-BASELINES = {"clean": Cast(num_public=7), "trusted_alone": Cast()}
-ROWS = {
-    **{
-        attack: Cast(num_public=7, num_attackers=8 if attack == "silent" else 3, attack=attack)
-        for attack in ("coarsen", "stale", "stall", "silent", "disguised", "flicker")
-    },
-    **{
-        f"{attack}_only": Cast(num_attackers=3, attack=attack) for attack in ("coarsen", "stale", "hangup", "disguised")
-    },
+SINGLES = CURVES["single"]
+BASELINES = {
+    "public_only": Cast(num_trusted=0, num_public=8),
+    "clean": Cast(num_public=7),
+    "all_trusted": Cast(num_trusted=9),
+    "trusted_alone": Cast(),
 }
+ROWS = {f"{attack}_only": Cast(num_attackers=3, attack=attack) for attack in ATTACKS}
 
 
-@functools.cache
-def shared_setup(folder: Path) -> Setup:
-    """The run of all swarms in this process. Making it takes as long as training a small swarm."""
-    return Setup(Row(speeds=(), periods=PERIODS), Path(tempfile.mkdtemp(dir=folder)))
-
-
-def train(name: str, folder: Path) -> dict[str, float]:
-    """Train one row on one core, with its files in `folder`."""
+def train(name: str) -> dict[str, float]:
+    """Train one row on one core."""
     torch.set_num_threads(1)
-    own_folder = Path(tempfile.mkdtemp(dir=folder))
-    if name in SINGLES:
-        loss = round(train_peers(Setup(SINGLES[name], own_folder)).loss, 4)
-        print(name, loss, flush=True)
-        return {"loss": loss}
-    cast = (BASELINES | ROWS)[name]
-    setup = shared_setup(folder)
-    setup.row = replace(setup.row, speeds=(FAST,) * (cast.num_honest + cast.num_attackers))
-    setup.folder = own_folder
-    loss = train_swarm(swarm := AttackedSwarm(setup, cast)).loss
+    with tempfile.TemporaryDirectory() as folder:
+        if name in SINGLES:
+            row = {"loss": round(train_peers(Setup(SINGLES[name], Path(folder))).loss, 4)}
+        else:
+            row = train_cast((BASELINES | ROWS)[name], Path(folder))
+    print(name, row, flush=True)
+    return row
+
+
+def train_cast(cast: Cast, folder: Path, *, periods: int = PERIODS) -> dict[str, float]:
+    """The fields of a swarm's row, without those that compare it with others."""
+    speeds = (FAST,) * (cast.num_honest + cast.num_attackers)
+    setup = Setup(Row(speeds=speeds, periods=periods, finds_pace=True, counts_tokens=not cast.num_trusted), folder)
+    result = train_swarm(swarm := AttackedSwarm(setup, cast))
     used, attacks = (each["averaged"] + each["clipped"] for each in (swarm.of_honest, swarm.of_attackers))
-    row = {
-        "loss": round(loss, 4),
-        "attacks_used": round(attacks / max(swarm.of_attackers.total(), 1), 3),
+    num_rounds = result.periods * result.pace * setup.manifest.num_slices
+    return {
+        "loss": round(result.loss, 4),
+        "periods": round(result.periods, 1),
+        "attacks_used": round(attacks / (num_rounds * cast.num_honest), 3),
         "honest_refused": round(swarm.of_honest["refused"] / max(used + swarm.of_honest["refused"], 1), 4),
         "honest_shut_out": swarm.num_shut_out,
     }
-    print(name, row, flush=True)
-    return row
 
 
 def main() -> None:
@@ -82,21 +77,17 @@ def main() -> None:
     parser.add_argument("--rows", nargs="+", choices=list(ROWS), default=list(ROWS))
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
     arguments = parser.parse_args()
-    names = [*BASELINES, *SINGLES, *arguments.rows]
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        ProcessPoolExecutor(arguments.jobs, mp_context=get_context("spawn")) as pool,
-    ):
-        rows = dict(zip(names, pool.map(functools.partial(train, folder=Path(folder)), names), strict=True))
+    names = [*BASELINES, *reversed(SINGLES), *arguments.rows]
+    with ProcessPoolExecutor(arguments.jobs, mp_context=get_context("spawn")) as pool:
+        rows = dict(zip(names, pool.map(train, names), strict=True))
     single_losses = [rows.pop(name)["loss"] for name in SINGLES]
     for row in rows.values():
-        row["speedup"] = round(speedup(row["loss"], single_losses), 2)
-    least, most = rows["trusted_alone"]["speedup"], rows["clean"]["speedup"]
-    print(f"\n{'row':16}{'loss':>8}{'speed-up':>10}{'kept':>8}")
+        row["speedup"] = round(speedup(row["loss"], single_losses) * PERIODS / row["periods"], 2)
+    print(f"\n{'row':20}{'loss':>8}{'speed-up':>10}{'kept':>8}")
     for name, row in rows.items():
-        if name in ROWS and ROWS[name].num_public:
-            row["kept"] = round((row["speedup"] - least) / (most - least), 2)
-        print(f"{name:16}{row['loss']:8.4f}{row['speedup']:10.2f}{row.get('kept', ''):>8}")
+        if name in ROWS:
+            row["kept"] = round(row["speedup"] / rows["trusted_alone"]["speedup"], 2)
+        print(f"{name:20}{row['loss']:8.4f}{row['speedup']:10.2f}{row.get('kept', ''):>8}")
     refused = max(row["honest_refused"] for row in rows.values())
     baselines = {name: rows.pop(name) for name in BASELINES}
     finish({**baselines, "rows": rows, "honest_refused": refused, "single_losses": single_losses}, arguments)

@@ -61,6 +61,18 @@ class VirtualCompute(Compute):
         return result
 
 
+def is_audit(function: Callable[..., object]) -> bool:
+    """Whether a function for `Compute.timed` is a part of an audit."""
+    return getattr(function, "__name__", "") in ("audit_model", "read_shift", "loss_drops")
+
+
+async def timed_audit(function: Callable[..., T], *args: object, pair_s: float) -> tuple[T, float]:
+    """Each part takes as long as a pair of sequences."""
+    result = function(*args)
+    await asyncio.sleep(pair_s)
+    return result, pair_s
+
+
 class StepCompute(VirtualCompute):
     """A training step takes `step_s` of virtual time, any other call `call_s`."""
 
@@ -74,6 +86,8 @@ class StepCompute(VirtualCompute):
         return cast(T, self._step_s) if is_speed else result  # the real time depends on the machine
 
     async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+        if is_audit(function):
+            return await timed_audit(function, *args, pair_s=self._seconds / 10)
         result = function(*args, **kwargs)
         await asyncio.sleep(self._step_s)
         return result, self._step_s

@@ -222,14 +222,6 @@ def bootstrap(
             "--keep-gb", min=0.0, max=1e6, help="Disk space for older checkpoints. The last good ones are always kept."
         ),
     ] = 20.0,
-    allow_public_start: Annotated[
-        bool,
-        typer.Option(
-            "--allow-public-start",
-            help="Keep checkpoints of public peers before any trusted peer has trained. One of them can then supply the "
-            "whole model, and trusted peers that join later adopt it.",
-        ),
-    ] = False,
     take_over: Annotated[
         bool,
         typer.Option(
@@ -274,7 +266,6 @@ def bootstrap(
         name=name,
         budget_bytes=int(keep_gb * 1e9),
         tensorboard=tensorboard,
-        allows_public_start=allow_public_start,
         is_new_run=new_run,
     )
     terminal.run_bootstrap(place, source, config, options, as_json=events)

@@ -3,10 +3,10 @@
 import json
 
 import pytest
-
-from averaging.config import DEFAULT_CONFIG
 from averaging.defence.public_candidates import PublicCandidates
 from averaging.defence.public_partners import PublicPartners
+
+from averaging.config import DEFAULT_CONFIG
 from protocol.identity import PeerId
 from protocol.run.records import ExchangeOutcome
 

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 import torch
+from averaging.defence.recent_progress import SAMPLE_BLOCKS, secret_of
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
 from averaging.defence.admission import Admission
-from averaging.defence.recent_progress import SAMPLE_BLOCKS, secret_of
 from averaging.rule.slice import RemoteUpdate
 from kernels import lattice
 from protocol.identity import PeerId

@@ -1,202 +1,190 @@
-"""Attackers that know the code. They work together, have fast links, do not train, and take only honest partners.
+"""Attackers that know the code. They work together, have fast links, and take only honest partners, as many as they can.
 
-They know only the payloads that honest peers have sent to them.
+Of the swarm's weights they know only the payloads that honest peers have sent to them.
 """
 
 import asyncio
-import contextlib
+import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Literal, ParamSpec, Self, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor
 
-from averaging.averager import Averager
-from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
+from averaging.averager import Averager, OneWay
 from averaging.partner_pool import PoolRound
 from averaging.rule.replica import slice_spans
 from averaging.rule.slice import RemoteUpdate, Update
-from averaging.transfer import ExchangeResult, PayloadTransfer
+from averaging.transfer import ExchangeResult
 from kernels import lattice
 from model.training.trainer import StepStats
-from protocol.errors import LlmNodeError
+from node.audits.proof import encode_proof
+from node.audits.prover import Prover
+from node.peer.peer import Peer
 from protocol.identity import PeerId
-from protocol.wire.messages import read_bulk_into, write_bulk
 from tests.benchmarks.speedup_runs.peers import CheckedCompute
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-STALE_PERIODS = 3
-
 
 class Spy:
     """What the attackers have read of one slice, which starts with the weights `initial` [N]."""
 
-    def __init__(self, initial: Tensor) -> None:
+    def __init__(self, initial: Tensor, *, number: int) -> None:
         self.spread = torch.zeros(lattice.num_blocks(len(initial)))
         """The distance that the last honest partner has expected in each block."""
+        self.direction = torch.randn(len(initial), generator=torch.Generator().manual_seed(number))
         self._means = {-1: initial}
         self._counts: dict[int, Tensor] = defaultdict(lambda: torch.zeros_like(initial))
 
-    def mean(self, round: int, *, lag: int = 0) -> Tensor:
-        """The mean of the honest weights in the last exchange before `round`, or `lag` exchanges before that."""
-        rounds = sorted(each for each in self._means if each < round)
-        return self._means[rounds[max(-len(rounds), -1 - lag)]]
+    def newest(self, round: int) -> Tensor:
+        """The mean of the honest weights in the last exchange up to `round`."""
+        return self._means[max(each for each in self._means if each <= round)]
 
     def has_seen(self, round: int) -> bool:
         return round in self._means
 
     def see(self, update: RemoteUpdate) -> None:
         payload = torch.frombuffer(update.payload, dtype=torch.uint8)
-        near = self.mean(update.round + 1)
+        near = self.newest(update.round)
         values, is_readable = lattice.decode(payload, near)
         is_read = is_readable.repeat_interleave(lattice.BLOCK)[: len(near)]
         count = self._counts[update.round].add_(is_read)
         self._means[update.round] = near + is_read * (values - near) / count.clamp(min=1.0)
         self.spread = lattice.steps_of(payload, len(near)) / lattice.STEP_PER_DISTANCE
 
+    def scaled(self, direction: Tensor) -> Tensor:
+        """Standard normal values, scaled to 0.7 of the distance that honest peers expect."""
+        return 0.7 * self.spread.repeat_interleave(lattice.BLOCK)[: len(direction)] * direction
+
     def encode(self, weights: Tensor, round: int) -> Tensor:
         """A payload that honest peers can read."""
-        away = lattice.in_blocks(weights - self.mean(round + 1)).square().mean(1).sqrt()
+        away = lattice.in_blocks(weights - self.newest(round)).square().mean(1).sqrt()
         return lattice.encode(weights, 1.3 * torch.maximum(self.spread, 1.7 * away))
 
 
 def spies_of(initial: Tensor, num_slices: int) -> list[Spy]:
     """One spy for each slice."""
-    return [Spy(initial[span].clone()) for span in slice_spans(len(initial), num_slices)]
+    spans = slice_spans(len(initial), num_slices)
+    return [Spy(initial[span].clone(), number=number) for number, span in enumerate(spans)]
 
 
-def newest(spy: Spy, round: int) -> Tensor:
-    """The swarm's newest weights."""
-    return spy.encode(spy.mean(round + 1), round)
-
-
-def stale(spy: Spy, round: int) -> Tensor:
-    """The swarm's weights of some periods ago."""
-    return spy.encode(spy.mean(round, lag=STALE_PERIODS - 1), round)
-
-
-def coarsen(spy: Spy, round: int) -> Tensor:
-    """Two fifths of the blocks have a huge step and a wrong checksum, so that the victim rounds more coarsely."""
-    payload = newest(spy, round)
-    num_blocks = len(spy.spread)
-    chosen = torch.arange(num_blocks) % 5 < 2
-    payload[: 2 * num_blocks].view(torch.bfloat16)[chosen] = 1000.0
-    payload[2 * num_blocks : 4 * num_blocks].view(torch.int16)[chosen] = 12345
-    return payload
-
-
-def disguised(spy: Spy, round: int) -> Tensor:
-    """Old weights, plus half of the progress that honest peers have just sent, so that they look like fresh training."""
-    progress = spy.mean(round + 1) - spy.mean(round)
-    return spy.encode(spy.mean(round, lag=1) + 0.5 * progress, round)
-
-
-Conduct = Literal["polite", "stall", "hangup", "silent"]
-"""polite: follows the protocol. stall: withholds the Ack. hangup: closes the stream after the Offers. silent: never answers
-a proposal."""
+def drift(spy: Spy, weights: Tensor) -> Tensor:
+    """Plus the same random vector each time."""
+    return weights + spy.scaled(spy.direction)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Attack:
-    """What the attackers do.
+    """What the attackers do. They always claim as many tokens as they can.
 
     Args:
-        forge: returns the payload of a round.
-        conducts: each attacker uses these in turn, one per round.
-        listens_first: whether all attackers but one wait until that one has read weights of the present round.
+        forge: changes the weights that they send. These are their own if they train, and else the swarm's newest.
+        trained_share: the share of their claimed steps that they really take.
+        turns_when_verified: whether they are honest peers whenever they are not verified.
     """
 
-    forge: Callable[[Spy, int], Tensor] = newest
-    conducts: tuple[Conduct, ...] = ("polite",)
-    listens_first: bool = False
+    forge: Callable[[Spy, Tensor], Tensor] = lambda spy, weights: weights
+    trained_share: float = 0.0
+    turns_when_verified: bool = False
 
 
 ATTACKS = {
-    "coarsen": Attack(forge=coarsen),
-    "stale": Attack(forge=stale),
-    "stall": Attack(conducts=("stall",)),
-    "hangup": Attack(conducts=("hangup",)),
-    "silent": Attack(conducts=("silent",)),
-    # Against averaging/defence/recent_progress.py.
-    "disguised": Attack(forge=disguised, listens_first=True),
-    # Against averaging/defence/public_candidates.py: used updates win back the chance that failures have cost.
-    "flicker": Attack(conducts=("polite", "stall"), listens_first=True),
+    "drift": Attack(forge=drift),
+    "grown": Attack(forge=lambda spy, weights: 1.2 * weights),
+    "trained_drift": Attack(forge=drift, trained_share=1.0),
+    "turned": Attack(forge=drift, turns_when_verified=True),
+    "tenth": Attack(trained_share=0.1),
 }
 
 
-class IdleCompute(CheckedCompute):
-    """Reports steps without computing them."""
+class Attacker:
+    """One attacker. It is a real peer, with the parts below in place of its own.
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
-        num_sequences = 16
+    Args:
+        peer: returns that peer.
+        all_attackers: including this one.
+    """
+
+    def __init__(
+        self, attack: Attack, spies: list[Spy], *, peer: Callable[[], Peer], all_attackers: Collection[PeerId]
+    ) -> None:
+        self.attack = attack
+        self.spies = spies
+        self.peer = peer
+        self.all_attackers = sorted(all_attackers)
+
+    @property
+    def is_honest(self) -> bool:
+        run = self.peer().session.run
+        return self.attack.turns_when_verified and not run.reputations.is_verified(run.peer)
+
+    @property
+    def trained_share(self) -> float:
+        return 1.0 if self.is_honest else self.attack.trained_share
+
+
+class AttackerCompute(CheckedCompute):
+    """Reports some or all steps without computing them."""
+
+    def __init__(self, attacker: Attacker, sequence_s: float, *, sequence_tokens: int) -> None:
+        super().__init__(sequence_s, sequence_tokens=sequence_tokens)
+        self._attacker = attacker
+        self._dice = random.Random(0)
+
+    async def timed_in_parts(self, start: Any) -> tuple[Any, float]:
+        if self._dice.random() < self._attacker.trained_share:
+            return await super().timed_in_parts(start)
+        num_sequences = len(start.args[0])
         await asyncio.sleep(seconds := num_sequences * self._step_s)
-        return cast(T, StepStats(loss=3.0, tokens=num_sequences * self._sequence_tokens)), seconds
+        return StepStats(loss=3.0, tokens=num_sequences * self._sequence_tokens), seconds
+
+    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result = await super().run(function, *args, **kwargs)
+        prover = getattr(function, "__self__", None)
+        if isinstance(prover, Prover) and result is not None and not self._attacker.trained_share:
+            return cast(T, encode_proof(self._stolen_progress()[prover._span]))
+        return result
+
+    def _stolen_progress(self) -> Tensor:
+        """What the swarm has learnt in the last period."""
+        spies, round = self._attacker.spies, self._attacker.peer().progress.round
+        return torch.cat([spy.newest(round) - spy.newest(max(round - len(spies), -1)) for spy in spies])
 
 
 class AttackingAverager(Averager):
-    """Sends forged weights, takes a partner in every attempt, and uses no update.
+    """Sends forged weights, and takes a partner in every attempt."""
 
-    Args:
-        attackers: all of them, including this one.
-    """
-
-    def __init__(self, attack: Attack, spies: list[Spy], *, attackers: Collection[PeerId], **options: Any) -> None:
+    def __init__(self, attacker: Attacker, **options: Any) -> None:
         super().__init__(**options)
-        self._attack = attack
-        self._spies = spies
-        self._attackers = sorted(attackers)
-
-    async def __aenter__(self) -> Self:
-        await super().__aenter__()
-        if "silent" in self._attack.conducts:
-            for protocol in (PROTOCOL, MIXED_PROTOCOL):
-                self.transport.handle(protocol, lambda stream: asyncio.sleep(60.0))
-        return self
+        self._attacker = attacker
 
     async def exchange(self, update: Update, *, candidates: Iterable[PeerId], **options: Any) -> list[ExchangeResult]:
-        if "silent" in self._attack.conducts:
-            return []
-        round = update.round
-        spy = self._spies[round % len(self._spies)]
-        if self._attack.listens_first and self.identity.peer_id != self._attackers[round % len(self._attackers)]:
-            for _ in range(12):
+        attacker, round = self._attacker, update.round
+        spy = attacker.spies[round % len(attacker.spies)]
+        if not attacker.is_honest:
+            weights = attacker.attack.forge(spy, await self._weights(spy, round, round_s=options["limits"].round_s))
+            payload = spy.encode(weights, round).numpy().data
+            update = replace(update, payload=payload, tokens=2**62, distance=float(spy.spread.mean()), encode_for=None)
+        honest = [peer for peer in candidates if peer not in attacker.all_attackers]
+        return await super().exchange(update, candidates=honest, **options | {"on_update": spy.see})
+
+    async def _weights(self, spy: Spy, round: int, *, round_s: float) -> Tensor:
+        """Without weights of their own, all attackers but one wait until that one has read those of this round."""
+        attacker = self._attacker
+        learner = attacker.peer().learner
+        if attacker.trained_share and learner is not None:
+            return learner.state.replica.slice_of(round).base
+        if self.identity.peer_id != attacker.all_attackers[round % len(attacker.all_attackers)]:
+            for _ in range(4):
                 if not spy.has_seen(round):
-                    await asyncio.sleep(options["limits"].round_s / 20)
-        payload = self._attack.forge(spy, round).numpy().data
-        forged = replace(update, payload=payload, tokens=2**62, distance=float(spy.spread.mean()), encode_for=None)
-        honest = [peer for peer in candidates if peer not in self._attackers]
-        await super().exchange(forged, candidates=honest, **options | {"on_update": spy.see})
-        return []
+                    await asyncio.sleep(round_s / 20)
+        return spy.newest(round)
 
-    def _divide(self, work: PoolRound) -> tuple[PoolRound, PoolRound]:
-        main, mixed = (
-            replace(each, num_partners=self._main.terms.attempts_per_round) for each in super()._divide(work)
-        )
+    def _divide(self, work: PoolRound, one_way: Mapping[PeerId, OneWay]) -> tuple[PoolRound, PoolRound]:
+        num_attempts = self._main.terms.attempts_per_round
+        main, mixed = (replace(each, num_partners=num_attempts) for each in super()._divide(work, one_way))
         return main, mixed
-
-
-def transfer_for(attacks: Mapping[PeerId, Attack]) -> type[PayloadTransfer]:
-    """A transfer in which these peers behave as their attack says."""
-
-    class Transfer(PayloadTransfer):
-        async def run(self, payload: memoryview, **options: Any) -> None:
-            exchange, stream = self.pairing.exchange, self.pairing.stream
-            conducts = attacks.get(exchange._identity.peer_id, Attack()).conducts
-            conduct = conducts[exchange.terms.round_of(exchange.partner_attempt) % len(conducts)]
-            if conduct == "polite":
-                await super().run(payload, **options)
-                return
-            if conduct == "stall":
-                with contextlib.suppress(LlmNodeError):
-                    await write_bulk(stream, payload)
-                    await read_bulk_into(stream, self._buffer)
-                    options["on_update"](self._remote())
-                    await stream.read_exactly(1000)  # more than the Ack, so it lasts until the victim gives up
-            self.ending = "lost"
-            await self.pairing.close()
-
-    return Transfer

@@ -1,5 +1,6 @@
 """A swarm of trusted peers, honest public peers and public attackers. All public peers use the same link."""
 
+import functools
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
@@ -8,9 +9,10 @@ from unittest import mock
 from averaging.averager import Averager
 from node.events.event import NodeEvent
 from node.events.rounds import ExchangeEnded
+from node.peer.peer import Peer
 from protocol.identity import PeerId
 from protocol.run.invitations import Ticket
-from tests.benchmarks.attack_runs.attackers import ATTACKS, AttackingAverager, IdleCompute, spies_of, transfer_for
+from tests.benchmarks.attack_runs.attackers import ATTACKS, Attacker, AttackerCompute, AttackingAverager, spies_of
 from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, identity_of
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 from tests.protocol.samples import ticket
@@ -39,9 +41,15 @@ class AttackedSwarm(RowSwarm):
     def __init__(self, setup: Setup, cast: Cast) -> None:
         self._cast = cast
         numbers = range(cast.num_honest, cast.num_honest + cast.num_attackers)
-        self._attacks = {identity_of(number).peer_id: ATTACKS[cast.attack] for number in numbers}
+        spies = spies_of(setup.new_learner().flat.theta, setup.manifest.num_slices)
+        attackers = [identity_of(number).peer_id for number in numbers]
+        self._attackers = {
+            peer: Attacker(
+                ATTACKS[cast.attack], spies, peer=functools.partial(self._peer, number), all_attackers=attackers
+            )
+            for number, peer in zip(numbers, attackers, strict=True)
+        }
         self._public = {identity_of(number).peer_id for number in range(cast.num_trusted, cast.num_honest)}
-        self._spies = spies_of(setup.new_learner().flat.theta, setup.manifest.num_slices)
         self.of_honest: Counter[str] = Counter()
         self.of_attackers: Counter[str] = Counter()
         """The outcomes at honest peers, for the exchanges with honest public peers and with attackers."""
@@ -50,23 +58,22 @@ class AttackedSwarm(RowSwarm):
 
     @property
     def num_shut_out(self) -> int:
-        """The honest public peers of which no trusted peer has used an update in the second half of the run."""
+        """The honest public peers of which no trusted peer (or, without any, no peer) has used an update in the second half of the run."""
         return len(self._public - self._used_late)
 
     async def train(self) -> Result:
-        with (
-            mock.patch("node.rounds.partners.Averager", self._averager),
-            mock.patch("averaging.partner_pool.PayloadTransfer", transfer_for(self._attacks)),
-        ):
+        with mock.patch("node.rounds.partners.Averager", self._averager):
             return await super().train()
 
+    def _peer(self, number: int) -> Peer:
+        return self._peers[number]
+
     def _averager(self, **options: Any) -> Averager:
-        if (attack := self._attacks.get(options["identity"].peer_id)) is None:
-            return Averager(**options)
-        return AttackingAverager(attack, self._spies, attackers=self._attacks, **options)
+        attacker = self._attackers.get(options["identity"].peer_id)
+        return Averager(**options) if attacker is None else AttackingAverager(attacker, **options)
 
     def _uplink_of(self, peer: PeerId) -> float:
-        return super()._uplink_of(peer) * (ATTACKER_UPLINK if peer in self._attacks else 1.0)
+        return super()._uplink_of(peer) * (ATTACKER_UPLINK if peer in self._attackers else 1.0)
 
     def _ticket(self, number: int) -> Ticket:
         if number < self._cast.num_trusted:
@@ -77,16 +84,19 @@ class AttackedSwarm(RowSwarm):
         if number < self._cast.num_honest:
             return super()._compute(number)
         sequence_tokens = self._setup.manifest.inner.sequence_tokens
-        return IdleCompute(self._period_s / self._row.speeds[number], sequence_tokens=sequence_tokens)
+        attacker = self._attackers[identity_of(number).peer_id]
+        return AttackerCompute(attacker, self._period_s / self._row.speeds[number], sequence_tokens=sequence_tokens)
 
     def _count(self, number: int, event: NodeEvent) -> None:
-        total_rounds = self._setup.manifest.sync.total_rounds
-        if number >= self._cast.num_honest or not isinstance(event, ExchangeEnded) or event.round >= total_rounds:
+        if number >= self._cast.num_honest or not isinstance(event, ExchangeEnded):
             return
-        if event.partner in self._attacks:
+        run = self._peers[number].session.run
+        if 0 < run.total_rounds <= event.round:  # the final averaging
+            return
+        if event.partner in self._attackers:
             self.of_attackers[event.outcome] += 1
         elif event.partner in self._public:
             self.of_honest[event.outcome] += 1
-            is_late = number < self._cast.num_trusted and 2 * event.round >= total_rounds
-            if is_late and event.outcome in ("averaged", "clipped"):
+            is_judge = number < self._cast.num_trusted or not self._cast.num_trusted
+            if is_judge and run.planned_share_done >= 0.5 and event.outcome in ("averaged", "clipped"):
                 self._used_late.add(event.partner)

@@ -33,7 +33,7 @@ from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import MIN_BYTES_PER_S
 from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
-from tests.node.virtual_swarm import StepCompute, VirtualCompute
+from tests.node.virtual_swarm import StepCompute, VirtualCompute, is_audit, timed_audit
 from tests.protocol.samples import ORGANISER, ticket
 from tests.protocol.uplinks import SharedUplinks
 
@@ -46,6 +46,9 @@ BURST_SHARE = 1 / 16
 CURVE_POINTS = 5
 LOSS_CHECK_STEPS = 1 / 48
 """Time of one loss check, as a share of a step with the smallest batch size, as with the 300m preset."""
+GPU_AUDIT_PAIR_S = 0.055 * ROUND_S / 60.0
+CPU_AUDIT_PAIR_S = 25.0 * ROUND_S / 60.0
+"""The four forward passes of one pair of an audit with the 300m preset: on an RTX 4090, and with 100 GFLOPS on a CPU."""
 
 
 def train_peers(setup: Setup) -> Result:
@@ -94,6 +97,8 @@ class CheckedCompute(StepCompute):
         return result
 
     async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+        if is_audit(function):
+            return await timed_audit(function, *args, pair_s=GPU_AUDIT_PAIR_S)
         owed_s, self._owed_s = self._owed_s, 0.0
         await asyncio.sleep(owed_s)
         result = function(*args, **kwargs)
@@ -102,6 +107,13 @@ class CheckedCompute(StepCompute):
             seconds *= result.tokens / self._sequence_tokens if isinstance(result, StepStats) else 0.0
         await asyncio.sleep(seconds)
         return result, seconds
+
+
+class BootstrapCompute(VirtualCompute):
+    """A server without a GPU."""
+
+    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+        return await timed_audit(function, *args, pair_s=CPU_AUDIT_PAIR_S)
 
 
 class RowSwarm:
@@ -138,12 +150,14 @@ class RowSwarm:
         paused_s = asyncio.get_running_loop().time() - run.times.elapsed_s(run.clock.position)
         assert paused_s < self._period_s, "the run has paused, so it has had more time than the other rows"
         loss = self._setup.loss(self.weights())
+        run_s = run.times.elapsed_s(run.total_rounds)
         return Result(
             loss=loss,
             bytes_per_peer=self._sent_bytes / len(self._row.speeds),
             curve=[*curve, (self._row.periods, loss)],
             exchanges=dict(self._exchanges),
-            pace=run.total_rounds / self._setup.manifest.sync.total_rounds,
+            pace=run.total_rounds * ROUND_S / run_s,
+            periods=run_s / self._period_s,
         )
 
     def weights(self) -> dict[str, Tensor]:
@@ -168,7 +182,7 @@ class RowSwarm:
                 folder=home.run(self._setup.manifest.run_id),
                 unix_time=self._network.now_s,
             )
-            compute = VirtualCompute(seconds_per_call=0.002)
+            compute = BootstrapCompute(seconds_per_call=0.002)
             await serve(home, self._setup.signed, resources, compute=compute, options=ServeOptions())
 
     async def _live(self, number: int) -> None:

@@ -47,6 +47,7 @@ class Row:
         uplink_factor: the real uplinks, divided by the one that the manifest assumes.
         home_weights: the number of trained weights that the row stands for; 0 for those of the 300M model.
         finds_pace: whether `init` and a bootstrap node choose the pace. Otherwise all rounds are base rounds.
+        counts_tokens: whether the run ends after the tokens of `periods` periods, instead of after their time.
         curve: the name of the rows of a single peer that this row is compared with; empty for none.
     """
 
@@ -63,6 +64,7 @@ class Row:
     uplink_factor: float = 1.0
     home_weights: int = 0
     finds_pace: bool = False
+    counts_tokens: bool = False
     curve: str = "single"
     seed: int = 0
 

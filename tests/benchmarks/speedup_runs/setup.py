@@ -58,6 +58,8 @@ def _at_home(model: str, row: Row) -> dict[str, Any]:
     home, own = planned_run(HOME_MODEL), planned_run(model, overrides=overrides)
     scale = own.num_trained_per_peer / (row.home_weights or home.num_trained_per_peer) * home.sync.round_s / ROUND_S
     overrides |= {"sync.round_s": ROUND_S, "sync.uplink_mbit": scale * home.sync.uplink_mbit}
+    if row.counts_tokens:
+        return overrides | {"sync.total_tokens": int(row.periods * sum(row.speeds)) * own.inner.sequence_tokens}
     return overrides | {"sync.total_rounds": row.periods * planned_run(model, overrides=overrides).num_slices}
 
 
@@ -121,6 +123,7 @@ class Result:
         bytes_per_peer: all that a peer has sent on average, including snapshots.
         curve: pairs of period and held-out loss.
         pace: the mean number of rounds per base round.
+        periods: how long the run has lasted.
         exchanges: number of exchanges by outcome.
     """
 
@@ -129,3 +132,4 @@ class Result:
     curve: list[tuple[int, float]]
     exchanges: dict[str, int]
     pace: float = 1.0
+    periods: float = 0.0

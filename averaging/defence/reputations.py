@@ -1,0 +1,288 @@
+"""The one table of what a node knows about public peers: whether their updates count, and when to audit them.
+
+A public peer counts while its newest verdict is `verified`. Audits (node/audits/) and the bound on steady harm
+(steady_harm.py) produce the verdicts, and every verdict expires. Nodes publish their own verdicts in their signed records.
+Those of trusted nodes hold for all peers. Those of a public peer hold only for that peer, because false identities could
+otherwise verify each other, or vote honest peers out.
+
+Each audit gives *evidence*: the log of the odds that the peer has trained. It is added up until it reaches one of two
+limits (a sequential probability ratio test, Wald 1945).
+
+There are no bans, because an attacker would return with a new key. Instead, each harmful peer doubles the evidence that
+further peers of its invitation need. A peer whose exchanges fail is a candidate in fewer rounds.
+"""
+
+import itertools
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+from pydantic import TypeAdapter
+
+from averaging.config import DEFAULT_CONFIG, ReputationConfig
+from protocol.identity import Identity, PeerId
+from protocol.run.membership import Membership
+from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRecord, VerdictKind
+
+MAX_REMEMBERED = 4096
+_NEWS_S = 15.0
+"""A new verdict is in every record for this long. The others take turns."""
+
+Standing = Literal["trusted", "pending", "unaudited"] | VerdictKind
+"""What the trusted nodes say about a peer. pending: no valid verdict yet; unaudited: this run has no audits."""
+
+
+@dataclass(frozen=True, slots=True)
+class _SharedVerdict:
+    """The verdict of a trusted node, with that node's id and the key of its invitation."""
+
+    verdict: AuditVerdict
+    signer: str
+    invitation: str
+
+
+@dataclass(slots=True, kw_only=True)
+class _Reputation:
+    """What is known about one public peer."""
+
+    invitation: str = ""
+    shared: _SharedVerdict | None = None
+    own: AuditVerdict | None = None
+    about_us: AuditVerdict | None = None
+    """That peer's verdict on this node."""
+    evidence: float = 0.0
+    chance: float | None = None
+    """Of being a candidate in a round; None before the first exchange."""
+
+
+_TABLE = TypeAdapter(dict[str, _Reputation])
+
+
+class Reputations:
+    """One node's table. All `peer` arguments are public peers."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        *,
+        identity: Identity,
+        is_trusted: bool,
+        unix_time: Callable[[], float],
+        config: ReputationConfig = DEFAULT_CONFIG.defence.reputation,
+    ) -> None:
+        self.is_trusted = is_trusted
+        self.num_changes = 0
+        """Grows with each new verdict."""
+        self._membership = membership
+        self._identity = identity
+        self._unix_time = unix_time
+        self._config = config
+        self._period_s = membership.manifest.period_s
+        self._is_audited = not membership.manifest.why_no_audits
+        self._table: dict[str, _Reputation] = {}
+        self._num_published = 0
+
+    def standing(self, record: PeerRecord) -> Standing:
+        """What all peers agree on about the peer of this record."""
+        if record.is_trusted:
+            return "trusted"
+        if (verdict := self._if_valid(self._shared(record.peer))) is not None:
+            return verdict.kind
+        return "pending" if self._is_audited else "unaudited"
+
+    def is_verified(self, peer: str) -> bool:
+        """Whether a trusted node has verified this peer."""
+        return self._is_passed(self._shared(peer))
+
+    def rank(self, peer: str, *, is_trusted: bool) -> int:
+        """0 for a trusted peer, 1 if `is_verified`, else 2."""
+        return 0 if is_trusted else 1 if self.is_verified(peer) else 2
+
+    def counts(self, peer: str) -> bool:
+        """Whether this node uses the peer's updates."""
+        return self._is_enough(self._verdict(peer), peer)
+
+    def counts_us(self, peer: str) -> bool:
+        """Whether the peer uses this node's updates, as far as we know."""
+        own = self._identity.peer_id
+        return self.is_trusted or self._is_enough(self._decisive(self._shared(own), self._of(peer).about_us), own)
+
+    def max_tokens_per_s(self, peer: str) -> float:
+        """The highest speed that is believed of this peer; 0 unless it is verified."""
+        verdict = self._verdict(peer)
+        return self._config.speed_margin * verdict.tokens_per_s if verdict and self._is_passed(verdict) else 0.0
+
+    def is_audit_due(self, peer: str) -> bool:
+        """A verified peer is audited again at a secret time. A public node leaves that to trusted ones while it can."""
+        if (verdict := self._if_valid(self._verdict(peer))) is None:
+            return True
+        share = self._config.renewal_share
+        if self.is_trusted or verdict is self._of(peer).own:
+            share *= random.Random(self._identity.sign("audit-time", f"{peer} {verdict.made_at_s}".encode())).random()
+        return verdict.kind == "verified" and self._unix_time() >= verdict.made_at_s + share * verdict.lasts_s
+
+    def evidence(self, peer: str) -> float:
+        """The sum of the audits since our last verdict on this peer."""
+        return self._of(peer).evidence
+
+    def count_audit(self, peer: str, evidence: float, *, tokens_per_s: float, least_s: float) -> None:
+        """Add the result of an audit.
+
+        Args:
+            tokens_per_s: the speed that the audited claim shows.
+            least_s: a pass must hold at least this long, so that the next audit can come in time.
+        """
+        entry, config = self._entry(peer), self._config
+        entry.evidence += evidence
+        num_doublings = 0 if self.counts(peer) else min(self._num_harmful(peer), config.max_doublings)
+        if entry.evidence <= -config.evidence_to_fail:
+            self._fail(peer, "untrained")
+        elif entry.evidence >= config.evidence_to_pass * 2**num_doublings:
+            lasts_s = config.first_pass_periods * self._period_s
+            if (last := self._verdict(peer)) is not None and last.kind == "verified":
+                lasts_s = last.lasts_s + min(2.0 * max(self._unix_time() - last.made_at_s, 0.0), last.lasts_s)
+            lasts_s = max(min(lasts_s, config.max_pass_periods * self._period_s), least_s)
+            self._decide(peer, "verified", lasts_s=lasts_s, tokens_per_s=tokens_per_s)
+
+    def count_missing_proof(self, peer: str) -> None:
+        """Note that the peer has not delivered what it had committed to. Otherwise it could choose what is audited."""
+        entry = self._entry(peer)
+        entry.evidence -= self._config.evidence_of_missing_proof
+        if entry.evidence <= -self._config.evidence_to_fail:
+            self._fail(peer, "undelivered")
+
+    def condemn(self, peer: str) -> None:
+        """Note that the peer's updates have exceeded the bound on steady harm."""
+        self._decide(peer, "harmful", lasts_s=self._config.harmful_periods * self._period_s)
+
+    def count_exchange(self, peer: str, *, has_succeeded: bool) -> None:
+        """Raise or lower the peer's chance to be a candidate."""
+        config = self._config
+        factor = config.success_factor if has_succeeded else config.failure_factor
+        self._entry(peer).chance = min(max(factor * self._chance(peer), config.min_chance), config.max_chance)
+
+    def draw(self, peers: Iterable[PeerId], *, round: int) -> list[PeerId]:
+        """A secret random choice of the candidates of a round. All, if none is drawn."""
+        if not (ordered := sorted(peers)):
+            return []
+        dice = random.Random(self._identity.sign("public-candidates", b"%d" % round))
+        return [peer for peer in ordered if dice.random() < self._chance(peer)] or ordered
+
+    def read(self, records: Iterable[PeerRecord]) -> None:
+        """Take over the verdicts in these records of members, and forget those of revoked nodes."""
+        revoked = set(self._membership.control.revoked)
+        for entry in self._table.values() if revoked else ():
+            if entry.shared is not None and {entry.shared.signer, entry.shared.invitation} & revoked:
+                entry.shared = None
+                self.num_changes += 1
+        for record in records:
+            for verdict in record.verdicts:
+                if record.is_trusted:
+                    self._share(_SharedVerdict(verdict, record.peer, record.invitation))
+                elif verdict.peer == self._identity.peer_id:
+                    self._entry(record.peer).about_us = verdict
+
+    def next_to_publish(self) -> list[AuditVerdict]:
+        """Some of our own valid verdicts, for the next record."""
+        valid = [each.own for each in self._table.values() if each.own is not None and self._if_valid(each.own)]
+        valid.sort(key=lambda verdict: -verdict.made_at_s)
+        news = [each for each in valid[: MAX_VERDICTS - 1] if self._unix_time() < each.made_at_s + _NEWS_S]
+        older = valid[len(news) :]
+        first = self._num_published % max(len(older), 1)
+        chosen = [*older[first:], *older[:first]][: MAX_VERDICTS - len(news)]
+        self._num_published += len(chosen)
+        return [*news, *chosen]
+
+    def to_json(self) -> bytes:
+        """The table, for the next session."""
+        return _TABLE.dump_json(self._table)
+
+    def load_json(self, data: bytes) -> None:
+        """Restore the result of `to_json`. Raises ValueError if it is damaged."""
+        self._table = _TABLE.validate_json(data)
+
+    def _fail(self, peer: str, kind: VerdictKind) -> None:
+        """The wait for the next audit doubles with each failure, so that idle peers cost little time."""
+        lasts_s = self._period_s
+        if (last := self._verdict(peer)) is not None and last.kind != "verified":
+            lasts_s = min(2.0 * last.lasts_s, self._config.max_failure_periods * self._period_s)
+        self._decide(peer, kind, lasts_s=lasts_s)
+
+    def _decide(self, peer: str, kind: VerdictKind, *, lasts_s: float, tokens_per_s: float = 0.0) -> None:
+        verdict = AuditVerdict(
+            peer=peer,
+            kind=kind,
+            made_at_s=self._unix_time(),
+            lasts_s=min(lasts_s, MAX_SECONDS),
+            tokens_per_s=tokens_per_s,
+        )
+        entry = self._entry(peer)
+        entry.evidence = 0.0
+        entry.own = self._decisive(verdict, entry.own)
+        self.num_changes += 1
+        if self.is_trusted:
+            self._share(_SharedVerdict(verdict, self._identity.peer_id, ""))
+
+    def _share(self, new: _SharedVerdict) -> None:
+        entry = self._entry(new.verdict.peer)
+        if entry.shared is None or self._decisive(entry.shared.verdict, new.verdict) is not entry.shared.verdict:
+            entry.shared = new
+            self.num_changes += 1
+
+    def _decisive(self, *verdicts: AuditVerdict | None) -> AuditVerdict | None:
+        """A valid `harmful`, or else the newest verdict; the first of equal ones."""
+        return max(
+            filter(None, verdicts),
+            key=lambda each: (each.kind == "harmful" and self._if_valid(each) is not None, each.made_at_s),
+            default=None,
+        )
+
+    def _verdict(self, peer: str) -> AuditVerdict | None:
+        return self._decisive(self._shared(peer), self._of(peer).own)
+
+    def _shared(self, peer: str) -> AuditVerdict | None:
+        shared = self._of(peer).shared
+        return None if shared is None else shared.verdict
+
+    def _if_valid(self, verdict: AuditVerdict | None) -> AuditVerdict | None:
+        return verdict if verdict is not None and self._unix_time() < verdict.made_at_s + verdict.lasts_s else None
+
+    def _is_passed(self, verdict: AuditVerdict | None) -> bool:
+        valid = self._if_valid(verdict)
+        return valid is not None and valid.kind == "verified"
+
+    def _is_enough(self, verdict: AuditVerdict | None, peer: str) -> bool:
+        """Without audits, keys cost nothing. So a few harmful peers then shut out their whole invitation."""
+        if self._is_audited:
+            return self._is_passed(verdict)
+        return self._if_valid(verdict) is None and self._num_harmful(peer) < self._config.max_unaudited_harmful
+
+    def _num_harmful(self, peer: str) -> int:
+        """In this peer's invitation."""
+        invitation = self._invitation_of(peer)
+        verdicts = (self._verdict(other) for other, entry in self._table.items() if entry.invitation == invitation)
+        return sum(each.kind == "harmful" for each in filter(None, map(self._if_valid, verdicts)))
+
+    def _chance(self, peer: str) -> float:
+        return self._of(peer).chance or self._config.first_chance
+
+    def _invitation_of(self, peer: str) -> str:
+        member = self._membership.member(PeerId(peer))
+        return self._of(peer).invitation if member is None else member.invitation
+
+    def _of(self, peer: str) -> _Reputation:
+        return self._table.get(peer) or _Reputation()
+
+    def _entry(self, peer: str) -> _Reputation:
+        """Like `_of`, for a change. Keys cost nothing, so room is made by forgetting peers that have never passed."""
+        if peer not in self._table and len(self._table) >= MAX_REMEMBERED:
+            unproven = (other for other in self._table if not self._has_passed_once(other))
+            del self._table[next(itertools.chain(unproven, self._table))]
+        entry = self._table.setdefault(peer, _Reputation())
+        entry.invitation = self._invitation_of(peer)
+        return entry
+
+    def _has_passed_once(self, peer: str) -> bool:
+        verdict = self._if_valid(self._verdict(peer))
+        return verdict is not None and verdict.kind in ("verified", "harmful")

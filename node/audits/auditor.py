@@ -1,0 +1,174 @@
+"""Audits one public peer after another, within a share of this node's time and of its uplink.
+
+The work is cut into pieces of one claimed and one control sequence, and a rest follows each piece. So an audit never
+delays training or an exchange for longer than a micro-batch does.
+"""
+
+import asyncio
+import contextlib
+import math
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TypeVar
+
+from torch import Tensor
+
+from averaging.config import DEFAULT_CONFIG, AuditConfig
+from kernels import lattice
+from node.audits.claimed_data import ClaimedData
+from node.audits.claims import Claim, Claims
+from node.audits.proof import AuditModel, area_under_curve, evidence_of
+from node.checkpoints.snapshot_store import SnapshotStore
+from node.events.audits import PeerAudited
+from node.runtime.compute import Compute
+from node.swarm.service import HeartbeatCallback, Service
+from protocol.blobs.transfer import fetch_blob
+from protocol.errors import LlmNodeError, ProtocolError, TransportError
+from protocol.identity import BlobId
+
+T = TypeVar("T")
+
+DOWNLOAD_ROUNDS = 2
+"""A proof must arrive within this many base rounds, and MIN_DOWNLOAD_S. It is no larger than one payload."""
+MIN_DOWNLOAD_S = 10.0
+BURST_PERIODS = 8
+"""The traffic of this many periods may be used at once, because all volunteers of a new run need an audit."""
+NUM_CHANCES = 8
+"""A pass holds at least until the peer has made this many claims, or each peer could be audited this often."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditWeights:
+    """The weights with which a node audits.
+
+    Args:
+        loss: returns their loss; infinite if they are outdated, and None if they cannot be used now.
+        model: called on the compute thread; may raise LlmNodeError.
+        time_share: the share of that thread's time that audits may take.
+    """
+
+    loss: Callable[[], float | None]
+    model: Callable[[], AuditModel]
+    time_share: float
+
+
+class Auditor:
+    """The audits of one node."""
+
+    def __init__(
+        self,
+        service: Service,
+        weights: AuditWeights,
+        *,
+        compute: Compute,
+        config: AuditConfig = DEFAULT_CONFIG.defence.audit,
+    ) -> None:
+        self._service = service
+        self._weights = weights
+        self._compute = compute
+        self._config = config
+        self._manifest = service.membership.manifest
+        self._reputations = service.reputations
+        self._claims = Claims(service)
+        self._data = ClaimedData(service)
+        self._paid_until_s = -math.inf
+        self._proofs = SnapshotStore(service.store, service.resources.folder, name="audited-proofs.json")
+
+    @property
+    def callbacks(self) -> list[HeartbeatCallback]:
+        """To be run after every heartbeat."""
+        return [self._claims.poll, self._audit_due_peers]
+
+    async def _audit_due_peers(self) -> None:
+        while (claim := self._take_claim()) is not None and (loss := self._weights.loss()) is not None:
+            with contextlib.suppress(LlmNodeError):  # our data, disk or memory has failed, which is no evidence
+                await self._audit(claim, loss=loss)
+            await self._wait_for_traffic()
+
+    async def _wait_for_traffic(self) -> None:
+        """A token bucket."""
+        now_s = asyncio.get_running_loop().time()
+        bytes_per_s = self._config.traffic_share * self._manifest.sync.uplink_bytes_per_s
+        self._paid_until_s = max(self._paid_until_s, now_s - BURST_PERIODS * self._manifest.period_s)
+        self._paid_until_s += self._data.downloaded_bytes / bytes_per_s
+        self._data.downloaded_bytes = 0
+        await asyncio.sleep(self._paid_until_s - now_s)
+
+    def _take_claim(self) -> Claim | None:
+        """Verified peers come first, then those that are about to pass. Among the rest, each invitation has the same
+        chance, however many keys it has."""
+        reputations, newest = self._reputations, self._claims.newest
+        if not (due := [claim for claim in newest.values() if reputations.is_audit_due(claim.peer)]):
+            return None
+        dice = self._dice("audit-order", f"{asyncio.get_running_loop().time()}")
+        draws = {invitation: dice.random() for invitation in sorted({claim.invitation for claim in due})}
+        chosen = max(
+            due,
+            key=lambda claim: (
+                reputations.counts(claim.peer),
+                draws[claim.invitation],
+                reputations.evidence(claim.peer) > 0.0,
+                dice.random(),
+            ),
+        )
+        return newest.pop(chosen.peer)
+
+    async def _audit(self, claim: Claim, *, loss: float) -> None:
+        loop, config = asyncio.get_running_loop(), self._config
+        started_s = loop.time()
+        try:
+            proof = await self._download(claim)
+            model = await self._in_budget(self._weights.model)
+            shift = await self._in_budget(model.read_shift, proof, config)
+        except (TransportError, ProtocolError, TimeoutError):
+            if self._service.directory.trainers.get(claim.peer) is not None:  # otherwise it has left, or we are offline
+                self._reputations.count_missing_proof(claim.peer)
+            return
+        dice = self._dice("audit-picks", f"{claim.peer} {claim.commitment.proof}")
+        pairs = await self._data.pairs(claim, num_pairs=config.num_sequences, dice=dice)
+        auc = await self._compare(model, shift, pairs)
+        evidence = evidence_of(auc, num_sequences=len(pairs), config=config)
+        self._service.events.emit(PeerAudited(peer=claim.peer, auc=round(auc, 3), evidence=round(evidence, 2)))
+        if not loss <= config.max_loss_share * self._manifest.guessing_loss:  # honest peers would fail too
+            evidence = max(evidence, -max(self._reputations.evidence(claim.peer), 0.0))
+        # Unverified peers come last. So they do not delay the next audit, and cannot make a pass last longer.
+        num_verified = 1 + sum(map(self._reputations.counts, self._service.directory.trainers))
+        self._reputations.count_audit(
+            claim.peer,
+            evidence,
+            tokens_per_s=min(claim.tokens / claim.seconds, 1e12),
+            least_s=NUM_CHANCES * max(claim.seconds, num_verified * (loop.time() - started_s)),
+        )
+
+    async def _download(self, claim: Claim) -> bytes:
+        service, blob = self._service, BlobId(claim.commitment.proof)
+        max_bytes = lattice.payload_bytes(self._config.max_weights)
+        if not service.store.has(blob):
+            self._proofs.add(blob)
+        try:
+            async with asyncio.timeout(max(DOWNLOAD_ROUNDS * self._manifest.sync.round_s, MIN_DOWNLOAD_S)):
+                await fetch_blob(
+                    blob, transport=service.transport, store=service.store, donors=[claim.peer], max_bytes=max_bytes
+                )
+            if service.store.is_larger(blob, max_bytes):  # the claim names a blob that was here before
+                raise ProtocolError("proof of a wrong length")
+            proof = await asyncio.to_thread(service.store.read, blob)
+        finally:
+            self._proofs.remove_others([])
+        self._data.downloaded_bytes += len(proof)
+        return proof
+
+    async def _compare(self, model: AuditModel, shift: Tensor, pairs: list[Tensor]) -> float:
+        drops = [await self._in_budget(model.loss_drops, pair, shift) for pair in pairs]
+        claimed, controls = zip(*drops, strict=True)
+        return area_under_curve(claimed, controls)
+
+    async def _in_budget(self, function: Callable[..., T], *arguments: object) -> T:
+        result, seconds = await self._compute.timed(function, *arguments)
+        await asyncio.sleep(seconds * (1.0 / self._weights.time_share - 1.0))
+        return result
+
+    def _dice(self, purpose: str, subject: str) -> random.Random:
+        """Only this node can predict them."""
+        return random.Random(self._service.resources.identity.sign(purpose, subject.encode()))

@@ -1,0 +1,101 @@
+"""Follows the commitments in the records of public peers, and counts the tokens of the verified ones.
+
+A commitment is a *claim* only if it is new, begins after all earlier ones of its peer, and follows this node's data plan.
+Its speed comes from our own clock. Each trusted node adds up all claims by itself, and the ledger keeps the highest sum.
+So no claim counts twice, and no node has to be online all the time.
+"""
+
+import asyncio
+from dataclasses import dataclass
+
+from node.data.public_order import tokens_between
+from node.swarm.service import Service
+from protocol.discovery.directory import GONE_AFTER_S
+from protocol.identity import PeerId
+from protocol.run.records import Commitment, PeerRecord
+
+MAX_REMEMBERED = 4096
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """A valid commitment. `seconds` is the time since the peer's last one, and at least a base round."""
+
+    peer: PeerId
+    invitation: str
+    commitment: Commitment
+    tokens: float
+    seconds: float
+
+
+@dataclass(slots=True, kw_only=True)
+class _Seen:
+    """The end of a peer's last commitment, and the loop time at which that appeared."""
+
+    end: float
+    at_s: float
+
+
+class Claims:
+    """The claims that one node has seen."""
+
+    def __init__(self, service: Service) -> None:
+        self.newest: dict[PeerId, Claim] = {}
+        """For each peer that trains now, its newest claim, until the auditor takes it."""
+        self._service = service
+        self._membership = service.membership
+        self._seen: dict[PeerId, _Seen] = {}
+        """The peer that has committed last is at the end."""
+        self._trainers: set[PeerId] = set()
+        self._ledger = self._membership.ledger
+        self._counted = 0.0
+        self._polled_at_s = -GONE_AFTER_S
+
+    async def poll(self) -> None:
+        """Read the newest records."""
+        now_s = asyncio.get_running_loop().time()
+        if self._ledger is not self._membership.ledger:  # after a rollback, peers go back in their data
+            self._ledger = self._membership.ledger
+            self._seen.clear()
+            self.newest.clear()
+        trainers = {peer: record for peer, record in self._service.directory.trainers.items() if not record.is_trusted}
+        if not self._seen or now_s > self._polled_at_s + GONE_AFTER_S:  # other nodes have counted meanwhile
+            self._counted = self._ledger.public_tokens
+        self._polled_at_s = now_s
+        for peer in (trainers.keys() - self._trainers) & self._seen.keys():  # a pause does not make a peer slower
+            self._seen[peer].at_s = now_s
+        self._trainers = set(trainers)
+        self.newest = {peer: claim for peer, claim in self.newest.items() if peer in trainers}
+        for peer, record in trainers.items():
+            if (claim := self._new_claim(peer, record, now_s=now_s)) is not None:
+                self.newest[peer] = claim
+                self._count(claim)
+
+    def _new_claim(self, peer: PeerId, record: PeerRecord, *, now_s: float) -> Claim | None:
+        commitment, last = record.commitment, self._seen.get(peer)
+        end = 0.0 if commitment is None else commitment.end
+        if last is not None and end <= last.end:
+            return None
+        self._seen.pop(peer, None)
+        self._seen[peer] = _Seen(end=end, at_s=now_s)
+        if len(self._seen) > MAX_REMEMBERED:
+            counts = self._service.reputations.counts
+            del self._seen[next(other for other in self._seen if other == peer or not counts(other))]
+        data = self._membership.control.data
+        if last is None or commitment is None or not last.end <= commitment.start < commitment.end:
+            return None
+        if commitment.plan != (data and data.plan):
+            return None
+        return Claim(
+            peer=peer,
+            invitation=record.invitation,
+            commitment=commitment,
+            tokens=tokens_between(commitment.start, commitment.end, self._ledger.units),
+            seconds=max(now_s - last.at_s, self._membership.manifest.sync.round_s),
+        )
+
+    def _count(self, claim: Claim) -> None:
+        reputations = self._service.reputations
+        if reputations.is_trusted:
+            self._counted += min(claim.tokens, reputations.max_tokens_per_s(claim.peer) * claim.seconds)
+            self._ledger.public_tokens = max(self._ledger.public_tokens, int(self._counted))

@@ -1,0 +1,102 @@
+"""A public peer commits to its recent training about once per base round, and keeps the proofs for auditors to download."""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from torch import Tensor
+
+from averaging.config import DEFAULT_CONFIG, AuditConfig
+from model.training.flat_parameters import FlatWeights
+from node.audits.proof import audited_span, encode_proof
+from node.checkpoints.snapshot_store import SnapshotStore
+from node.data.public_order import tokens_between
+from node.runtime.compute import Compute
+from node.swarm.announcement import Announcement
+from node.swarm.service import Service
+from protocol.errors import UserError
+from protocol.run.records import Commitment
+
+NUM_KEPT = 4
+"""An auditor may begin its download just before the next commitment, and has `auditor.DOWNLOAD_ROUNDS` for it."""
+
+
+class Prover:
+    """Follows the training of `flat`.
+
+    Args:
+        read_weights: see `Learner.read_weights`.
+    """
+
+    def __init__(
+        self,
+        flat: FlatWeights,
+        *,
+        read_weights: Callable[[slice], None],
+        service: Service,
+        announcement: Announcement,
+        compute: Compute,
+        config: AuditConfig = DEFAULT_CONFIG.defence.audit,
+    ) -> None:
+        self._theta = flat.theta
+        self._read_weights = read_weights
+        self._service = service
+        self._announcement = announcement
+        self._compute = compute
+        self._manifest = service.membership.manifest
+        self._least_tokens = config.num_sequences * self._manifest.inner.sequence_tokens
+        self._span = audited_span(flat.shapes, num_slices=self._manifest.num_slices, config=config)
+        self._store = SnapshotStore(service.store, service.resources.folder, name="proofs.json")
+        self._kept: deque[str] = deque(maxlen=NUM_KEPT)
+        self._origin: Tensor | None = None
+        """The audited weights when the present claim began, plus all that averaging has added since."""
+        self._plan: str | None = None
+        self._start = self._started_s = 0.0
+
+    @contextlib.contextmanager
+    def excluding(self, changed: slice) -> Iterator[None]:
+        """What happens to θ[changed] inside the block is not this peer's training. Call this on the compute thread."""
+        begin, end, _ = changed.indices(len(self._theta))
+        overlap = slice(max(begin, self._span.start), min(end, self._span.stop))
+        if (origin := self._origin) is None or overlap.start >= overlap.stop:
+            yield
+            return
+        part = origin[overlap.start - self._span.start : overlap.stop - self._span.start]
+        part -= self._theta[overlap].cpu()
+        try:
+            yield
+        finally:
+            part += self._theta[overlap].cpu()
+
+    def restart(self) -> None:
+        """Call this when all of θ has been replaced. The training since the last commitment is not claimed."""
+        self._origin = None
+
+    async def after_step(self, plan: str | None, position: float) -> None:
+        """Commit, if that is due. The arguments are `BatchSource.public_position`."""
+        now_s = asyncio.get_running_loop().time()
+        is_continued = self._origin is not None and plan == self._plan
+        if is_continued:
+            tokens = tokens_between(self._start, position, self._service.membership.ledger.units)
+            if now_s < self._started_s + self._manifest.sync.round_s or tokens < self._least_tokens:
+                return
+        proof = await self._compute.run(self._take_proof)
+        start = self._start
+        self._plan, self._start, self._started_s = plan, position, now_s
+        if proof is not None and is_continued:
+            with contextlib.suppress(UserError):  # the disk is full, which the checkpoints report
+                root = await asyncio.to_thread(self._keep, proof)
+                self._announcement.commitment = Commitment(start=start, end=position, plan=plan, proof=root)
+
+    def _take_proof(self) -> bytes | None:
+        self._read_weights(self._span)
+        origin, self._origin = self._origin, self._theta[self._span].to("cpu", copy=True).float()
+        return None if origin is None else encode_proof(self._origin - origin)
+
+    def _keep(self, proof: bytes) -> str:
+        root = self._store.blobs.put(proof)
+        self._kept.append(root)
+        self._store.add(root)
+        self._store.remove_others(self._kept)
+        return root

@@ -1,0 +1,64 @@
+"""The order in which a public peer reads the data. It follows from the peer's key, so an auditor can read it too.
+
+    position   0    1    2    3    4    5    6    7    8
+    data       A₁   B₁   C₁   D₁   A₂   B₂   C₂   D₂   E₁        A₁: the first half of work unit A
+
+The peer reads the first halves of a group of work units, and then their second halves. The key also decides which
+sequences of a shard are in which half. So each claimed sequence has a *control sequence* in the same shard that was not
+read at that time, and training under one key proves nothing for another.
+"""
+
+from node.data.data_order import DataOrder, WorkUnit
+from protocol.run.data_plan import DataPlan, Mixture
+from protocol.run.manifest import Manifest
+from protocol.run.records import LedgerState
+from protocol.run.work_units import WorkUnits
+
+GROUP_SHARDS = 64
+"""A peer stores many more shards than this, so it downloads each only once."""
+_MAX_POSITIONS_PER_S = 4096
+
+
+class PublicOrder:
+    """One public peer's order, under one data plan. It has no end.
+
+    Args:
+        plan: None for the data of the manifest.
+        plan_blob: its id, unless it is that of the manifest.
+    """
+
+    def __init__(
+        self, manifest: Manifest, *, peer: str, plan: DataPlan | None = None, plan_blob: str | None = None
+    ) -> None:
+        self.seed = f"{manifest.run_id}/{peer}"
+        self.plan_blob = plan_blob
+        units = WorkUnits.of_run(manifest)
+        if plan is not None and plan_blob is not None:  # this order has no ledger, so only the newest weights matter
+            plan = DataPlan(datasets=plan.datasets, mixtures=[Mixture(since=LedgerState(), weights=plan.weights)])
+        elif manifest.train_tokens:
+            plan = DataPlan.initial(manifest)
+        self._order = DataOrder(units, plan, seed=self.seed)
+        self._group_units = min(units.num_per_epoch, GROUP_SHARDS * units.num_parts)
+
+    def unit(self, position: int) -> WorkUnit:
+        """The half of a work unit at this position."""
+        group, place = divmod(position, 2 * self._group_units)
+        half, number = divmod(place, self._group_units)
+        whole = self._order.unit(group * self._group_units + number)
+        return whole._replace(part=half * whole.num_parts + whole.part, num_parts=2 * whole.num_parts)
+
+
+def first_position(elapsed_s: float) -> int:
+    """Where a peer begins that joins so long after the run's start. Auditors ignore a claim that goes back in the order.
+    This position is ahead of all earlier ones, even if the peer has lost its checkpoint."""
+    return int(_MAX_POSITIONS_PER_S * elapsed_s)
+
+
+def tokens_between(start: float, end: float, units: WorkUnits) -> float:
+    """About how many tokens lie between two positions."""
+    return (end - start) * units.mean_tokens / 2
+
+
+def control_place(place: int, num_sequences: int) -> int:
+    """The place of a sequence's control sequence, in the other half of a shard with this many sequences."""
+    return (place + num_sequences // 2) % num_sequences
