@@ -145,7 +145,7 @@ class HarmConfig:
     max_persistence: float = 0.3
     max_growth: float = 0.2
     """The cosines that cause no excess."""
-    max_excess: float = 1.5
+    max_excess: float = 1.0
     """A partner is harmful if the sum of its excess in all n slices is more than √n times this."""
 
 

@@ -1,0 +1,115 @@
+"""Can an audit tell a volunteer that has trained from one that has not? One trainer makes the proofs, without a network.
+
+    python -m tests.benchmarks.audits [--json] [--rows NAME …]
+
+The auditor has the weights from before each claim. `lora` fine-tunes SmolLM2-135M on conversations, and is audited in its
+second epoch. The other rows use the tiny model of `speedup`, with this many sequences in a claim.
+
+The last line is one JSON object. `rows[name]` has `weights` (in a proof) and `sequences` (in a claim), and lists of AUC
+values: `trained`, and `copied` for the proof of the claim before. 0.5 is chance, and above 0.65 an audit counts for a peer.
+"""
+
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from averaging.config import DEFAULT_CONFIG
+from bootstrap.creation.new_run import RunRequest, make_run
+from model.training.batch_size import BatchSize
+from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof
+from node.learners.full_model_learner import FullModelLearner
+from protocol.blobs.store import BlobStore
+from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.outcomes import MODEL
+from tests.benchmarks.speedup_runs.rows import Row
+from tests.benchmarks.speedup_runs.setup import Setup
+from tests.node.learners.learners import batches_of, device_learner
+from tests.protocol.samples import ORGANISER
+
+CONFIG = DEFAULT_CONFIG.defence.audit
+STEPS_PER_CLAIM = 4
+NUM_CONVERSATIONS = 260
+ROWS = "lora", "tiny_32", "tiny_256", "tiny_1024"
+
+
+def train_claim(learner: FullModelLearner, sequences: Tensor) -> bytes:
+    """Train on the sequences, and return the proof."""
+    span = audited_span(learner.flat.shapes, num_slices=learner.manifest.num_slices, config=CONFIG)
+    before = learner.flat.theta[span].clone()
+    for batch in sequences.chunk(STEPS_PER_CLAIM):
+        learner.trainer.batch_size = BatchSize.of(len(batch))
+        list(learner.train(batch))
+    return encode_proof(learner.flat.theta[span] - before)
+
+
+def audit(model: AuditModel, proof: bytes, claimed: Tensor, controls: Tensor) -> float:
+    """The AUC of evenly spaced sequences."""
+    picks = torch.linspace(0, len(claimed) - 1, CONFIG.num_sequences).long()
+    shift = model.read_shift(proof, CONFIG)
+    return round(area_under_curve(model.loss_drops(claimed[picks], shift), model.loss_drops(controls[picks], shift)), 2)
+
+
+def measure(learner: FullModelLearner, *, earlier: list[Tensor], audited: list[tuple[Tensor, Tensor]]) -> dict[str, Any]:
+    """Train the `earlier` claims, and then audit the others, each of which is given with its control sequences."""
+    *_, last_proof = (train_claim(learner, claim) for claim in earlier)
+    row: dict[str, Any] = {"sequences": len(audited[0][0]), "trained": [], "copied": []}
+    for claim, controls in audited:
+        before = learner.flat.theta.clone()
+        proof = train_claim(learner, claim)
+        after = learner.flat.theta.clone()
+        learner.state.replica.base.copy_(learner.flat.theta.copy_(before))
+        model = learner.audit_model()
+        row["trained"].append(audit(model, proof, claim, controls))
+        row["copied"].append(audit(model, last_proof, claim, controls))
+        learner.flat.theta.copy_(after)
+        last_proof = proof
+    return row | {"weights": len(model.weights)}
+
+
+def lora_row(folder: Path) -> dict[str, Any]:
+    """The control sequences were trained in the first epoch too."""
+    lines = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.python_chats"], text=True).splitlines()
+    (data := folder / "chats.jsonl").write_text("\n".join(lines[:NUM_CONVERSATIONS]))
+    store = BlobStore(folder / "blobs")
+    overrides = {"inner.lora_rank": 16, "inner.sequence_tokens": 96}
+    request = RunRequest(name="audits", organiser=ORGANISER.peer_id, model=MODEL, data=[str(data)], overrides=overrides)
+    manifest = make_run(request, store)
+    learner = device_learner(manifest, heldout=torch.zeros(0).numpy(), store=store)
+    windows = batches_of(manifest, store)
+    first, second = windows.next(windows.num_sequences), windows.next(windows.num_sequences)
+    claims, controls = (half.split(CONFIG.num_sequences)[:2] for half in second.chunk(2))
+    return measure(learner, earlier=[*first.split(CONFIG.num_sequences)], audited=[*zip(claims, controls, strict=True)])
+
+
+def tiny_row(folder: Path, num_sequences: int) -> dict[str, Any]:
+    """The model has taken 160 steps before."""
+    setup = Setup(Row(speeds=()), folder)
+    windows = batches_of(setup.manifest, setup.store)
+    controls = windows.next(num_sequences)
+    earlier = [*(windows.next(32) for _ in range(40)), windows.next(num_sequences)]
+    audited = [(windows.next(num_sequences), controls) for _ in range(4)]
+    return measure(setup.new_learner(), earlier=earlier, audited=audited)
+
+
+def main() -> None:
+    """Run and print."""
+    parser = arguments_for(__doc__)
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    rows = {}
+    for name in arguments.rows:
+        with tempfile.TemporaryDirectory() as folder:
+            is_lora = name == "lora"
+            rows[name] = lora_row(Path(folder)) if is_lora else tiny_row(Path(folder), int(name.removeprefix("tiny_")))
+        print(name, rows[name], flush=True)
+    finish({"rows": rows}, arguments)
+
+
+if __name__ == "__main__":
+    main()
