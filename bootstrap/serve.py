@@ -45,7 +45,7 @@ from node.learners.script.custom_weights import fetch_custom_weights
 from node.runtime.compute import Compute, ThreadCompute
 from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, read_certificate, read_list
 from node.status.document import InvitationStatus
-from node.status.notices import divergence_notice, harm_notice
+from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
 from node.status.status_service import StatusService
 from node.swarm.announcement import Announcement
 from node.swarm.clock_sync import serve_time
@@ -348,6 +348,7 @@ class _SwarmWatch:
         self._has_diverged = False
         self._harmful: set[str] = set()
         """Each invitation is named only once, because its shares may stay near the limit."""
+        self._unreported = {NO_AUDITS, NONE_VERIFIED}
 
     async def poll(self) -> None:
         """Compare the current status with the last one."""
@@ -375,9 +376,12 @@ class _SwarmWatch:
             events.emit(NoticeRaised(text=divergence_notice(is_custom=status["run"]["is_custom"])))
         self._has_diverged = status["swarm"]["has_diverged"]
         for invitation in status["invitations"]:
-            if invitation["is_harmful"] and invitation["key"] not in self._harmful:
+            if (invitation["is_harmful"] or invitation["num_harmful_peers"]) and invitation["key"] not in self._harmful:
                 self._harmful.add(invitation["key"])
                 events.emit(NoticeRaised(text=harm_notice(InvitationStatus(**invitation))))
+        for text in self._unreported.intersection(status["notices"]):
+            self._unreported.remove(text)
+            events.emit(NoticeRaised(text=text))
 
 
 def read_manifest(path: Path) -> Manifest:

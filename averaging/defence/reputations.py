@@ -28,6 +28,8 @@ from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRe
 MAX_REMEMBERED = 4096
 _NEWS_S = 15.0
 """A new verdict is in every record for this long. The others take turns."""
+_LATE_RENEWAL_PERIODS = 2.0
+"""A peer is still shown as verified this long after its verdict has expired."""
 
 Standing = Literal["trusted", "pending", "unaudited"] | VerdictKind
 """What the trusted nodes say about a peer. pending: no valid verdict yet; unaudited: this run has no audits."""
@@ -90,6 +92,26 @@ class Reputations:
         if (verdict := self._if_valid(self._shared(record.peer))) is not None:
             return verdict.kind
         return "pending" if self._is_audited else "unaudited"
+
+    def shown_standing(self, peer: str, *, is_trusted: bool) -> Standing:
+        """Like `standing`, for people. It does not return to pending between a verdict and the next audit."""
+        if is_trusted:
+            return "trusted"
+        if (last := self._shared(peer)) is None or (last.kind == "harmful" and self._if_valid(last) is None):
+            return "pending" if self._is_audited else "unaudited"
+        is_overdue = self._unix_time() > last.made_at_s + last.lasts_s + _LATE_RENEWAL_PERIODS * self._period_s
+        return "pending" if last.kind == "verified" and is_overdue else last.kind
+
+    def was_verified(self, peer: str) -> bool:
+        """Whether the last verdict of a trusted node is `verified`, even if it has expired."""
+        return (last := self._shared(peer)) is not None and last.kind == "verified"
+
+    @staticmethod
+    def verified_in(data: bytes, *, revoked: set[str]) -> set[str]:
+        """The peers for which `was_verified` holds in the result of `to_json`. Raises ValueError if it is damaged."""
+        shared = filter(None, (entry.shared for entry in _TABLE.validate_json(data).values()))
+        valid = (each.verdict for each in shared if revoked.isdisjoint({each.signer, each.invitation}))
+        return {verdict.peer for verdict in valid if verdict.kind == "verified"}
 
     def is_verified(self, peer: str) -> bool:
         """Whether a trusted node has verified this peer."""

@@ -20,6 +20,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from node.events.audits import STANDING_LABELS
 from node.events.disk import CheckpointSaved
 from node.events.event import EventText, NodeEvent, peer_name
 from node.units import count, duration, epochs_done_text, size
@@ -112,6 +113,8 @@ class LiveView:
             ("saved", f"{duration(time.monotonic() - self._saved_at_s)} ago" if self._saved_at_s else "not yet"),
             ("exchanges", f"{progress.exchanges_ok} averaged, {progress.exchanges_failed} failed"),
         ]
+        if (standing := peer.standing.current) != "trusted":
+            rows.insert(0, ("standing", STANDING_LABELS[standing]))
         if (number := peer.session.announcement.stage) is not None:
             stage = f"{number} of {peer.manifest.pipeline.stages} stages, numbered from 0"
             rows.insert(0, ("stage", f"{stage} · iteration {progress.iteration}"))

@@ -82,7 +82,7 @@ EpochsOption = Annotated[
     typer.Option(
         "--epochs",
         help="End the run when the swarm has used the data this many times. Fine-tuning takes 3 epochs by default, more for "
-        "tiny data and fewer for large data. Only the work of trusted peers counts.",
+        "tiny data and fewer for large data. Only the work of trusted and verified peers counts.",
     ),
 ]
 TokensOption = Annotated[
@@ -91,7 +91,7 @@ TokensOption = Annotated[
         "--tokens",
         "--samples",
         metavar="NUMBER",
-        help="End the run after this many tokens, such as 2B or 500M. Only the work of trusted peers counts.",
+        help="End the run after this many tokens, such as 2B or 500M. Only the work of trusted and verified peers counts.",
     ),
 ]
 DaysOption = Annotated[

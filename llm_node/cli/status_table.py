@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from llm_node.cli.printing import OUTCOME_STYLE
+from node.events.audits import STANDING_LABELS
 from node.status.document import display_name
 from node.units import count, duration, epochs_done_text, loss_text, size, speed_text
 
@@ -22,6 +23,7 @@ _NAME_CHARS = 18
 _MAX_AMENDMENTS = 5
 _MAX_REASONS = 5
 _MAX_VERSIONS = 4
+_MAX_NAMES = 3
 _STATE_STYLES = {
     "training": "green",
     "paused": "yellow",
@@ -52,6 +54,7 @@ def render_status(document: Mapping[str, Any]) -> RenderableType:
     parts += [Text(), _peer_table(peers, run["unit"]) if has_peers else Text("no peers yet", style="dim")]
     if len(peers) > _MAX_ROWS:
         parts.append(Text(f"and {len(peers) - _MAX_ROWS} more peers", style="dim"))
+    parts += _standing_lines(peers)
     parts += [_version_line(peers)] if peers else []
     parts += [_reason_line(peer) for peer in peers if peer["why"]][:_MAX_REASONS]
     parts += [Text(), Text("last exchanges", style="bold")]
@@ -78,6 +81,22 @@ def _swarm_line(swarm: Mapping[str, Any], run: Mapping[str, Any]) -> Text:
 
 def _reason_line(peer: Mapping[str, Any]) -> Text:
     return Text.assemble(display_name(peer["name"], peer["peer"]), (f": {peer['why']}", "dim"))
+
+
+def _standing_lines(peers: list[Mapping[str, Any]]) -> list[Text]:
+    """The first names of each standing; nothing if all peers are trusted. The table has no room for another column."""
+    names: dict[str, list[str]] = {}
+    for peer in peers:
+        if peer["role"] == "trainer" and peer["standing"] is not None:
+            names.setdefault(peer["standing"], []).append(display_name(peer["name"], peer["peer"]))
+    if names.keys() <= {"trusted"}:
+        return []
+    lines = []
+    for standing, label in STANDING_LABELS.items():
+        if group := names.get(standing):
+            more = f" and {len(group) - _MAX_NAMES} more" if len(group) > _MAX_NAMES else ""
+            lines.append(Text.assemble((f"{label}: ", "dim"), ", ".join(group[:_MAX_NAMES]), more))
+    return lines
 
 
 def _version_line(peers: list[Mapping[str, Any]]) -> Text:

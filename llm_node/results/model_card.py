@@ -8,6 +8,7 @@ import json
 import statistics
 from pathlib import Path
 
+from averaging.defence.reputations import Reputations
 from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
@@ -15,7 +16,9 @@ from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
 from node.status.store import StatusStore
 from node.swarm.control_file import ControlFile
-from protocol.errors import UserError
+from node.swarm.service import REPUTATIONS_FILE
+from protocol.errors import ProtocolError, UserError
+from protocol.helpers.state_files import read_state
 from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import PeerRecord
 
@@ -99,17 +102,40 @@ def _training(trained: TrainedModel) -> list[str]:
     if trained.own_tokens:
         facts.append(f"The peer that exported this model trained on {trained.own_tokens:,} tokens itself.")
     records = _last_records(trained.manifest, trained.run_folder) if trained.run_folder else []
-    if records:
+    if records and trained.run_folder:
         facts.append(
             f"Peers that claim to have trained: {len(records):,}. Together they claim "
-            f"{sum(record.tokens for record in records):,} tokens, up to round {max(each.round for each in records)}. "
-            "These claims were not checked."
+            f"{sum(record.tokens for record in records):,} tokens, up to round {max(each.round for each in records)}."
         )
+        facts += _claims_by_standing(records, verified=_verified_peers(trained.manifest, trained.run_folder))
     losses = [(r.val_round, r.val_loss) for r in records if r.val_round is not None and r.val_loss is not None]
     if earlier := [round for round, _ in losses if round <= trained.round]:
         median = statistics.median(loss for round, loss in losses if round == max(earlier))
         facts.append(f"Held-out loss that peers claim for round {max(earlier)}: {median:.3f} nats per token (median).")
     return facts
+
+
+def _claims_by_standing(records: list[PeerRecord], *, verified: set[str]) -> list[str]:
+    public = [record for record in records if not record.is_trusted]
+    groups = [
+        ("Trusted", [each for each in records if each.is_trusted], "The organiser invited them; they were not audited."),
+        ("Verified", [each for each in public if each.peer in verified], "They passed their last audit, which tested a sample of their training."),
+        ("Other", [each for each in public if each.peer not in verified], "They were not audited, failed their last audit, or were found harmful."),
+    ]
+    return [
+        f"{name} peers: {len(group):,}, which claim {sum(each.tokens for each in group):,} tokens. {meaning}"
+        for name, group, meaning in groups
+        if group
+    ]
+
+
+def _verified_peers(manifest: Manifest, folder: Path) -> set[str]:
+    """The public peers whose last verdict is `verified`, even if it has expired; empty if no verdicts can be read."""
+    try:
+        revoked = set(ControlFile(folder, manifest).read().revoked)
+        return Reputations.verified_in(read_state(folder / REPUTATIONS_FILE), revoked=revoked)
+    except (OSError, ValueError, ProtocolError, UserError):
+        return set()
 
 
 def _last_records(manifest: Manifest, folder: Path) -> list[PeerRecord]:

@@ -114,7 +114,7 @@ class CheckpointNotApproved(NodeEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class NoticeRaised(NodeEvent):
-    """The trusted peers report that the run has diverged, or that an invitation harms it. `text` is the page's notice."""
+    """A problem that the organiser must act on, such as a diverged run or a harmful invitation."""
 
     NAME = "notice"
     LEVEL = "warning"

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 
+from node.events.audits import STANDING_SENTENCES
 from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
 from node.status.document import display_name
@@ -16,15 +17,18 @@ class OwnerView:
 
     Args:
         announcement: returns the peer's announcement, which is created after this view.
+        standing: returns the peer's standing.
     """
 
-    def __init__(self, monitor: LimitsMonitor, announcement: Callable[[], Announcement]) -> None:
+    def __init__(self, monitor: LimitsMonitor, announcement: Callable[[], Announcement], *, standing: Callable[[], str]) -> None:
         self._monitor = monitor
         self._announcement = announcement
+        self._standing = standing
 
     def status(self) -> OwnNodeStatus:
         monitor = self._monitor
         own = self._announcement()
+        standing = self._standing()
         return OwnNodeStatus(
             peer=own.peer,
             name=display_name(printable(own.name), own.peer),
@@ -36,6 +40,8 @@ class OwnerView:
             exchanges_ok=own.progress.exchanges_ok,
             month_bytes=monitor.month_bytes,
             limits=monitor.limits.lines(),
+            standing=standing,
+            standing_text=STANDING_SENTENCES.get(standing, ""),
         )
 
     def pause(self, duration_s: float) -> None:

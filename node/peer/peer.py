@@ -25,6 +25,7 @@ from node.peer.certificates import not_invited
 from node.peer.decoder_workload import DecoderWorkload
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.options import PeerOptions
+from node.peer.own_standing import OwnStanding
 from node.peer.owner_view import OwnerView
 from node.peer.pausing import Pausing
 from node.peer.script_workload import ScriptWorkload
@@ -77,10 +78,13 @@ class Peer:
     ) -> None:
         self.manifest = signed.manifest
         self._options = options
-        view = None if monitor is None else OwnerView(monitor, lambda: self.session.announcement)
+        view = None
+        if monitor is not None:
+            view = OwnerView(monitor, lambda: self.session.announcement, standing=lambda: self.standing.current)
         service_type = functools.partial(StatusService, http=options.http, node=view)
         self.session = Session.create(signed, resources, compute=compute, name=options.name, service_type=service_type)
         self.service, self.progress = self.session.service, self.session.progress
+        self.standing: OwnStanding = OwnStanding(self.session)
         self._assignment = Assignment(self.manifest, service=self.service, announcement=self.session.announcement)
         self.lifecycle = Lifecycle(self.session.announcement)
         self._workload: Workload
@@ -101,6 +105,7 @@ class Peer:
         self._is_stopped = False
         self.service.on_heartbeat(self._poll_for_new_run)
         self.service.on_heartbeat(self._obey_control)
+        self.service.on_heartbeat(self.standing.poll)
 
     @property
     def learner(self) -> Learner | None:

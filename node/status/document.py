@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from averaging.defence.reputations import Standing
 from node.status.store import ValRound
 from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
@@ -121,11 +122,11 @@ class SwarmStatus(_Strict):
     round_left_s: Seconds | None
     """Seconds until the exchange at the end of the round; None if no peer is training."""
     run_left_s: Annotated[float, Field(ge=0.0, le=1e15)] | None
-    """Seconds of training until the run ends; None for a run without end, or if no trusted peer trains its tokens."""
+    """Seconds of training until the run ends; None for a run without end, or if no peer's tokens count now."""
     done_share: Annotated[float, Field(ge=0.0, le=1.0)] | None
     """How much of the run is done; None for a run without end."""
     epochs: Rate | None
-    """How often the trusted peers have used the data; None with local data."""
+    """How often the trusted and verified peers have used the data; None with local data."""
     tokens_per_s: Rate
     tokens: Count
     train_loss: Loss | None
@@ -169,6 +170,8 @@ class PeerStatus(_Strict):
     reason: Reason | None = None
     why: Text = ""
     """The reason as a sentence."""
+    standing: Standing | None = None
+    """Whether the peer is trusted or verified, or why not; None in the document of an older version."""
 
 
 class Contributor(_Strict):
@@ -178,6 +181,8 @@ class Contributor(_Strict):
     invitation: ShortText
     """The name that the organiser has given the invitation."""
     is_trusted: bool
+    is_verified: bool = False
+    """Whether these public peers have passed their last audit by a trusted node. Other peers get a separate entry."""
     peers: Count
     tokens: Count
 
@@ -194,6 +199,8 @@ class InvitationStatus(_Strict):
     waited: Count
     """Updates that a trusted peer waited for, but that did not arrive."""
     is_harmful: bool
+    num_harmful_peers: Count = 0
+    """Its peers with a valid `harmful` verdict. The invitation as a whole may still be useful."""
 
     @property
     def num_updates(self) -> int:

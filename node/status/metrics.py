@@ -15,7 +15,7 @@ _SWARM_GAUGES = {
     "peers": "Trainers with a recent record",
     "training": "Trainers that are training",
     "paused": "Trainers that their owners' limits have paused",
-    "epochs": "How often the trusted peers have used the data",
+    "epochs": "How often the trusted and verified peers have used the data",
     "run_left_s": "Seconds of training until the run ends",
     "train_loss": "Median training loss{loss_unit}",
     "round": "Round that half of the trainers have reached",

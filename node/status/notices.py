@@ -19,13 +19,24 @@ MIN_RISE = 0.02
 """A share of the best loss. Smaller changes are noise."""
 MIN_WINDOW, NUM_WINDOWS = 3, 20
 """Losses are compared as medians of at least 3 measurements, and of a twentieth of all in a long run."""
+UNVERIFIED_PERIODS = 20
+"""The first audits need a model that has learnt something, so a run begins without verified peers."""
+
+NONE_VERIFIED = (
+    "Only public peers are training, and none of them is verified. Their tokens do not count until one passes an audit "
+    "by a trusted node. The organiser should start a trusted peer."
+)
+NO_AUDITS = (
+    "Only public peers are training, and this run has no audits. Their work does not count towards the run's length, so "
+    "the run gets no closer to its end. The organiser should start a trusted peer."
+)
 
 
-def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Sequence[RoundLoss]) -> list[str]:
+def notices(manifest: Manifest, *, unverified_s: float | None, losses: Sequence[RoundLoss]) -> list[str]:
     """The notices of a run that has not ended.
 
     Args:
-        training: the records of the peers that train now.
+        unverified_s: how long only peers have trained that are neither trusted nor verified; None if that is not so now.
         losses: those of trusted peers, oldest first.
     """
     found = []
@@ -37,6 +48,11 @@ def notices(manifest: Manifest, *, training: Sequence[PeerRecord], losses: Seque
             f"The held-out loss has begun to rise; it was lowest in round {best.round}, at {lowest}. The model may "
             f"be overfitting. The organiser can end the run with `llm-node finish`{keeps_best}."
         )
+    if unverified_s is not None:
+        if manifest.why_no_audits and manifest.sync.total_tokens:
+            found.append(NO_AUDITS)
+        elif not manifest.why_no_audits and unverified_s >= UNVERIFIED_PERIODS * manifest.period_s:
+            found.append(NONE_VERIFIED)
     return found
 
 
@@ -49,7 +65,14 @@ def divergence_notice(*, is_custom: bool) -> str:
 
 
 def harm_notice(invitation: InvitationStatus) -> str:
-    """The notice about an invitation that harms the run."""
+    """The notice about an invitation that harms the run, or that has harmful peers."""
+    if not invitation.is_harmful:
+        number = invitation.num_harmful_peers
+        return (
+            f"Invitation {invitation.name or invitation.key} has {number} harmful peer{'s' * (number != 1)}. The swarm "
+            "ignores harmful peers, but they can return with a new key. The organiser can exclude all peers of this "
+            f"invitation with `llm-node revoke {invitation.key}`."
+        )
     total = invitation.num_updates
     return (
         f"Invitation {invitation.name or invitation.key} harms the run: trusted peers refused "

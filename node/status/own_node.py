@@ -37,6 +37,8 @@ class OwnNodeStatus:
         tokens: trained in this run, including earlier sessions.
         month_bytes: traffic in this calendar month.
         limits: each limit in a few words.
+        standing: whether the peer is trusted or verified, or why not (averaging/defence/reputations.py).
+        standing_text: what that means, and the remedy; empty for a trusted peer.
     """
 
     peer: str
@@ -49,6 +51,8 @@ class OwnNodeStatus:
     exchanges_ok: int
     month_bytes: int
     limits: list[str]
+    standing: str = "trusted"
+    standing_text: str = ""
 
 
 class OwnNode(Protocol):

@@ -27,7 +27,7 @@ _SENTENCES: dict[Reason, str] = {
     "connection": "Its last exchanges failed. Its connection or that of its partners is too slow or breaks.",
     "duty": "Its owner lets it compute {duty} % of the time.",
     "throttled": "Its owner limits its traffic, so it may have fewer partners.",
-    "slow": "It computes less than half as fast as a typical peer. Its work still counts.",
+    "slow": "It computes less than half as fast as a typical peer.",
 }
 
 
@@ -50,7 +50,10 @@ def with_reasons(
             reason = reason or _slowness(record, typical.get(peer.stage, 0.0))
         if reason is None:
             return peer
-        return peer.model_copy(update={"reason": reason, "why": _SENTENCES[reason].format(duty=record.duty)})
+        why = _SENTENCES[reason].format(duty=record.duty)
+        if reason == "slow" and peer.standing in ("trusted", "verified"):
+            why += " Its work still counts."
+        return peer.model_copy(update={"reason": reason, "why": why})
 
     return list(map(explained, peers))
 

@@ -3,7 +3,7 @@
 Reports of public peers never count, because one person can create any number of them.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from node.status.document import MAX_INVITATIONS, InvitationStatus
 from node.status.store import SeenRecord
@@ -45,20 +45,25 @@ def diverged_majority(reports: Sequence[PeerRecord], *, pace: int) -> list[PeerR
     return diverged if 2 * len(diverged) > len(voters) else []
 
 
-def invitation_statuses(invitations: Iterable[Invitation], reports: Sequence[PeerRecord]) -> list[InvitationStatus]:
-    """Those of the invitations that the reports mention: harmful ones first, then those with the most exchanges."""
-    notes: dict[str, list[tuple[PeerRecord, InvitationNote]]] = {}
+def invitation_statuses(invitations: Iterable[Invitation], reports: Sequence[PeerRecord], *, num_harmful: Mapping[str, int] | None = None) -> list[InvitationStatus]:
+    """The invitations with reports or harmful peers: harmful ones first, then those with the most exchanges.
+
+    Args:
+        num_harmful: the number of harmful peers, by the key of their invitation.
+    """
+    num_harmful = num_harmful or {}
+    notes: dict[str, list[tuple[PeerRecord, InvitationNote]]] = {key[-8:]: [] for key in num_harmful}
     for record in reports:
         for note in record.invitations:
             notes.setdefault(note.key, []).append((record, note))
     known = {each.key[-8:]: each for each in invitations}
-    statuses = [_status(known[key], own) for key, own in notes.items() if key in known]
-    statuses = [each for each in statuses if each.num_updates]
-    statuses.sort(key=lambda each: (not each.is_harmful, -each.num_updates, each.key))
+    statuses = [_status(known[key], own, num_harmful.get(known[key].key, 0)) for key, own in notes.items() if key in known]
+    statuses = [each for each in statuses if each.num_updates or each.num_harmful_peers]
+    statuses.sort(key=lambda each: (not each.is_harmful, -each.num_harmful_peers, -each.num_updates, each.key))
     return statuses[:MAX_INVITATIONS]
 
 
-def _status(invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote]]) -> InvitationStatus:
+def _status(invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote]], num_harmful: int) -> InvitationStatus:
     # A diverged peer refuses good updates too. Peers of the same invitation would be revoked with it.
     evidence = [note for record, note in notes if not record.has_diverged and record.invitation != invitation.key]
     return InvitationStatus(
@@ -69,6 +74,7 @@ def _status(invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote
         refused=sum(note.refused for _, note in notes),
         waited=sum(note.broken + note.silent for _, note in notes),
         is_harmful=_is_harmful(evidence),
+        num_harmful_peers=num_harmful,
     )
 
 

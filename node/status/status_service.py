@@ -93,6 +93,7 @@ class StatusService(Service):
                 total_rounds=self.membership.total_rounds,
                 ledger=self.membership.ledger,
                 control=self.membership.control,
+                reputations=self.reputations,
             )
             is_copied = now_s <= self._bootstrap_curve_until_s
             self._status |= self._shown | {"curve": self._bootstrap_curve if is_copied else self._timeline.curve()}

@@ -13,6 +13,7 @@ from operator import attrgetter
 from statistics import median, median_low
 from typing import Any, NamedTuple
 
+from averaging.defence.reputations import Reputations, Standing
 from node.status.contributors import contributors
 from node.status.document import (
     MAX_AMENDMENTS,
@@ -34,7 +35,8 @@ from node.status.document import (
 from node.status.notices import divergence_notice, harm_notice, notices, version_notices
 from node.status.reasons import with_reasons
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports
-from node.status.store import RoundLoss, SeenRecord, StatusStore, StoredExchange, ValRound
+from node.status.standings import Standings
+from node.status.store import SeenRecord, StatusStore, StoredExchange, ValRound
 from node.swarm.amendment_list import describe_amendments
 from protocol.discovery.directory import GONE_AFTER_S
 from protocol.identity import PeerId
@@ -81,6 +83,7 @@ def swarm_status(
     total_rounds: int = 0,
     ledger: Ledger | None = None,
     control: Control | None = None,
+    reputations: Reputations | None = None,
 ) -> dict[str, Any]:
     """Build the status document from the records that the collector has stored. `now_s` is in Unix time.
 
@@ -89,6 +92,7 @@ def swarm_status(
         ledger: the data that has been used; by default none.
         control: the newest control record. Revoked invitations and peers are left out. They would otherwise look like
             broken ones, and their claims would stay in the totals.
+        reputations: the verdicts on public peers; by default none.
 
     Returns:
         A dictionary with the schema `StatusDocument`, in types that JSON can represent.
@@ -109,14 +113,19 @@ def swarm_status(
     clock = _clock(run, swarm_round, _round_left_s(training, times, now_s), times=times)
     ledger = ledger or ledger_under(manifest, control)
     run = run.model_copy(update={"epochs": ledger.total_epochs(manifest)})
-    clock = _with_tokens(clock, ledger, manifest, training)
+    standings = Standings(manifest, reputations)
+    clock = _with_tokens(clock, ledger, manifest, training, standings)
     losses = store.trusted_losses(max_round=swarm_round + 2)
     reports = trusted_reports(members.values(), control)
     diverged = diverged_majority(reports, pace=pace)
-    invitations = invitation_statuses((r.certificate.invitation for r in records if r.certificate), reports)
+    invitations = invitation_statuses((r.certificate.invitation for r in records if r.certificate), reports, num_harmful=standings.num_harmful(records))
     sync = manifest.sync.model_copy(update={"total_tokens": control.length(manifest).total_tokens})
     amended = manifest.model_copy(update={"sync": sync})
-    advice = [] if clock.run_left_s == 0.0 else _advice(amended, training, [] if diverged else losses, invitations)
+    advice = []
+    if clock.run_left_s != 0.0:
+        unverified_s = _unverified_s(training, records, standings, times=times, swarm_round=swarm_round)
+        advice = _harm_notices(invitations)
+        advice += notices(amended, unverified_s=unverified_s, losses=[] if diverged else losses)
     advice += version_notices(control.min_version, [peer.record for peer in peers])
     document = StatusDocument(
         version=VERSION,
@@ -126,12 +135,12 @@ def swarm_status(
             _swarm(records, peers, manifest=manifest, clock=clock, credible=credible, pace=pace), diverged
         ),
         stages=_stages(manifest, training),
-        peers=with_reasons(list(map(_peer, peers[:MAX_PEERS])), members, swarm_round=swarm_round, pace=pace),
+        peers=with_reasons([_peer(peer, standings.of(peer.record)) for peer in peers[:MAX_PEERS]], members, swarm_round=swarm_round, pace=pace),
         exchanges=_exchanges(store.exchanges(limit=2 * MAX_EXCHANGES), store.latest),
         val_loss=_thinned(credible),
         notices=[divergence_notice(is_custom=run.is_custom), *advice] if diverged else advice,
         warnings=_warnings(store, peers, manifest, swarm_round, now_s, pace=pace)[:MAX_WARNINGS],
-        contributors=contributors(records, path_length=manifest.pipeline.path_length),
+        contributors=contributors(records, path_length=manifest.pipeline.path_length, standings=standings),
         invitations=invitations,
         amendments=[
             AmendmentStatus(from_round=first, text=text)
@@ -141,12 +150,20 @@ def swarm_status(
     return document.model_dump(mode="json")
 
 
-def _advice(
-    manifest: Manifest, training: list[PeerRecord], losses: list[RoundLoss], invitations: list[InvitationStatus]
-) -> list[str]:
-    """The notices that matter only until the run ends."""
-    harmful = [each for each in invitations if each.is_harmful][:_NAMED_INVITATIONS]
-    return [*map(harm_notice, harmful), *notices(manifest, training=training, losses=losses)]
+def _harm_notices(invitations: list[InvitationStatus]) -> list[str]:
+    return [harm_notice(each) for each in invitations if each.is_harmful or each.num_harmful_peers][:_NAMED_INVITATIONS]
+
+
+def _unverified_s(
+    training: list[PeerRecord], known: list[PeerRecord], standings: Standings, *, times: RoundTimes, swarm_round: int
+) -> float | None:
+    """The run's time since the last trusted or verified peer stopped; None if such a peer trains, or no peer does."""
+    if not training or any(standings.of(record) in ("trusted", "verified") for record in training):
+        return None
+    present = {record.peer for record in training}
+    stopped = (record for record in known if record.role == "trainer" and record.peer not in present)
+    last_round = max((each.round for each in stopped if each.is_trusted or standings.was_verified(each)), default=0)
+    return times.between_s(min(last_round, swarm_round), swarm_round)
 
 
 def _with_divergence(swarm: SwarmStatus, diverged: list[PeerRecord]) -> SwarmStatus:
@@ -214,10 +231,10 @@ def _peers(seen: Iterable[SeenRecord], now_s: float) -> list[_Listed]:
     return shown
 
 
-def _peer(peer: _Listed) -> PeerStatus:
+def _peer(peer: _Listed, standing: Standing) -> PeerStatus:
     published = dict(zip(_PUBLISHED, _get_published(peer.record), strict=True))
     speed = peer.record.tokens_per_s if peer.state in _LIVE_STATES else 0.0
-    return PeerStatus(**published | {"state": peer.state, "tokens_per_s": speed, "age_s": peer.age_s})
+    return PeerStatus(**published | {"state": peer.state, "tokens_per_s": speed, "age_s": peer.age_s}, standing=standing)
 
 
 class _SwarmTime(NamedTuple):
@@ -243,13 +260,13 @@ def _clock(run: RunStatus, swarm_round: int, round_left_s: float | None, *, time
     )
 
 
-def _with_tokens(clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord]) -> _SwarmTime:
-    """Add the epochs. If the run has a length in tokens, the speed of the trusted peers gives the time left."""
+def _with_tokens(clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord], standings: Standings) -> _SwarmTime:
+    """Add the epochs. If the run has a length in tokens, the speed of trusted and verified peers gives the time left."""
     clock = clock._replace(epochs=ledger.epochs if manifest.train_tokens else None)
     if not ledger.units.total:
         return clock
     clock = clock._replace(done_share=max(ledger.used_share, clock.done_share or 0.0))
-    speed = math.fsum(record.tokens_per_s for record in training if record.is_trusted and reads_data(record.stage))
+    speed = math.fsum(standings.counted_tokens_per_s(record) for record in training if reads_data(record.stage))
     if ledger.last_round or not speed:
         return clock
     left_s = ledger.tokens_left / speed + manifest.sync.round_s / 2  # the run ends with a round

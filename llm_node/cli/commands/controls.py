@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.console import Console
 
+from llm_node.cli.audit_limits import audit_limit_lines
 from llm_node.cli.options import HomeOption, RunOption, link_and_addresses, seconds_in
 from llm_node.cli.output import say
 from llm_node.cli.pasting import join_command
@@ -24,7 +25,7 @@ def invite(
     public: Annotated[
         bool,
         typer.Option(
-            "--public", help="Make an invitation link that can be posted anywhere. Its peers have fewer rights."
+            "--public", help="Make an invitation link that can be posted anywhere. Its peers have fewer rights, and must pass audits if the run allows them."
         ),
     ] = False,
     name: Annotated[
@@ -49,8 +50,10 @@ def invite(
     if len(name) > MAX_NAME_CHARS or not name.isprintable():
         raise UserError(f"--for needs a name of at most {MAX_NAME_CHARS} printable characters; choose another")
     ticket = controls.invite(kind="public" if public else "trusted", name=name, days=days)
-    use = "Anyone may have this invitation link. Its peers are checked, and vouch for nothing:"
-    if not public:
+    use = "Anyone may have this invitation link."
+    if public and not controls.manifest.why_no_audits:
+        use += " Its peers count once they have passed an audit of their training:"
+    elif not public:
         use = "Send this invitation link only to people you trust. Its peers can change the model:"
     say(
         use,
@@ -58,11 +61,8 @@ def invite(
         f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
         + (f" It expires in {duration(days * 86_400)}." if days else ""),
     )
-    if public and controls.file.read().length(controls.manifest).total_tokens:
-        say(
-            f"Only the {controls.manifest.unit} of trusted peers count towards the run's length. Keep one training, or the "
-            "run does not end."
-        )
+    if public and (limits := audit_limit_lines(controls.manifest)):
+        say(*limits)
 
 
 def _list_invitations(controls: Controls) -> None:

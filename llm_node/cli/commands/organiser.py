@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from llm_node.cli.audit_limits import audit_limit_lines
 from llm_node.cli.options import (
     AnnounceOption,
     DaysOption,
@@ -188,6 +189,8 @@ def _write_manifest(home: Home, path: Path, manifest: Manifest, description: lis
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; choose another file") from None
     note_draft(home, path, manifest)
+    if manifest.is_open and (limits := audit_limit_lines(manifest)):
+        description = [*description, "", *limits]
     say(*description, "", f"Wrote {path}. Next: `llm-node bootstrap {shlex.quote(str(path))} --http 0.0.0.0:8080`")
 
 

@@ -2,13 +2,15 @@
 
 import { byId, make, shortList } from "./dom.js";
 import { count, plural } from "./format.js";
+import { standingPill } from "./standing.js";
 
-function item({ name, invitation, is_trusted: isTrusted, peers, tokens, most }) {
+function item({ name, invitation, is_trusted: isTrusted, is_verified: isVerified, peers, tokens, most }) {
   const invited = isTrusted ? `invitation “${invitation}”` : "public invitation";
   const about = peers > 1 ? `${invited}, ${plural(peers, "computer")}` : invited;
   const bar = make("span", "bar");
   bar.style.width = `${(100 * tokens) / most}%`;
-  const who = make("span", "", make("span", "name", name), " ", make("span", "quiet small", about));
+  const pill = isTrusted || isVerified ? standingPill(isTrusted ? "trusted" : "verified") : standingPill("pending", "not verified");
+  const who = make("span", "", make("span", "name", name), " ", pill, " ", make("span", "quiet small", about));
   return make("li", "", who, make("span", "number", count(tokens)), bar);
 }
 

@@ -1,13 +1,14 @@
 // For each invitation, the shares of its recent updates that trusted peers used, refused, or did not receive.
 
 import { byId, make, setPill, shortList } from "./dom.js";
-import { percent, whole } from "./format.js";
+import { percent, plural, whole } from "./format.js";
 
-function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, used, refused, waited }) {
+function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, num_harmful_peers: numHarmful, used, refused, waited }) {
   const total = used + refused + waited;
   const about = make("span", "quiet small", `${key} · ${isTrusted ? "trusted" : "public"}`);
   const first = make("td", "", make("span", "name", name), " ", about);
   if (isHarmful) first.append(" ", setPill(make("span", "pill"), "refused", "harms the run"));
+  else if (numHarmful) first.append(" ", setPill(make("span", "pill"), "harmful", plural(numHarmful, "harmful peer")));
   const numbers = [whole(total), ...[used, refused, waited].map((n) => percent(n / Math.max(total, 1)))];
   return make("tr", "", first, ...numbers.map((text) => make("td", "number", text)));
 }

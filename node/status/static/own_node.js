@@ -2,6 +2,7 @@
 
 import { byId, make, setChildren, setPill, setTexts } from "./dom.js";
 import { bytes, count, percent, speed } from "./format.js";
+import { standingLabel } from "./standing.js";
 
 let node = null;
 let status = null;
@@ -18,6 +19,9 @@ export function drawOwnNode(newNode, newStatus) {
   const total = Math.max(status.swarm.tokens, status.curve.points.at(-1)?.[2] ?? 0);
   const share = node.tokens && total && !status.stages.length ? ` (${percent(Math.min(node.tokens / total, 1))})` : "";
   setPill(byId("own-state"), node.state);
+  setPill(byId("own-standing"), node.standing, standingLabel(node.standing, node.state));
+  byId("own-standing").hidden = byId("own-standing-text").hidden = node.standing === "trusted";
+  setSentence(byId("own-standing-text"), node.standing_text);
   byId("join-link").hidden = true;
   byId("own-break").hidden = node.can_resume;
   setTexts({
@@ -30,7 +34,11 @@ export function drawOwnNode(newNode, newStatus) {
     "own-limits": node.limits.join("; ") || "none",
   });
   const why = problem || (node.why_paused && `${pausing}: ${node.why_paused}.`);
-  setChildren(byId("own-why"), why.split("`"), (text, i) => make(i % 2 ? "code" : "span", "", text));
+  setSentence(byId("own-why"), why);
+}
+
+function setSentence(element, sentence) {
+  setChildren(element, sentence.split("`"), (text, i) => make(i % 2 ? "code" : "span", "", text));
 }
 
 async function ask(action) {

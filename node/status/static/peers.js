@@ -2,6 +2,7 @@
 
 import { byId, make, setPill, setText, shortList } from "./dom.js";
 import { UNKNOWN, bytes, duration, loss, peerName, shortId, speed, whole } from "./format.js";
+import { standingLabel, standingPill } from "./standing.js";
 
 const HEADINGS = [...byId("peers").tHead.rows[0].cells].slice(2);
 
@@ -20,14 +21,17 @@ function texts(peer) {
     about: peer.peer,
     state: peer.state,
     label: { silent: `silent for ${duration(peer.age_s)}`, leaving: "left" }[peer.state] ?? peer.state,
+    standing: peer.role === "trainer" ? peer.standing : null,
+    standingText: standingLabel(peer.standing, peer.state),
     why: peer.why,
     numbers: [...work, ...losses, bytes(peer.sent_bytes), bytes(peer.received_bytes), peer.version || UNKNOWN],
   };
 }
 
-function row({ name, id, about, state, label, why, numbers }) {
+function row({ name, id, about, state, label, standing, standingText, why, numbers }) {
   const who = make("td", "", make("span", "name", name), " ", make("span", "id quiet small", id));
   who.title = about;
+  if (standing) who.firstChild.after(" ", standingPill(standing, standingText));
   const doing = make("td", "", setPill(make("span", "pill"), state, label), " ", make("span", "why quiet small", why));
   const cells = numbers.map((text, i) => {
     const cell = make("td", "number", text);

@@ -1,0 +1,28 @@
+"""Tells an organiser who admits strangers where audits cannot tell honest peers from others."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from protocol.run.manifest import Manifest
+
+MIN_RELIABLE_PARAMETERS = 30_000_000
+"""On a smaller model, a fast GPU trains so many sequences between two proofs that each changes the weights too little."""
+
+
+def audit_limit_lines(manifest: Manifest) -> list[str]:
+    """Empty if audits work well in this run."""
+    if why := manifest.why_no_audits:
+        return [
+            f"This run cannot audit public peers, because {why}.",
+            f"Their updates get only a loss check, so they can slow the run. Their {manifest.unit} do not count towards "
+            "its length.",
+        ]
+    if manifest.num_parameters < MIN_RELIABLE_PARAMETERS:
+        return [
+            f"This model has fewer than {MIN_RELIABLE_PARAMETERS // 10**6}M parameters, so an honest volunteer with a "
+            "fast GPU may fail audits: it reads too many sequences per minute.",
+            "Send such volunteers a trusted invitation link if you know them.",
+        ]
+    return []
