@@ -118,9 +118,21 @@ def _training(trained: TrainedModel) -> list[str]:
 def _claims_by_standing(records: list[PeerRecord], *, verified: set[str]) -> list[str]:
     public = [record for record in records if not record.is_trusted]
     groups = [
-        ("Trusted", [each for each in records if each.is_trusted], "The organiser invited them; they were not audited."),
-        ("Verified", [each for each in public if each.peer in verified], "They passed their last audit, which tested a sample of their training."),
-        ("Other", [each for each in public if each.peer not in verified], "They were not audited, failed their last audit, or were found harmful."),
+        (
+            "Trusted",
+            [each for each in records if each.is_trusted],
+            "The organiser invited them; they were not audited.",
+        ),
+        (
+            "Verified",
+            [each for each in public if each.peer in verified],
+            "They passed their last audit, which tested a sample of their training.",
+        ),
+        (
+            "Other",
+            [each for each in public if each.peer not in verified],
+            "They were not audited, failed their last audit, or were found harmful.",
+        ),
     ]
     return [
         f"{name} peers: {len(group):,}, which claim {sum(each.tokens for each in group):,} tokens. {meaning}"

@@ -20,7 +20,9 @@ class OwnerView:
         standing: returns the peer's standing.
     """
 
-    def __init__(self, monitor: LimitsMonitor, announcement: Callable[[], Announcement], *, standing: Callable[[], str]) -> None:
+    def __init__(
+        self, monitor: LimitsMonitor, announcement: Callable[[], Announcement], *, standing: Callable[[], str]
+    ) -> None:
         self._monitor = monitor
         self._announcement = announcement
         self._standing = standing

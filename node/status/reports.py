@@ -45,7 +45,9 @@ def diverged_majority(reports: Sequence[PeerRecord], *, pace: int) -> list[PeerR
     return diverged if 2 * len(diverged) > len(voters) else []
 
 
-def invitation_statuses(invitations: Iterable[Invitation], reports: Sequence[PeerRecord], *, num_harmful: Mapping[str, int] | None = None) -> list[InvitationStatus]:
+def invitation_statuses(
+    invitations: Iterable[Invitation], reports: Sequence[PeerRecord], *, num_harmful: Mapping[str, int] | None = None
+) -> list[InvitationStatus]:
     """The invitations with reports or harmful peers: harmful ones first, then those with the most exchanges.
 
     Args:
@@ -57,13 +59,17 @@ def invitation_statuses(invitations: Iterable[Invitation], reports: Sequence[Pee
         for note in record.invitations:
             notes.setdefault(note.key, []).append((record, note))
     known = {each.key[-8:]: each for each in invitations}
-    statuses = [_status(known[key], own, num_harmful.get(known[key].key, 0)) for key, own in notes.items() if key in known]
+    statuses = [
+        _status(known[key], own, num_harmful.get(known[key].key, 0)) for key, own in notes.items() if key in known
+    ]
     statuses = [each for each in statuses if each.num_updates or each.num_harmful_peers]
     statuses.sort(key=lambda each: (not each.is_harmful, -each.num_harmful_peers, -each.num_updates, each.key))
     return statuses[:MAX_INVITATIONS]
 
 
-def _status(invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote]], num_harmful: int) -> InvitationStatus:
+def _status(
+    invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote]], num_harmful: int
+) -> InvitationStatus:
     # A diverged peer refuses good updates too. Peers of the same invitation would be revoked with it.
     evidence = [note for record, note in notes if not record.has_diverged and record.invitation != invitation.key]
     return InvitationStatus(

@@ -118,7 +118,11 @@ def swarm_status(
     losses = store.trusted_losses(max_round=swarm_round + 2)
     reports = trusted_reports(members.values(), control)
     diverged = diverged_majority(reports, pace=pace)
-    invitations = invitation_statuses((r.certificate.invitation for r in records if r.certificate), reports, num_harmful=standings.num_harmful(records))
+    invitations = invitation_statuses(
+        (r.certificate.invitation for r in records if r.certificate),
+        reports,
+        num_harmful=standings.num_harmful(records),
+    )
     sync = manifest.sync.model_copy(update={"total_tokens": control.length(manifest).total_tokens})
     amended = manifest.model_copy(update={"sync": sync})
     advice = []
@@ -135,7 +139,12 @@ def swarm_status(
             _swarm(records, peers, manifest=manifest, clock=clock, credible=credible, pace=pace), diverged
         ),
         stages=_stages(manifest, training),
-        peers=with_reasons([_peer(peer, standings.of(peer.record)) for peer in peers[:MAX_PEERS]], members, swarm_round=swarm_round, pace=pace),
+        peers=with_reasons(
+            [_peer(peer, standings.of(peer.record)) for peer in peers[:MAX_PEERS]],
+            members,
+            swarm_round=swarm_round,
+            pace=pace,
+        ),
         exchanges=_exchanges(store.exchanges(limit=2 * MAX_EXCHANGES), store.latest),
         val_loss=_thinned(credible),
         notices=[divergence_notice(is_custom=run.is_custom), *advice] if diverged else advice,
@@ -234,7 +243,9 @@ def _peers(seen: Iterable[SeenRecord], now_s: float) -> list[_Listed]:
 def _peer(peer: _Listed, standing: Standing) -> PeerStatus:
     published = dict(zip(_PUBLISHED, _get_published(peer.record), strict=True))
     speed = peer.record.tokens_per_s if peer.state in _LIVE_STATES else 0.0
-    return PeerStatus(**published | {"state": peer.state, "tokens_per_s": speed, "age_s": peer.age_s}, standing=standing)
+    return PeerStatus(
+        **published | {"state": peer.state, "tokens_per_s": speed, "age_s": peer.age_s}, standing=standing
+    )
 
 
 class _SwarmTime(NamedTuple):
@@ -260,7 +271,9 @@ def _clock(run: RunStatus, swarm_round: int, round_left_s: float | None, *, time
     )
 
 
-def _with_tokens(clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord], standings: Standings) -> _SwarmTime:
+def _with_tokens(
+    clock: _SwarmTime, ledger: Ledger, manifest: Manifest, training: list[PeerRecord], standings: Standings
+) -> _SwarmTime:
     """Add the epochs. If the run has a length in tokens, the speed of trusted and verified peers gives the time left."""
     clock = clock._replace(epochs=ledger.epochs if manifest.train_tokens else None)
     if not ledger.units.total:

@@ -25,7 +25,8 @@ def invite(
     public: Annotated[
         bool,
         typer.Option(
-            "--public", help="Make an invitation link that can be posted anywhere. Its peers have fewer rights, and must pass audits if the run allows them."
+            "--public",
+            help="Make an invitation link that can be posted anywhere. Its peers have fewer rights, and are audited.",
         ),
     ] = False,
     name: Annotated[

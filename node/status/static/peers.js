@@ -12,7 +12,7 @@ function route(peer) {
 }
 
 // The texts of a row. They change less often than the peer's numbers.
-function texts(peer) {
+function texts(peer, hasPublic) {
   const work = peer.role === "trainer" ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
   const losses = [loss(peer.train_loss), loss(peer.val_loss)];
   return {
@@ -21,7 +21,7 @@ function texts(peer) {
     about: peer.peer,
     state: peer.state,
     label: { silent: `silent for ${duration(peer.age_s)}`, leaving: "left" }[peer.state] ?? peer.state,
-    standing: peer.role === "trainer" ? peer.standing : null,
+    standing: hasPublic && peer.role === "trainer" ? peer.standing : null,
     standingText: standingLabel(peer.standing, peer.state),
     why: peer.why,
     numbers: [...work, ...losses, bytes(peer.sent_bytes), bytes(peer.received_bytes), peer.version || UNKNOWN],
@@ -48,5 +48,6 @@ export function drawPeers({ peers, swarm, warnings }) {
   byId("warnings").hidden = warnings.length === 0;
   showWarnings(warnings);
   setText(byId("peers-note"), `as each reports itself; ${bytes(swarm.sent_bytes)} sent in all`);
-  show(peers.map(texts));
+  const hasPublic = peers.some((peer) => peer.standing !== "trusted");
+  show(peers.map((peer) => texts(peer, hasPublic)));
 }

@@ -1,6 +1,7 @@
 """The live panel of `llm-node join`, in terminals of different widths."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,12 +17,12 @@ from node.status.status_service import StatusService
 from node.swarm.service import Resources
 from protocol.blobs.store import BlobStore
 from protocol.discovery.directory import validate_entry
-from protocol.run.records import ExchangeNote, PeerRecord
+from protocol.run.records import AuditVerdict, ExchangeNote, PeerRecord, VerdictKind
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.llm_node.cli.consoles import terminal, written
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualCompute
-from tests.protocol.samples import identity, record
+from tests.protocol.samples import identity, record, ticket
 
 WIDTHS = (60, 80, 120, 200)
 PARTNER = identity(5)
@@ -194,3 +195,45 @@ def test_long_messages_are_wrapped_between_words_and_indented() -> None:
     lines = written(console).splitlines()
     assert all(len(line) <= 40 for line in lines)
     assert all(line.startswith(" " * 9) for line in lines[1:])
+
+
+async def test_a_public_peer_reports_each_change_of_its_standing_once(peer: Peer, run: Run) -> None:
+    now_s = 1e9
+    signed = changed(run, data__expected_tokens=10**9)[0]
+    own = identity(7).peer_id
+    certificate = ticket("forum", kind="public", run=signed.manifest.run_id).certify(own)
+    view = LiveView(terminal())
+    resources = replace(peer.service.resources, identity=identity(7), certificate=certificate, unix_time=lambda: now_s)
+    resources.events.listen(view)
+    public = Peer(signed, resources, compute=VirtualCompute(seconds_per_call=0.0), options=PeerOptions())
+    assert isinstance(public.service, StatusService)
+    public.service._history.close()
+    train(public)
+
+    async def printed_after(kind: VerdictKind | None, *, periods: float = 1.0) -> str:
+        """Each verdict lasts for half a period."""
+        nonlocal now_s
+        now_s += periods * signed.manifest.period_s
+        if kind is not None:
+            verdict = AuditVerdict(peer=own, kind=kind, made_at_s=now_s, lasts_s=signed.manifest.period_s / 2)
+            public.service.reputations.read([record(PARTNER, verdicts=[verdict])])
+        view._console = console = terminal(300)
+        await public.standing.poll()
+        return written(console)
+
+    assert "being verified" in await printed_after(None)
+    assert "could not download its proofs" in await printed_after("undelivered")
+    assert await printed_after(None, periods=50.0) == await printed_after("undelivered") == ""
+    assert "could not download its proofs" in "".join(text(view, public, 300))
+    assert "This peer is verified" in await printed_after("verified")
+    assert await printed_after(None) == await printed_after("verified") == ""
+    panel = text(view, public, 300)
+    assert "standing   verified" in panel
+    assert "proofs" not in "".join(panel)
+    assert "being verified" in await printed_after(None, periods=50.0)
+
+    train(peer)
+    view._console = console = terminal(300)
+    await peer.standing.poll()
+    assert not written(console)
+    assert "standing" not in "".join(text(view, peer, 300))

@@ -7,7 +7,16 @@ from rich.console import Console
 
 from llm_node.cli.status_table import render_status
 from node.status.summary import swarm_status
-from tests.node.status.samples import NOW_S, busy_store, custom_document, document_of, manifest, record, staged_document
+from tests.node.status.samples import (
+    NOW_S,
+    busy_store,
+    custom_document,
+    document_of,
+    manifest,
+    mixed_document,
+    record,
+    staged_document,
+)
 
 
 def rendered(document: dict[str, Any], *, width: int = 110) -> str:
@@ -40,6 +49,12 @@ def test_the_view_says_which_peers_are_relayed() -> None:
     text = rendered(document_of(record(1, name="near"), record(2, name="far", num_relayed=2)))
     links = {row[0]: row[2] for row in map(str.split, text.splitlines()) if row[1:2] == ["training"]}
     assert links == {"near": "direct", "far": "relayed"}
+
+
+def test_the_view_tells_verified_peers_from_others() -> None:
+    lines = rendered(mixed_document()).splitlines()
+    assert {"trusted: lab", "verified: attic", "being verified: newcomer", "harmful: mallory"} <= set(lines)
+    assert "trusted" not in rendered(document_of(record(1)))
 
 
 def test_the_view_says_why_a_peer_is_paused() -> None:

@@ -9,10 +9,13 @@ from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import blobs_of
 from node.status.store import StatusStore
+from node.swarm.service import REPUTATIONS_FILE
+from protocol.helpers.state_files import write_state
 from protocol.run.control import Approved
 from protocol.run.records import SnapshotRef
 from tests.node.homes import left_home
 from tests.node.runs import Run
+from tests.node.status.samples import judged, public
 from tests.protocol.samples import identity, record
 
 
@@ -47,3 +50,22 @@ def test_the_organisers_card_separates_its_measurement_from_claims(
     assert "organiser's held-out text: 2.500 nats" in card
     assert "Peers that claim to have trained: 3. Together they claim 7,000 tokens, up to round 5." in card
     assert "peers claim for round 4: 2.500" in card
+
+
+def test_the_card_tells_verified_peers_from_others_long_after_they_have_left(
+    tmp_path: Path, run: Run, learner: FullModelLearner
+) -> None:
+    home = left_home(tmp_path, run, learner)
+    (folder,) = home.runs()
+    with StatusStore(folder / "status.db") as history:
+        history.observe([record(identity(1), tokens=1), *(public(n, tokens=10**n) for n in (2, 3, 4))], now_s=0.0)
+
+    def card() -> str:
+        return model_card(load_trained(home, None), ExportOptions(), base="", precision="float32")
+
+    write_state(folder / REPUTATIONS_FILE, judged({2: "verified", 3: "harmful"}, expired_s=1e9).to_json())
+    assert "Trusted peers: 1, which claim 1 tokens" in card()
+    assert "Verified peers: 1, which claim 100 tokens" in card()
+    assert "Other peers: 2, which claim 11,000 tokens" in card()
+    write_state(folder / REPUTATIONS_FILE, b"damaged")
+    assert "Other peers: 3" in card()

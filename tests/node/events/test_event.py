@@ -17,7 +17,7 @@ from node.events.weights import SnapshotRefused
 from protocol.run.records import ExchangeNote, ExchangeOutcome
 from tests.protocol.samples import identity, record
 
-SILENT = {"step", "checkpoint_saved", "log", "serving", "summary"}
+SILENT = {"step", "checkpoint_saved", "log", "serving", "summary", "peer_audited"}
 """Events without a sentence: only programs need them, or the console shows them in another way."""
 
 VALUES: dict[str, Any] = {
@@ -37,12 +37,14 @@ VALUES: dict[str, Any] = {
     "seconds": 12.5,
     "source": "snapshot",
     "sources": {"books": 3.5, "code": 3.0},
+    "standing": "pending",
     "tokens": 1_234_567,
     "tokens_per_s": 12_345.6,
     "training": 2,
     "val_loss": 3.5,
+    "verdict": "untrained",
 }
-"""Sample values of the fields that are not text."""
+"""Sample values of the fields that are not free text."""
 
 
 def all_events() -> dict[str, type[NodeEvent]]:

@@ -5,6 +5,8 @@ import math
 import random
 from typing import Any
 
+from averaging.defence.reputations import Reputations
+from node.events.audits import STANDING_SENTENCES
 from node.status.document import MAX_POINTS, JoinOffer, Sample, SampleSet
 from node.status.own_node import OwnNodeStatus
 from node.status.store import StatusStore
@@ -14,7 +16,8 @@ from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest, PipelineSpec
-from protocol.run.records import ExchangeNote, PeerRecord
+from protocol.run.membership import Membership
+from protocol.run.records import AuditVerdict, ExchangeNote, PeerRecord, VerdictKind
 from tests.protocol import samples
 
 NOW_S = 1_800_000_000.0
@@ -72,6 +75,33 @@ def record(number: int, **fields: Any) -> PeerRecord:
         "exchanges_failed": 1,
     }
     return samples.record(samples.identity(number), **base | fields)
+
+
+def public(number: int, **fields: Any) -> PeerRecord:
+    """Like `record`, with the public invitation "forum"."""
+    invited = samples.ticket("forum", kind="public", run=manifest().run_id)
+    return record(number, certificate=invited.certify(peer_id(number)), **fields)
+
+
+def judged(kinds: dict[int, VerdictKind], *, expired_s: float = -1.0) -> Reputations:
+    """A table at NOW_S with a trusted peer's verdicts on these peers, which expired `expired_s` ago."""
+    membership = Membership(manifest(), unix_time=lambda: NOW_S)
+    table = Reputations(membership, identity=samples.identity(0), is_trusted=True, unix_time=lambda: NOW_S)
+    for number, kind in kinds.items():
+        verdict = AuditVerdict(
+            peer=peer_id(number), kind=kind, made_at_s=NOW_S - expired_s - 60.0, lasts_s=60.0, tokens_per_s=200.0
+        )
+        table.read([record(1, verdicts=[verdict])])
+    return table
+
+
+def mixed_document() -> dict[str, Any]:
+    """A run with a trusted peer, and public peers of several standings."""
+    names = {2: "attic", 3: "newcomer", 4: "mallory", 5: "old-gpu"}
+    with StatusStore(":memory:") as store:
+        store.observe([record(1, name="lab"), *(public(n, name=name) for n, name in names.items())], now_s=NOW_S)
+        table = judged({2: "verified", 4: "harmful", 5: "untrained"})
+        return swarm_status(store, manifest(), now_s=NOW_S, reputations=table)
 
 
 def note(round_: int, partner: int | None, outcome: str = "averaged", seconds: float = 0.5) -> ExchangeNote:
@@ -222,6 +252,7 @@ class FakeNode:
     """An `OwnNode` that only remembers the duration of its pause."""
 
     pause_s = 0.0
+    standing = "trusted"
 
     def status(self) -> OwnNodeStatus:
         return OwnNodeStatus(
@@ -235,6 +266,8 @@ class FakeNode:
             exchanges_ok=24,
             month_bytes=10**9,
             limits=["train only 22:00-07:00", "pause on battery"],
+            standing=self.standing,
+            standing_text=STANDING_SENTENCES.get(self.standing, ""),
         )
 
     def pause(self, duration_s: float) -> None:

@@ -10,8 +10,15 @@ def test_peers_of_one_name_count_together_but_a_stranger_cannot_use_that_name() 
     public = ticket("forum", kind="public", run=manifest().run_id).certify(peer_id(3))
     records = [record(1, name="Ada"), record(2, name="Ada"), record(3, name="Ada", certificate=public, tokens=7)]
     assert document_of(*records, now_s=NOW_S + 2 * FORGET_AFTER_S)["contributors"] == [
-        {"name": "Ada", "invitation": "friends", "is_trusted": True, "peers": 2, "tokens": 200_000},
-        {"name": "Ada", "invitation": "forum", "is_trusted": False, "peers": 1, "tokens": 7},
+        {
+            "name": "Ada",
+            "invitation": "friends",
+            "is_trusted": True,
+            "is_verified": False,
+            "peers": 2,
+            "tokens": 200_000,
+        },
+        {"name": "Ada", "invitation": "forum", "is_trusted": False, "is_verified": False, "peers": 1, "tokens": 7},
     ]
 
 

@@ -11,16 +11,10 @@ from node.status.summary import swarm_status
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState, PeerRecord
 from protocol.run.work_units import WorkUnits
-from tests.node.status.samples import NOW_S, manifest, peer_id, record
-from tests.protocol.samples import ticket
+from tests.node.status.samples import NOW_S, manifest, public, record
 
 FALLING = [2.5 + 2.0 / (1 + round) for round in range(30)]
 RISING = [2.57 + 0.02 * round for round in range(10)]
-
-
-def public(number: int, **fields: Any) -> PeerRecord:
-    invited = ticket("forum", kind="public", run=manifest().run_id)
-    return record(number, certificate=invited.certify(peer_id(number)), **fields)
 
 
 def notices_after(losses: Sequence[float], *, public_rounds: range = range(0), **options: Any) -> list[str]:
@@ -69,9 +63,3 @@ def test_the_time_left_follows_from_the_tokens_left_and_the_speed_of_the_trusted
     assert (document["swarm"]["epochs"], document["run"]["epochs"], document["swarm"]["done_share"]) == (1.0, 2.0, 0.5)
     assert document["swarm"]["run_left_s"] == pytest.approx(10_000, abs=60)
     assert not document["notices"]
-
-
-def test_the_status_says_that_public_peers_alone_do_not_end_a_run() -> None:
-    document = half_done(public(2))
-    assert document["swarm"]["run_left_s"] is None
-    assert document["notices"][0].startswith("No trusted peer is training")

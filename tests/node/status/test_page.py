@@ -24,6 +24,7 @@ from tests.node.status.samples import (
     document_of,
     full_document,
     manifest,
+    mixed_document,
     note,
     record,
     sample_set,
@@ -330,3 +331,18 @@ async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, fu
     async with opened(browser, lambda: full) as page:
         await expect(page.locator("#amendments li")).to_contain_text([*reversed(texts.values())])
         await _shoot(page, "amended")
+
+
+async def test_the_page_tells_verified_peers_from_others(browser: BrowserContext) -> None:
+    node = FakeNode()
+    node.standing = "untrained"
+    async with opened(browser, mixed_document, node=node) as page:
+        labels = await page.locator("#peers .standing").all_text_contents()
+        assert sorted(labels) == ["audit failed", "being verified", "harmful", "trusted", "verified"]
+        labels = await page.locator("#contributors .standing").all_text_contents()
+        assert labels == ["verified", "trusted", *["not verified"] * 3]
+        await expect(page.locator("#invitations")).to_contain_text("1 harmful peer")
+        await expect(page.locator("#own-standing-text")).to_contain_text("It will be audited again.")
+        await _check_fit(page, "standings")
+        node.standing = "trusted"
+        await expect(page.locator("#own-standing")).to_be_hidden()

@@ -3,7 +3,6 @@
 import json
 import shutil
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -17,8 +16,8 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of
 from tests.llm_node.cli.runner import done, refused
-from tests.node.runs import Run, changed
-from tests.protocol.samples import ORGANISER, identity, ticket
+from tests.node.runs import Run
+from tests.protocol.samples import ORGANISER, identity
 from tests.waiting import eventually
 
 
@@ -58,17 +57,9 @@ def link_in(shown: str) -> str:
     return shown.partition("--peer ")[2].split()[0]
 
 
-@pytest.mark.slow
-def test_a_public_invitation_says_that_only_trusted_peers_end_a_run_with_a_length_in_tokens(
-    run: Run, at: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert "run's length" not in done("invite", "--public", at)
-    counted = changed(run, sync__total_rounds=0, sync__total_tokens=1000)[0].manifest
-    monkeypatch.setattr(
-        "llm_node.cli.commands.controls.controls_of", lambda *_: Mock(manifest=counted, invite=lambda **_: ticket())
-    )
-    assert "Only the tokens of trusted peers count" in done("invite", "--public", at)
-    assert "run's length" not in done("invite", at)
+def test_only_a_public_invitation_names_the_limits_of_audits(at: str) -> None:
+    assert "audit" in done("invite", "--public", at).partition("ends it.")[2]
+    assert "audit" not in done("invite", at)
 
 
 def test_invite_prints_a_link_and_the_list_shows_invitations_with_their_peers(at: str) -> None:
