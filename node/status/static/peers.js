@@ -2,6 +2,7 @@
 
 import { byId, make, setPill, setText, shortList } from "./dom.js";
 import { UNKNOWN, bytes, duration, loss, peerName, shortId, speed, whole } from "./format.js";
+import { standingLabel, standingPill } from "./standing.js";
 
 const HEADINGS = [...byId("peers").tHead.rows[0].cells].slice(2);
 
@@ -11,7 +12,7 @@ function route(peer) {
 }
 
 // The texts of a row. They change less often than the peer's numbers.
-function texts(peer) {
+function texts(peer, hasPublic) {
   const work = peer.role === "trainer" ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
   const losses = [loss(peer.train_loss), loss(peer.val_loss)];
   return {
@@ -20,14 +21,17 @@ function texts(peer) {
     about: peer.peer,
     state: peer.state,
     label: { silent: `silent for ${duration(peer.age_s)}`, leaving: "left" }[peer.state] ?? peer.state,
+    standing: hasPublic && peer.role === "trainer" ? peer.standing : null,
+    standingText: standingLabel(peer.standing, peer.state),
     why: peer.why,
     numbers: [...work, ...losses, bytes(peer.sent_bytes), bytes(peer.received_bytes), peer.version || UNKNOWN],
   };
 }
 
-function row({ name, id, about, state, label, why, numbers }) {
+function row({ name, id, about, state, label, standing, standingText, why, numbers }) {
   const who = make("td", "", make("span", "name", name), " ", make("span", "id quiet small", id));
   who.title = about;
+  if (standing) who.firstChild.after(" ", standingPill(standing, standingText));
   const doing = make("td", "", setPill(make("span", "pill"), state, label), " ", make("span", "why quiet small", why));
   const cells = numbers.map((text, i) => {
     const cell = make("td", "number", text);
@@ -44,5 +48,6 @@ export function drawPeers({ peers, swarm, warnings }) {
   byId("warnings").hidden = warnings.length === 0;
   showWarnings(warnings);
   setText(byId("peers-note"), `as each reports itself; ${bytes(swarm.sent_bytes)} sent in all`);
-  show(peers.map(texts));
+  const hasPublic = peers.some((peer) => peer.standing !== "trusted");
+  show(peers.map((peer) => texts(peer, hasPublic)));
 }
