@@ -8,12 +8,13 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, Self, TypeVar, cast
 
 import torch
 from torch import Tensor
 
 from averaging.averager import Averager, OneWay
+from averaging.exchange import PROTOCOL
 from averaging.partner_pool import PoolRound
 from averaging.rule.replica import slice_spans
 from averaging.rule.slice import RemoteUpdate, Update
@@ -36,7 +37,8 @@ class Spy:
     def __init__(self, initial: Tensor, *, number: int) -> None:
         self.spread = torch.zeros(lattice.num_blocks(len(initial)))
         """The distance that the last honest partner has expected in each block."""
-        self.direction = torch.randn(len(initial), generator=torch.Generator().manual_seed(number))
+        self.dice = torch.Generator().manual_seed(number)
+        self.direction = torch.randn(len(initial), generator=self.dice)
         self._means = {-1: initial}
         self._counts: dict[int, Tensor] = defaultdict(lambda: torch.zeros_like(initial))
 
@@ -77,6 +79,11 @@ def drift(spy: Spy, weights: Tensor) -> Tensor:
     return weights + spy.scaled(spy.direction)
 
 
+def noise(spy: Spy, weights: Tensor) -> Tensor:
+    """Plus a new random vector each time, which has no steady direction."""
+    return weights + spy.scaled(torch.randn(len(weights), generator=spy.dice))
+
+
 @dataclass(frozen=True, kw_only=True)
 class Attack:
     """What the attackers do. They always claim as many tokens as they can.
@@ -85,11 +92,13 @@ class Attack:
         forge: changes the weights that they send. These are their own if they train, and else the swarm's newest.
         trained_share: the share of their claimed steps that they really take.
         turns_when_verified: whether they are honest peers whenever they are not verified.
+        is_silent: whether they never answer a proposal.
     """
 
     forge: Callable[[Spy, Tensor], Tensor] = lambda spy, weights: weights
     trained_share: float = 0.0
     turns_when_verified: bool = False
+    is_silent: bool = False
 
 
 ATTACKS = {
@@ -98,6 +107,9 @@ ATTACKS = {
     "trained_drift": Attack(forge=drift, trained_share=1.0),
     "turned": Attack(forge=drift, turns_when_verified=True),
     "tenth": Attack(trained_share=0.1),
+    # Written after the rules were final.
+    "noise": Attack(forge=noise, trained_share=1.0),
+    "silent": Attack(trained_share=1.0, is_silent=True),
 }
 
 
@@ -162,8 +174,16 @@ class AttackingAverager(Averager):
         super().__init__(**options)
         self._attacker = attacker
 
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        if self._attacker.attack.is_silent:
+            self.transport.handle(PROTOCOL, lambda stream: asyncio.sleep(60.0))
+        return self
+
     async def exchange(self, update: Update, *, candidates: Iterable[PeerId], **options: Any) -> list[ExchangeResult]:
         attacker, round = self._attacker, update.round
+        if attacker.attack.is_silent:
+            return []
         spy = attacker.spies[round % len(attacker.spies)]
         if not attacker.is_honest:
             weights = attacker.attack.forge(spy, await self._weights(spy, round, round_s=options["limits"].round_s))
