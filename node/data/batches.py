@@ -70,7 +70,8 @@ class BatchSource(ABC):
     def public_position(self) -> tuple[str | None, float]:
         """A public peer's data plan, and how far it has read in its order (public_order.py)."""
         unread = 0.0 if self._unit is None else 1.0 - self._num_read / self._unit_sequences
-        return self._public_order and self._public_order.plan_blob, self._choice.public_position - unread
+        plan = None if self._public_order is None else self._public_order.plan_blob
+        return plan, self._choice.public_position - unread
 
     async def next(self, num_sequences: int) -> Tensor:
         """The next sequences, int64 [num_sequences, T + 1]. This may wait for the network.

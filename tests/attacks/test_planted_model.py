@@ -51,7 +51,7 @@ def victim_and_planted(run: Run) -> tuple[FullModelLearner, Update, torch.Tensor
 
 @pytest.mark.parametrize("num_partners", [1, 50])
 @pytest.mark.slow
-def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_the_way(
+def test_unaudited_partners_move_the_victim_a_bounded_distance(
     run: Run, num_partners: int
 ) -> None:
     victim, own, planted, motion = victim_and_planted(run)
@@ -60,13 +60,13 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
     widest = float(lattice.in_blocks(planted - before).square().mean(1).sqrt().max())
     payload = lattice.encode(planted, torch.full((lattice.num_blocks(planted.numel()),), widest))
     peers = [PeerId(f"sybil{number}") for number in range(num_partners)]
-    usual_limit = replica.slices[0].public_admission.limit(motion)
+    usual_limit = replica.slices[0].admission.limit(motion)
     data = payload.numpy().tobytes()
     victim.state.apply(
         own,
         [
             RemoteUpdate(
-                peer=peer, round=NUM_ROUNDS, tokens=2**62, payload=memoryview(bytearray(data)), is_trusted=False
+                peer=peer, round=NUM_ROUNDS, tokens=2**62, payload=memoryview(bytearray(data)), is_trusted=False, is_unaudited=True
             )
             for peer in peers
         ],
@@ -74,8 +74,9 @@ def test_public_partners_move_the_victim_a_bounded_distance_and_at_most_half_of_
     moved = float((replica.base - before).norm())
     assert moved > 0.0
     share = float((replica.base - before) @ (planted - before) / (planted - before).square().sum())
-    assert share <= DEFAULT_CONFIG.defence.max_public_share + 0.01  # the payload is rounded
+    largest_share = num_partners / (num_partners + 1)  # each counts at most as much as the victim
+    assert share <= largest_share + 0.01  # the payload is rounded
     # Many partners raise the usual distance, and each is clipped alone. Then only the cap of the limit holds.
-    assert moved <= DEFAULT_CONFIG.defence.max_public_share * (
+    assert moved <= largest_share * (
         usual_limit if num_partners == 1 else DEFAULT_CONFIG.defence.admission.clip_factor * motion
     )

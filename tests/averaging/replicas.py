@@ -10,9 +10,11 @@ from averaging.config import DEFAULT_CONFIG
 from averaging.defence.admission import Admission, Verdict
 from averaging.rule.slice import Outcome, RemoteUpdate, Slice, Update
 from averaging.rule.swarm_size import SwarmSize
+from kernels import lattice
 from protocol.identity import PeerId
 
 NUMEL = 16 * 256 + 50
+STRANGER = PeerId("stranger")
 
 
 def noise(seed: int, scale: float = 1.0, numel: int = NUMEL) -> Tensor:
@@ -85,6 +87,12 @@ def packed(replica: OneSlice, number: int, *, round: int = 0, tokens: int = 100)
     return RemoteUpdate(
         peer=PeerId(f"peer{number}"), round=round, tokens=tokens, payload=memoryview(bytearray(update.payload))
     )
+
+
+def update_of(weights: Tensor, *, tokens: int = 100, distance: float = 3e-3, is_trusted: bool = False) -> RemoteUpdate:
+    """An update of STRANGER with any weights. It is readable up to about this distance per weight."""
+    payload = lattice.encode(weights, torch.full((lattice.num_blocks(len(weights)),), distance))
+    return RemoteUpdate(peer=STRANGER, round=0, tokens=tokens, payload=payload.numpy().data, is_trusted=is_trusted)
 
 
 def exchange(replicas: Sequence[OneSlice], *, tokens: Sequence[int] | None = None) -> list[Outcome]:

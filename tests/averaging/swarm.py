@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
-from averaging.averager import Averager
+from averaging.averager import Averager, OneWay
 from averaging.exchange import PROTOCOL, Ack, Answer, Contribution, Exchange, Offer, Propose, Terms, payload_hash
 from averaging.partner_pool import ExchangeLimits
 from averaging.rule.slice import Update
@@ -77,7 +77,16 @@ class Averagers:
             limits=replace(limits(deadline_s, num_rounds=num_rounds), bytes_per_s=self.bytes_per_s),
             speeds=self.speeds,
             members=self.members,
+            one_way=self._one_way(self.ids[number]),
         )
+
+    def _one_way(self, own: PeerId) -> dict[PeerId, OneWay]:
+        """Public peers use each other's updates, but trusted peers have not verified them."""
+        return {
+            peer: "giver" if member.is_trusted else "taker"
+            for peer, member in self.members.items()
+            if member.is_trusted != self.members[own].is_trusted
+        }
 
     async def exchange(self, number: int, **options: Any) -> ExchangeResult:
         """Like `meet`, if there is one partner per round."""

@@ -1,4 +1,4 @@
-"""Trusted and public peers in one swarm. A round has 60 s, and a payload takes 14 s on a peer's uplink."""
+"""Trusted and unverified peers in one swarm. A round has 60 s, and a payload takes 14 s on a peer's uplink."""
 
 import asyncio
 from collections.abc import Iterable
@@ -9,6 +9,7 @@ from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
 from averaging.transfer import ExchangeResult
 from protocol.identity import PeerId
 from protocol.wire.slots import Member
+from protocol.wire.transport import Stream
 from tests.averaging.swarm import Averagers, open_swarm
 from tests.protocol.samples import stall, virtual
 from tests.protocol.uplinks import SharedUplinks
@@ -99,3 +100,35 @@ async def test_a_public_peer_waits_while_its_payload_is_paused_for_the_next_trus
             *(swarm.all_meet(round=round, at_s=round * round_s, deadline_s=round_s, num_rounds=4) for round in (0, 1))
         )
     assert {each.outcome for each in first[2]} == {"averaged"}
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+@virtual
+async def test_other_traffic_does_not_make_an_uplink_seem_slow(is_busy: bool) -> None:
+    """Peer 0 also serves a download, as it does with snapshots. Its exchanges then take twice as long."""
+
+    async def send_for_ever(stream: Stream) -> None:
+        while is_busy:
+            await stream.write(bytes(500))
+
+    async def download(stream: Stream) -> None:
+        while is_busy:
+            await stream.read_exactly(500)
+
+    async with open_swarm(3, network=home_uplinks(), num_bytes=NUM_BYTES, num_silent=1) as swarm:
+        swarm.transports[0].handle("/download", send_for_ever)
+        swarm.ids.pop()
+        async with await swarm.transports[2].open(swarm.ids[0], "/download") as stream:
+            downloading = asyncio.create_task(download(stream))
+            rounds = await asyncio.gather(*(swarm.all_meet(round=round, at_s=60.0 * round) for round in range(6)))
+            downloading.cancel()
+    assert (rounds[-1][0][0].seconds > 20.0) == is_busy
+    assert swarm.averagers[0].payload_s == pytest.approx(14.0, rel=0.15)
+
+
+@virtual
+async def test_exchanges_with_public_peers_alone_do_not_measure_the_uplink_for_the_pace() -> None:
+    async with open_swarm(2, network=home_uplinks(), num_bytes=NUM_BYTES) as swarm:
+        invite(swarm, num_trusted=0)
+        assert swarm.pairs(await swarm.all_meet())
+    assert swarm.averagers[0].payload_s == 0.0

@@ -21,7 +21,7 @@ from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Certificate, Kind, Ticket
 from protocol.run.manifest import Manifest
-from protocol.run.records import MAX_BLOCK, MAX_ROUND, LedgerState, PeerRecord
+from protocol.run.records import MAX_BLOCK, MAX_ROUND, MAX_VERDICTS, AuditVerdict, Commitment, LedgerState, PeerRecord
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from protocol.simulated.virtual_time import run_virtual
@@ -110,8 +110,12 @@ def record(own: Identity, **changes: Any) -> PeerRecord:
 
 
 LARGEST_LEDGER = LedgerState(
-    block=MAX_BLOCK, marks=b"\xff" * 128, warmup_steps=MAX_ROUND, last_round=MAX_ROUND, num_length_changes=MAX_ROUND
+    block=MAX_BLOCK, marks=b"\xff" * 128, warmup_steps=MAX_ROUND, last_round=MAX_ROUND, num_length_changes=MAX_ROUND, public_tokens=2**63 - 1
 )
+LARGEST_COMMITMENT = Commitment(start=1e12 / 3, end=1e12, plan="ff" * 32, proof="ff" * 32)
+LARGEST_VERDICTS = [
+    AuditVerdict(peer=ORGANISER.peer_id, kind="undelivered", made_at_s=1e11, lasts_s=999_999.9, tokens_per_s=1e12)
+] * MAX_VERDICTS
 
 
 def largest_record(peer: Identity) -> PeerRecord:
@@ -135,6 +139,8 @@ def largest_record(peer: Identity) -> PeerRecord:
         val_round=MAX_ROUND,
         recent=[note] * 4,
         snapshots=[snapshot] * 2,
+        commitment=LARGEST_COMMITMENT,
+        verdicts=LARGEST_VERDICTS,
         wants_state=True,
         is_relay=True,
     )

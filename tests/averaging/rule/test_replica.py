@@ -126,14 +126,6 @@ def test_the_loss_check_gets_the_place_and_the_values_of_one_slice() -> None:
     assert asked == [(span, span.stop - span.start)] * 2
 
 
-def test_passed_checks_of_other_slices_do_not_hide_an_attack_on_one() -> None:
-    replica, attacker = pair()[0], PeerId("attacker")
-    for round in range(10 * NUM_SLICES):
-        history = replica.slice_of(round).public_partners
-        history.count_check(attacker, has_passed=round != 8 * NUM_SLICES)
-    assert [each.public_partners.check_share(attacker) for each in replica.slices] == [1.0, 0.1, 0.1]
-
-
 def test_a_restored_replica_takes_the_same_steps_as_the_original() -> None:
     replicas = pair()
     for round in range(4):

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from model.formats.checkpoint import load_newest, save_checkpoint
+from node.learners.full_model_learner import FullModelLearner
 from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import in_slices, tiny_run
 
@@ -149,3 +150,12 @@ def test_the_result_of_a_run_is_the_better_of_the_ema_and_the_last_weights(tmp_p
     loss = learner.state.keep_better_result()
     assert torch.equal(learner.state.result, expected)
     assert loss == learner.evaluate()
+
+
+def test_the_seed_of_the_loss_check_changes_even_if_the_first_weights_never_do(learner: FullModelLearner) -> None:
+    """Those are the embeddings of tokens that the data may not have."""
+    seeds = set()
+    for _ in range(3):
+        seeds.add(learner.state.secret_seed(slice(None)))
+        learner.state.replica.base[2048:] += 1e-6
+    assert len(seeds) == 3

@@ -15,7 +15,7 @@ from protocol.run.records import (
     unpack_record,
 )
 from tests.node.swarm.samples import OWN, announcement, note
-from tests.protocol.samples import RUN
+from tests.protocol.samples import LARGEST_COMMITMENT, LARGEST_LEDGER, LARGEST_VERDICTS, RUN, ticket
 
 
 @pytest.mark.parametrize(
@@ -52,9 +52,14 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars:
     own.snapshots = [SnapshotRef(round=10**9, root="f" * 64)] * 5
     counts = dict.fromkeys(("used", "refused", "broken", "silent"), 65_535)
     own.progress.partners.notes = [InvitationNote(key="x" * 8, **counts)] * MAX_INVITATION_NOTES
+    own.commitment = LARGEST_COMMITMENT
+    own.verdicts = lambda: LARGEST_VERDICTS
+    own.ledger = lambda: LARGEST_LEDGER
+    own.certificate = ticket("x" * 32, run=RUN).certify(OWN.peer_id)
     record = own.record(["/ip4/".ljust(address_chars, "x")] * 20)
     assert record.invitations
     data = pack_record(record, OWN)
+    assert len(data) <= 5.5 * 1024
     assert unpack_record(data, run=RunId(RUN)) == record
 
 

@@ -1,0 +1,131 @@
+"""Which commitments are claims, and how many of their tokens count."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from averaging.config import DEFAULT_CONFIG
+from node.audits.claims import Claims
+from node.data.public_order import tokens_between
+from node.swarm.session import Session
+from tests.node.audits.scenes import AuditScene, audit_scene
+from tests.node.runs import Run
+from tests.protocol.samples import virtual
+
+MARGIN = DEFAULT_CONFIG.defence.reputation.speed_margin
+
+
+async def claims_of(scene: AuditScene, session: Session, *, tokens_per_s: float = 1e9) -> Claims:
+    """The claims of a node that has seen the volunteer, and has verified it with this speed unless it is 0."""
+    if tokens_per_s:
+        session.service.reputations.count_audit(scene.peer, 100.0, tokens_per_s=tokens_per_s, least_s=1e5)
+    claims = Claims(session.service)
+    scene.publish()
+    await claims.poll()
+    return claims
+
+
+async def commit(scene: AuditScene, start: float, end: float, *nodes: Claims, after_s: float = 3.0) -> None:
+    await asyncio.sleep(after_s)
+    scene.publish(start=start, end=end)
+    for claims in nodes:
+        await claims.poll()
+
+
+def counted_positions(session: Session) -> float:
+    ledger = session.run.ledger
+    return round(ledger.public_tokens / tokens_between(0.0, 1.0, ledger.units), 1)
+
+
+@pytest.mark.parametrize(
+    ("start", "end"), [(10, 20), (0, 5), (15, 30), (30, 30), (40, 30)], ids="same back overlap empty reversed".split()
+)
+@virtual
+async def test_a_commitment_that_does_not_go_forward_is_ignored(
+    run: Run, tmp_path: Path, start: float, end: float
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted)
+        await commit(scene, 10, 20, claims)
+        assert claims.newest.pop(scene.peer).commitment.end == 20
+        await commit(scene, start, end, claims)
+        assert not claims.newest
+        await commit(scene, 10, 20, claims)
+        assert not claims.newest
+        assert counted_positions(scene.trusted) == 10
+
+
+@virtual
+async def test_a_commitment_of_unknown_age_or_for_another_data_plan_is_ignored(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        scene.publish(start=0, end=10)
+        claims = await claims_of(scene, scene.trusted)
+        assert not claims.newest
+        scene.publish(start=10, end=20, plan="ee" * 32)
+        await claims.poll()
+        assert not claims.newest
+
+
+@virtual
+async def test_the_tokens_of_an_unverified_peer_do_not_count(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted, tokens_per_s=0.0)
+        await commit(scene, 0, 10, claims)
+        assert claims.newest
+        assert not scene.trusted.run.ledger.public_tokens
+
+
+@pytest.mark.parametrize("interval_s", [0.25, 3.0, 6.0])
+@virtual
+async def test_tokens_count_only_up_to_the_audited_speed_however_often_a_peer_commits(
+    run: Run, tmp_path: Path, interval_s: float
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted, tokens_per_s=100.0)
+        for number in range(int(12.0 / interval_s)):
+            await commit(scene, 1e6 * number, 1e6 * (number + 1), claims, after_s=interval_s)
+        assert scene.trusted.run.ledger.public_tokens == pytest.approx(MARGIN * 100.0 * 12.0, abs=1.0)
+
+
+@virtual
+async def test_two_trusted_nodes_do_not_count_a_claim_twice(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        first, second = scene.trusted.run.ledger, scene.other.run.ledger
+        nodes = [await claims_of(scene, scene.trusted)]
+        for number in range(6):
+            await commit(scene, 10 * number, 10 * number + 10)
+            for claims in nodes:
+                await claims.poll()
+                second.merge(first.state)
+                first.merge(second.state)
+            if number == 1:
+                nodes.append(await claims_of(scene, scene.other))
+            if number == 3:  # the first node leaves
+                nodes.pop(0)
+        assert counted_positions(scene.other) == 60
+
+
+@virtual
+async def test_a_node_that_was_asleep_does_not_count_a_claim_again(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        awake, asleep = await claims_of(scene, scene.trusted), await claims_of(scene, scene.other)
+        for number in range(40):
+            await commit(scene, 10 * number, 10 * number + 10, awake)
+        scene.other.run.ledger.merge(scene.trusted.run.ledger.state)
+        await asleep.poll()
+        await commit(scene, 400, 410, asleep)
+        assert counted_positions(scene.other) == 410
+
+
+@virtual
+async def test_a_pause_does_not_lower_the_speed_of_a_claim(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted)
+        scene.trainers.clear()
+        await claims.poll()
+        await asyncio.sleep(3600.0)
+        scene.publish()
+        await claims.poll()
+        await commit(scene, 0, 10, claims, after_s=5.0)
+        assert claims.newest[scene.peer].seconds == pytest.approx(5.0)

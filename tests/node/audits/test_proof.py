@@ -1,0 +1,100 @@
+"""Proofs of a tiny model that has really trained, and forged ones."""
+
+import math
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import Tensor
+
+from averaging.config import DEFAULT_CONFIG
+from kernels import lattice
+from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof, evidence_of
+from protocol.errors import ProtocolError
+from tests.averaging.replicas import noise
+from tests.node.learners.learners import batches_of, learner_of, step
+from tests.node.runs import Run
+
+CONFIG = DEFAULT_CONFIG.defence.audit
+REPUTATION = DEFAULT_CONFIG.defence.reputation
+NUM_CLAIMS = 4
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trained:
+    """One claim: its sequences and their controls, each [B, T + 1], and the change that training on them has made."""
+
+    auditor: AuditModel
+    claimed: Tensor
+    controls: Tensor
+    progress: Tensor
+
+    def evidence(self, proof: bytes) -> float:
+        shift = self.auditor.read_shift(proof, CONFIG)
+        auc = area_under_curve(*(self.auditor.loss_drops(each, shift) for each in (self.claimed, self.controls)))
+        return evidence_of(auc, num_sequences=len(self.claimed), config=CONFIG)
+
+
+@pytest.fixture(scope="module")
+def claims(run: Run) -> list[Trained]:
+    """Claims that follow each other. The auditor has the weights from before all of them."""
+    manifest = run[0].manifest
+    volunteer, auditor = (learner_of(manifest, run[1]) for _ in range(2))
+    batches = batches_of(manifest, run[1])
+    for _ in range(100):
+        step(volunteer, batches)
+    auditor.state.adopt(volunteer.flat.views(volunteer.flat.theta.detach()), 0)
+    span = audited_span(volunteer.flat.shapes, num_slices=manifest.num_slices, config=CONFIG)
+    found = []
+    for _ in range(NUM_CLAIMS):
+        before, claimed = volunteer.flat.theta[span].clone(), batches.next(CONFIG.num_sequences)
+        for sequences in claimed.split(4):
+            list(volunteer.train(sequences))
+        progress = volunteer.flat.theta[span] - before
+        controls = batches.next(CONFIG.num_sequences)
+        found.append(Trained(auditor=auditor.audit_model(), claimed=claimed, controls=controls, progress=progress))
+    return found
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-6, 1e6])
+def test_a_peer_that_has_trained_passes_whatever_the_size_of_its_steps(claims: list[Trained], scale: float) -> None:
+    evidence = [each.evidence(encode_proof(scale * each.progress)) for each in claims]
+    assert min(evidence) > 0.0
+    assert sum(evidence) > 2 * REPUTATION.evidence_to_pass
+
+
+@pytest.mark.parametrize("forgery", ["noise", "other sequences", "reversed", "zero", "garbage", "huge", "nan"])
+def test_a_forged_proof_fails(claims: list[Trained], forgery: str) -> None:
+    size = len(claims[0].progress)
+    num_bytes = lattice.payload_bytes(size)
+
+    def forged(number: int) -> bytes:
+        dice = torch.Generator().manual_seed(number)
+        return {
+            "noise": encode_proof(noise(number, 1e-2, size)),
+            "other sequences": encode_proof(claims[number - 2].progress),
+            "reversed": encode_proof(-claims[number].progress),
+            "zero": encode_proof(torch.zeros(size)),
+            "garbage": torch.randint(256, (num_bytes,), generator=dice, dtype=torch.uint8).numpy().tobytes(),
+            "huge": encode_proof(noise(number, 1e30, size)),
+            "nan": b"\xff" * num_bytes,
+        }[forgery]
+
+    evidence = [each.evidence(forged(number)) for number, each in enumerate(claims)]
+    assert max(evidence) < REPUTATION.evidence_to_pass
+    assert sum(evidence) < -REPUTATION.evidence_to_fail
+
+
+@pytest.mark.parametrize("change", [-1, 1, -(10**9)])
+def test_a_proof_of_a_wrong_length_is_refused(claims: list[Trained], change: int) -> None:
+    proof = encode_proof(claims[0].progress)
+    with pytest.raises(ProtocolError, match="wrong length"):
+        claims[0].evidence((proof + b"\0")[: max(len(proof) + change, 0)])
+
+
+def test_weights_that_have_diverged_give_a_proof_instead_of_an_error(claims: list[Trained]) -> None:
+    assert claims[0].evidence(encode_proof(torch.full_like(claims[0].progress, math.nan))) < 0.0
+
+
+def test_a_claim_of_one_sequence_gives_little_evidence() -> None:
+    assert 0.0 < evidence_of(1.0, num_sequences=1, config=CONFIG) < REPUTATION.evidence_to_pass / 10

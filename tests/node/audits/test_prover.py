@@ -1,0 +1,116 @@
+"""When a volunteer commits, and what its proofs contain."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor
+
+from averaging.config import DEFAULT_CONFIG
+from kernels import lattice
+from node.audits.proof import audited_span
+from node.audits.prover import NUM_KEPT, Prover
+from node.learners.full_model_learner import FullModelLearner
+from protocol.identity import BlobId
+from protocol.run.records import Commitment
+from tests.averaging.replicas import noise, update_of
+from tests.node.audits.scenes import AuditScene, audit_scene
+from tests.node.learners.learners import batches_of, learner_of, step
+from tests.node.runs import Run, in_slices
+from tests.protocol.samples import virtual
+
+
+def prover_of(scene: AuditScene, learner: FullModelLearner) -> Prover:
+    session = scene.volunteer
+    learner.prover = Prover(
+        learner.flat,
+        read_weights=learner.read_weights,
+        service=session.service,
+        announcement=session.announcement,
+        compute=session.compute,
+    )
+    return learner.prover
+
+
+async def commitment_at(
+    scene: AuditScene, prover: Prover, position: float, *, after_s: float = 3.0, plan: str | None = None
+) -> Commitment | None:
+    await asyncio.sleep(after_s)
+    await prover.after_step(plan, position)
+    return scene.volunteer.announcement.commitment
+
+
+def decoded(scene: AuditScene, commitment: Commitment | None, *, like: Tensor) -> Tensor:
+    assert commitment is not None
+    proof = bytearray(scene.volunteer.service.store.read(BlobId(commitment.proof)))
+    return lattice.decode(torch.frombuffer(proof, dtype=torch.uint8), torch.zeros_like(like))[0]
+
+
+@pytest.mark.parametrize("num_slices", [1, 4])
+@virtual
+async def test_a_proof_has_the_peers_own_steps_and_nothing_of_averaging(
+    run: Run, tmp_path: Path, num_slices: int
+) -> None:
+    signed, store = run = in_slices(run, num_slices)
+    learner, batches = learner_of(signed.manifest, store), batches_of(signed.manifest, store)
+    span = audited_span(learner.flat.shapes, num_slices=num_slices, config=DEFAULT_CONFIG.defence.audit)
+    state, theta = learner.state, learner.flat.theta[span]
+    state.replica.swarm_size.value = 8.0  # so that the outer momentum moves the weights too
+    first, trained = theta.clone(), torch.zeros_like(theta)
+    async with audit_scene(run, tmp_path) as scene:
+        prover = prover_of(scene, learner)
+        await prover.after_step(None, 0.0)
+        for round in range(2 * num_slices):
+            trained -= theta
+            step(learner, batches)
+            trained += theta
+            own = state.end_round(round + 1)
+            base = state.replica.base[state.replica.span_of(round)]
+            state.apply(own, [update_of(base + noise(round, 0.03, len(base)), distance=0.05, is_trusted=True)])
+        proof = decoded(scene, await commitment_at(scene, prover, 100.0), like=theta)
+    assert (theta - first - trained).norm() > 0.3 * trained.norm()
+    assert (proof - trained).norm() < 0.15 * trained.norm()
+
+
+@virtual
+async def test_a_peer_commits_after_a_base_round_and_enough_sequences(
+    run: Run, tmp_path: Path, learner: FullModelLearner
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        prover = prover_of(scene, learner)
+        await prover.after_step(None, 10.0)
+        assert await commitment_at(scene, prover, 100.0, after_s=2.0) is None
+        first = await commitment_at(scene, prover, 110.0, after_s=1.0)
+        assert first is not None
+        assert (first.start, first.end) == (10.0, 110.0)
+        assert await commitment_at(scene, prover, 111.0, after_s=100.0) == first
+
+
+@pytest.mark.parametrize("change", ["weights", "plan"])
+@virtual
+async def test_no_claim_spans_adopted_weights_or_a_new_data_plan(
+    run: Run, tmp_path: Path, learner: FullModelLearner, change: str
+) -> None:
+    plan = "ee" * 32 if change == "plan" else None
+    async with audit_scene(run, tmp_path) as scene:
+        prover = prover_of(scene, learner)
+        await prover.after_step(None, 0.0)
+        if change == "weights":
+            learner.state.adopt(learner.flat.views(learner.state.result + 1.0), 5)
+        assert await commitment_at(scene, prover, 100.0, plan=plan) is None
+        commitment = await commitment_at(scene, prover, 200.0, plan=plan)
+    assert commitment is not None
+    assert (commitment.start, commitment.plan) == (100.0, plan)
+
+
+@virtual
+async def test_only_the_last_proofs_stay_on_the_disk(run: Run, tmp_path: Path, learner: FullModelLearner) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        prover, stored = prover_of(scene, learner), []
+        await prover.after_step(None, 0.0)
+        for number in range(1, NUM_KEPT + 3):
+            learner.flat.theta.add_(number)
+            stored.append(await commitment_at(scene, prover, 100.0 * number))
+        has = scene.volunteer.service.store.has
+        assert [has(BlobId(each.proof)) for each in stored if each] == [False] * 2 + [True] * NUM_KEPT
