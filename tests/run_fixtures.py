@@ -61,6 +61,35 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.fixture(scope="session")
+def audited_run(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    """Like `run`, but honest peers pass audits, and have a claim after two steps. With AdamW, so small a model learns too
+    little of each sequence."""
+    from tests.node.runs import tiny_run
+
+    return tiny_run(
+        tmp_path_factory.mktemp("audited"),
+        model__hidden_size=64,
+        model__intermediate_size=128,
+        inner__optimizer="muon",
+        inner__step_sequences=16,
+    )
+
+
+@pytest.fixture
+def all_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All public peers are verified from the start, also attackers. No audit is made."""
+    from averaging.defence.reputations import Reputations
+    from protocol.run.records import MAX_SECONDS, AuditVerdict
+
+    def passed(self: Reputations, peer: str) -> AuditVerdict:
+        return AuditVerdict(
+            peer=peer, kind="verified", made_at_s=self._unix_time(), lasts_s=MAX_SECONDS, tokens_per_s=1e6
+        )
+
+    monkeypatch.setattr(Reputations, "_shared", passed)
+
+
+@pytest.fixture(scope="session")
 def heldout(run: Run) -> Tokens:
     """The run's held-out tokens [T]."""
     from model.data.shards import decode_tokens

@@ -177,6 +177,8 @@ class Reputations:
                 entry.shared = None
                 self.num_changes += 1
         for record in records:
+            if {record.peer, record.invitation} & revoked:  # the directory keeps its last record for a while
+                continue
             for verdict in record.verdicts:
                 if record.is_trusted:
                     self._share(_SharedVerdict(verdict, record.peer, record.invitation))

@@ -59,7 +59,8 @@ class Claims:
             self._seen.clear()
             self.newest.clear()
         trainers = {peer: record for peer, record in self._service.directory.trainers.items() if not record.is_trusted}
-        if not self._seen or now_s > self._polled_at_s + GONE_AFTER_S:  # other nodes have counted meanwhile
+        was_away = not self._seen or now_s > self._polled_at_s + GONE_AFTER_S
+        if was_away:  # other nodes have counted meanwhile, also the claims that we see now
             self._counted = self._ledger.public_tokens
         self._polled_at_s = now_s
         for peer in (trainers.keys() - self._trainers) & self._seen.keys():  # a pause does not make a peer slower
@@ -67,9 +68,11 @@ class Claims:
         self._trainers = set(trainers)
         self.newest = {peer: claim for peer, claim in self.newest.items() if peer in trainers}
         for peer, record in trainers.items():
+            last = self._seen.get(peer)
             if (claim := self._new_claim(peer, record, now_s=now_s)) is not None:
                 self.newest[peer] = claim
-                self._count(claim)
+                if last is not None and not was_away:
+                    self._count(claim, elapsed_s=now_s - last.at_s)
 
     def _new_claim(self, peer: PeerId, record: PeerRecord, *, now_s: float) -> Claim | None:
         commitment, last = record.commitment, self._seen.get(peer)
@@ -94,8 +97,9 @@ class Claims:
             seconds=max(now_s - last.at_s, self._membership.manifest.sync.round_s),
         )
 
-    def _count(self, claim: Claim) -> None:
+    def _count(self, claim: Claim, *, elapsed_s: float) -> None:
+        """With `claim.seconds`, a peer could multiply its limit by committing many times per round."""
         reputations = self._service.reputations
         if reputations.is_trusted:
-            self._counted += min(claim.tokens, reputations.max_tokens_per_s(claim.peer) * claim.seconds)
+            self._counted += min(claim.tokens, reputations.max_tokens_per_s(claim.peer) * elapsed_s)
             self._ledger.public_tokens = max(self._ledger.public_tokens, int(self._counted))

@@ -66,6 +66,7 @@ async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path,
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("all_verified")
 @virtual
 async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers_are_public(
     run: Run, tmp_path: Path
@@ -80,7 +81,7 @@ async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers
         round = min(swarm.peers["a"].progress.round + 1, TOTAL - 1)
         return {"round": round, "val_loss": 9.0, "snapshots": [sybils.snapshot(each, old) for each in (round, TOTAL)]}
 
-    async with swarm.organiser(allows_public_start=True), story() as tasks:
+    async with swarm.organiser(), story() as tasks:
         peers = [tasks.create_task(swarm.live(name, step_s=STEP_S, invited=public_ticket(swarm))) for name in "ab"]
         await eventually(lambda: kept(swarm))
         old = decode_stage(
@@ -161,7 +162,7 @@ async def test_bad_and_unfinished_snapshots_of_public_peers_do_not_stay_on_the_o
         offered.extend(SnapshotRef(round=1, root=root) for root in (whole, cut))
         return {"round": 1, "snapshots": offered[-2:]}
 
-    async with swarm.organiser(allows_public_start=True), story():
+    async with swarm.organiser(), story():
         before = files_in(store)
         async with sybils.claiming(claims):
             for _ in range(15):
@@ -188,6 +189,7 @@ def files_in(store: BlobStore) -> set[Path]:
 )
 @pytest.mark.expects_warning("has revoked the invitation", "the invitation is not from the organiser")
 @pytest.mark.slow
+@pytest.mark.usefixtures("all_verified")
 @virtual
 async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way, honest: str, total: int) -> None:
     """They claim that the run is over, or that it has reached the largest possible round."""
@@ -200,7 +202,7 @@ async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way
             return {"round": total, "run_started_at_s": swarm.network.now_s() - total * ROUND_S}
         return {"round": MAX_ROUND, "run_started_at_s": 0.0, "sent_at_s": MAX_ROUND * ROUND_S}
 
-    async with swarm.organiser(allows_public_start=True), story() as tasks:
+    async with swarm.organiser(), story() as tasks:
         await sybils.revoke()
         started_s = swarm.network.now_s()
         swarm.start(tasks, "a", **options)
@@ -241,7 +243,7 @@ async def test_a_rollback_gives_back_the_rounds_that_public_peers_have_used_up(r
 
 
 @virtual
-async def test_a_public_peer_cannot_supply_the_model_before_the_first_trusted_peer_starts(
+async def test_an_unverified_peer_cannot_supply_the_model_before_the_first_trusted_peer_starts(
     run: Run, tmp_path: Path
 ) -> None:
     swarm = swarm_of(run, tmp_path)
@@ -250,7 +252,6 @@ async def test_a_public_peer_cannot_supply_the_model_before_the_first_trusted_pe
         await asyncio.sleep(6 * ROUND_S)
         assert swarm.events("early", "snapshot_published")
         assert not kept(swarm)
-        assert len(swarm.events("organiser", "trusted_peer_needed")) == 1
         swarm.start(tasks, "a", step_s=STEP_S)
         await eventually(lambda: kept(swarm))
         swarm.stop()
@@ -270,4 +271,4 @@ async def test_a_public_newcomer_learns_why_a_run_without_trusted_peers_has_no_w
         with pytest.raises((TransportError, ExceptionGroup)) as raised:
             await swarm.live("late", step_s=STEP_S, invited=public_ticket(swarm))
         swarm.stop()
-    assert "--allow-public-start" in str(first_leaf(raised.value))
+    assert "no trusted or verified peer has trained" in str(first_leaf(raised.value))

@@ -51,9 +51,7 @@ def victim_and_planted(run: Run) -> tuple[FullModelLearner, Update, torch.Tensor
 
 @pytest.mark.parametrize("num_partners", [1, 50])
 @pytest.mark.slow
-def test_unaudited_partners_move_the_victim_a_bounded_distance(
-    run: Run, num_partners: int
-) -> None:
+def test_unaudited_partners_move_the_victim_a_bounded_distance(run: Run, num_partners: int) -> None:
     victim, own, planted, motion = victim_and_planted(run)
     replica, before = victim.state.replica, victim.state.replica.base.clone()
     planted = before + (planted - before) * (4 * motion / (planted - before).norm())  # farther ones are often refused
@@ -66,7 +64,12 @@ def test_unaudited_partners_move_the_victim_a_bounded_distance(
         own,
         [
             RemoteUpdate(
-                peer=peer, round=NUM_ROUNDS, tokens=2**62, payload=memoryview(bytearray(data)), is_trusted=False, is_unaudited=True
+                peer=peer,
+                round=NUM_ROUNDS,
+                tokens=2**62,
+                payload=memoryview(bytearray(data)),
+                is_trusted=False,
+                is_unaudited=True,
             )
             for peer in peers
         ],

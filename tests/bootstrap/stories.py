@@ -29,6 +29,11 @@ def swarm_of(run: Run, folder: Path, *, total_rounds: int = 0, **settings: Any) 
     return VirtualSwarm(changed(run, sync__total_rounds=total_rounds, **settings), folder)
 
 
+def is_verified(swarm: VirtualSwarm, name: str) -> bool:
+    """Whether a public peer knows that a trusted node has verified it."""
+    return name in swarm.peers and swarm.peers[name].service.reputations.is_verified(key_of(name).peer_id)
+
+
 @contextlib.asynccontextmanager
 async def story() -> AsyncIterator[asyncio.TaskGroup]:
     """A task group for the peers, with a limit in virtual time."""

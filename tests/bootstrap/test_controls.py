@@ -210,10 +210,11 @@ async def test_a_stage_that_ruins_the_full_model_is_not_approved(split: Run, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("all_verified")
 @virtual
 async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path, total_rounds=14)
-    async with swarm.organiser(allows_public_start=True), story() as tasks:
+    async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=STEP_S, invited=public_ticket(swarm))
         await eventually(lambda: approved_round(swarm) >= 3)
         swarm.start(tasks, "late", step_s=STEP_S, invited=public_ticket(swarm))
@@ -226,6 +227,7 @@ async def test_public_peers_alone_train_admit_a_late_peer_and_end_with_one_model
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["trusted", "public"])
+@pytest.mark.usefixtures("all_verified")
 @virtual
 async def test_a_peer_joins_and_the_run_ends_while_the_organiser_is_offline(
     run: Run, tmp_path: Path, kind: str
@@ -233,7 +235,7 @@ async def test_a_peer_joins_and_the_run_ends_while_the_organiser_is_offline(
     swarm = swarm_of(run, tmp_path, total_rounds=14)
     invited = ticket() if kind == "trusted" else public_ticket(swarm)
     async with story() as tasks:
-        async with swarm.organiser(allows_public_start=True):
+        async with swarm.organiser():
             swarm.start(tasks, "a", "b", step_s=STEP_S, invited=invited)
             await eventually(lambda: approved_round(swarm) >= 3)
             await asyncio.sleep(ROUND_S)

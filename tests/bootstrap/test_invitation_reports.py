@@ -18,6 +18,7 @@ from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
 
 NUM_ROUNDS = 16
+pytestmark = pytest.mark.usefixtures("all_verified")
 
 
 @pytest.fixture(autouse=True)

@@ -110,7 +110,12 @@ def record(own: Identity, **changes: Any) -> PeerRecord:
 
 
 LARGEST_LEDGER = LedgerState(
-    block=MAX_BLOCK, marks=b"\xff" * 128, warmup_steps=MAX_ROUND, last_round=MAX_ROUND, num_length_changes=MAX_ROUND, public_tokens=2**63 - 1
+    block=MAX_BLOCK,
+    marks=b"\xff" * 128,
+    warmup_steps=MAX_ROUND,
+    last_round=MAX_ROUND,
+    num_length_changes=MAX_ROUND,
+    public_tokens=2**63 - 1,
 )
 LARGEST_COMMITMENT = Commitment(start=1e12 / 3, end=1e12, plan="ff" * 32, proof="ff" * 32)
 LARGEST_VERDICTS = [

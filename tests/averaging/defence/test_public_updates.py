@@ -7,11 +7,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from averaging.config import DEFAULT_CONFIG
 from averaging.defence.admission import Admission
 from averaging.rule.slice import RemoteUpdate
 from kernels import lattice
-from protocol.identity import PeerId
 from tests.averaging.replicas import NUMEL, OneSlice, new_replica, noise, packed, train, update_of
 
 

@@ -46,7 +46,7 @@ class Tables:
         return self.records[self.id_of(table)].model_copy(update={"verdicts": table.next_to_publish()})
 
     def revoke(self, key: str) -> None:
-        control = self.membership.control.model_copy(update={"version": 10, "revoked": [key]})
+        control = self.membership.control.model_copy(update={"number": 1, "revoked": [key]})
         assert self.membership.update(pack_control(control, ORGANISER))
 
     def _admit(self, invitation: str) -> Identity:

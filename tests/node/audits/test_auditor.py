@@ -67,6 +67,7 @@ async def test_audits_take_at_most_their_share_of_the_time_and_leave_no_proof_be
 
 
 @pytest.mark.parametrize("proof", ["missing", "short", "too large", "a file of the run"])
+@pytest.mark.expects_warning("claims a size of")
 @virtual
 async def test_a_peer_that_delivers_no_usable_proofs_fails(run: Run, tmp_path: Path, proof: str) -> None:
     async with audit_scene(run, tmp_path) as scene:

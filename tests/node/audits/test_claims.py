@@ -39,7 +39,9 @@ def counted_positions(session: Session) -> float:
 
 
 @pytest.mark.parametrize(
-    ("start", "end"), [(10, 20), (0, 5), (15, 30), (30, 30), (40, 30)], ids="same back overlap empty reversed".split()
+    ("start", "end"),
+    [(10, 20), (0, 5), (15, 30), (30, 30), (40, 30)],
+    ids=["same", "back", "overlap", "empty", "reversed"],
 )
 @virtual
 async def test_a_commitment_that_does_not_go_forward_is_ignored(

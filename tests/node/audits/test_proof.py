@@ -36,19 +36,19 @@ class Trained:
 
 
 @pytest.fixture(scope="module")
-def claims(run: Run) -> list[Trained]:
+def claims(audited_run: Run) -> list[Trained]:
     """Claims that follow each other. The auditor has the weights from before all of them."""
-    manifest = run[0].manifest
-    volunteer, auditor = (learner_of(manifest, run[1]) for _ in range(2))
-    batches = batches_of(manifest, run[1])
-    for _ in range(100):
+    manifest, store = audited_run[0].manifest, audited_run[1]
+    volunteer, auditor = (learner_of(manifest, store) for _ in range(2))
+    batches = batches_of(manifest, store)
+    for _ in range(15):
         step(volunteer, batches)
     auditor.state.adopt(volunteer.flat.views(volunteer.flat.theta.detach()), 0)
     span = audited_span(volunteer.flat.shapes, num_slices=manifest.num_slices, config=CONFIG)
     found = []
     for _ in range(NUM_CLAIMS):
         before, claimed = volunteer.flat.theta[span].clone(), batches.next(CONFIG.num_sequences)
-        for sequences in claimed.split(4):
+        for sequences in claimed.split(12):
             list(volunteer.train(sequences))
         progress = volunteer.flat.theta[span] - before
         controls = batches.next(CONFIG.num_sequences)

@@ -1,6 +1,7 @@
 """When a volunteer commits, and what its proofs contain."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from node.audits.prover import NUM_KEPT, Prover
 from node.learners.full_model_learner import FullModelLearner
 from protocol.identity import BlobId
 from protocol.run.records import Commitment
-from tests.averaging.replicas import noise, update_of
+from tests.averaging.replicas import TrustingAdmission, noise, update_of
 from tests.node.audits.scenes import AuditScene, audit_scene
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, in_slices
@@ -57,6 +58,8 @@ async def test_a_proof_has_the_peers_own_steps_and_nothing_of_averaging(
     span = audited_span(learner.flat.shapes, num_slices=num_slices, config=DEFAULT_CONFIG.defence.audit)
     state, theta = learner.state, learner.flat.theta[span]
     state.replica.swarm_size.value = 8.0  # so that the outer momentum moves the weights too
+    for each in state.replica.slices:
+        each.admission = TrustingAdmission()
     first, trained = theta.clone(), torch.zeros_like(theta)
     async with audit_scene(run, tmp_path) as scene:
         prover = prover_of(scene, learner)
@@ -67,7 +70,8 @@ async def test_a_proof_has_the_peers_own_steps_and_nothing_of_averaging(
             trained += theta
             own = state.end_round(round + 1)
             base = state.replica.base[state.replica.span_of(round)]
-            state.apply(own, [update_of(base + noise(round, 0.03, len(base)), distance=0.05, is_trusted=True)])
+            update = update_of(base + noise(round, 0.03, len(base)), tokens=1000, distance=0.05, is_trusted=True)
+            assert state.apply(own, [replace(update, round=round)]).kind == "averaged"
         proof = decoded(scene, await commitment_at(scene, prover, 100.0), like=theta)
     assert (theta - first - trained).norm() > 0.3 * trained.norm()
     assert (proof - trained).norm() < 0.15 * trained.norm()

@@ -4,6 +4,7 @@ import asyncio
 import math
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -135,8 +136,9 @@ async def test_finish_ends_a_run_before_its_tokens_are_used(run: Run, tmp_path: 
 @pytest.mark.slow
 @virtual
 async def test_a_public_peer_that_claims_everything_neither_ends_the_run_nor_moves_the_schedule(
-    run: Run, tmp_path: Path
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("node.audits.prover.Prover.after_step", AsyncMock())  # it proves no training
     swarm = swarm_for(run, tmp_path, num_steps=40, inner__warmup_steps=1000)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "p", step_s=2.0, invited=public_ticket(swarm))

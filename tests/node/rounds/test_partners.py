@@ -16,6 +16,7 @@ from tests.protocol.samples import ticket
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_public", [False, True])
+@pytest.mark.usefixtures("all_verified")
 def test_a_finished_update_does_not_wait_for_a_partner_that_stalls(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_public: bool
 ) -> None:
