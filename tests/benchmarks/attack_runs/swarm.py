@@ -58,7 +58,7 @@ class AttackedSwarm(RowSwarm):
 
     @property
     def num_shut_out(self) -> int:
-        """The honest public peers of which no trusted peer (or, without any, no peer) has used an update in the second half of the run."""
+        """The honest public peers of which no trusted peer has used an update in the second half. Without those, any counts."""
         return len(self._public - self._used_late)
 
     async def train(self) -> Result:

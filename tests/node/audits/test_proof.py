@@ -48,7 +48,7 @@ def claims(audited_run: Run) -> list[Trained]:
     found = []
     for _ in range(NUM_CLAIMS):
         before, claimed = volunteer.flat.theta[span].clone(), batches.next(CONFIG.num_sequences)
-        for sequences in claimed.split(12):
+        for sequences in torch.split(claimed, 12):
             list(volunteer.train(sequences))
         progress = volunteer.flat.theta[span] - before
         controls = batches.next(CONFIG.num_sequences)
