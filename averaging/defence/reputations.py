@@ -54,6 +54,8 @@ class _Reputation:
     about_us: AuditVerdict | None = None
     """That peer's verdict on this node."""
     evidence: float = 0.0
+    has_missed_proof: bool = False
+    """Since our last verdict. The next pass then holds no longer than a first one."""
     chance: float | None = None
     """Of being a candidate in a round; None before the first exchange."""
 
@@ -162,7 +164,7 @@ class Reputations:
             self._fail(peer, "untrained")
         elif entry.evidence >= config.evidence_to_pass * 2**num_doublings:
             lasts_s = config.first_pass_periods * self._period_s
-            if (last := self._verdict(peer)) is not None and last.kind == "verified":
+            if (last := self._verdict(peer)) is not None and last.kind == "verified" and not entry.has_missed_proof:
                 lasts_s = last.lasts_s + min(2.0 * max(self._unix_time() - last.made_at_s, 0.0), last.lasts_s)
             lasts_s = max(min(lasts_s, config.max_pass_periods * self._period_s), least_s)
             self._decide(peer, "verified", lasts_s=lasts_s, tokens_per_s=tokens_per_s)
@@ -170,6 +172,7 @@ class Reputations:
     def count_missing_proof(self, peer: str) -> None:
         """Note that the peer has not delivered what it had committed to. Otherwise it could choose what is audited."""
         entry = self._entry(peer)
+        entry.has_missed_proof = True
         entry.evidence -= self._config.evidence_of_missing_proof
         if entry.evidence <= -self._config.evidence_to_fail:
             self._fail(peer, "undelivered")
@@ -243,6 +246,7 @@ class Reputations:
         )
         entry = self._entry(peer)
         entry.evidence = 0.0
+        entry.has_missed_proof = False
         entry.own = self._decisive(verdict, entry.own)
         self.num_changes += 1
         if self.is_trusted:

@@ -122,7 +122,7 @@ class Auditor:
             model = await self._in_budget(self._weights.model)
             shift = await self._in_budget(model.read_shift, proof, config)
         except (TransportError, ProtocolError, TimeoutError):
-            if self._service.directory.trainers.get(claim.peer) is not None:  # otherwise it has left, or we are offline
+            if self._service.directory.peers:  # otherwise we are offline
                 self._reputations.count_missing_proof(claim.peer)
             return
         dice = self._dice("audit-picks", f"{claim.peer} {claim.commitment.proof}")

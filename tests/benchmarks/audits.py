@@ -3,7 +3,8 @@
     python -m tests.benchmarks.audits [--json] [--rows NAME …]
 
 The auditor has the weights from before each claim. `lora` fine-tunes SmolLM2-135M on conversations, and is audited in its
-second epoch. The other rows use the tiny model of `speedup`, with this many sequences in a claim.
+second epoch. The other rows use the tiny model of `speedup`, with this many sequences in a claim, and with Muon
+unless they say AdamW.
 
 The last line is one JSON object. `rows[name]` has `weights` (in a proof) and `sequences` (in a claim), and lists of AUC
 values: `trained`, and `copied` for the proof of the claim before. 0.5 is chance, and above 0.65 an audit counts for a peer.
@@ -12,6 +13,7 @@ values: `trained`, and `copied` for the proof of the claim before. 0.5 is chance
 import subprocess
 import sys
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,7 @@ from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.outcomes import MODEL
-from tests.benchmarks.speedup_runs.rows import Row
+from tests.benchmarks.speedup_runs.rows import FULL
 from tests.benchmarks.speedup_runs.setup import Setup
 from tests.node.learners.learners import batches_of, device_learner
 from tests.protocol.samples import ORGANISER
@@ -34,7 +36,7 @@ from tests.protocol.samples import ORGANISER
 CONFIG = DEFAULT_CONFIG.defence.audit
 STEPS_PER_CLAIM = 4
 NUM_CONVERSATIONS = 260
-ROWS = "lora", "tiny_32", "tiny_256", "tiny_1024"
+ROWS = "lora", "tiny_32", "tiny_1024", "adamw_32"
 
 
 def train_claim(learner: FullModelLearner, sequences: Tensor) -> bytes:
@@ -86,9 +88,11 @@ def lora_row(folder: Path) -> dict[str, Any]:
     return measure(learner, earlier=[*first.split(CONFIG.num_sequences)], audited=[*zip(claims, controls, strict=True)])
 
 
-def tiny_row(folder: Path, num_sequences: int) -> dict[str, Any]:
+def tiny_row(folder: Path, name: str) -> dict[str, Any]:
     """The model has taken 160 steps before."""
-    setup = Setup(Row(speeds=()), folder)
+    kind, _, number = name.partition("_")
+    num_sequences = int(number)
+    setup = Setup(replace(FULL["adamw8" if kind == "adamw" else "equal8"], finds_pace=False), folder)
     windows = batches_of(setup.manifest, setup.store)
     controls = windows.next(num_sequences)
     earlier = [*(windows.next(32) for _ in range(40)), windows.next(num_sequences)]
@@ -105,8 +109,7 @@ def main() -> None:
     rows = {}
     for name in arguments.rows:
         with tempfile.TemporaryDirectory() as folder:
-            is_lora = name == "lora"
-            rows[name] = lora_row(Path(folder)) if is_lora else tiny_row(Path(folder), int(name.removeprefix("tiny_")))
+            rows[name] = lora_row(Path(folder)) if name == "lora" else tiny_row(Path(folder), name)
         print(name, rows[name], flush=True)
     finish({"rows": rows}, arguments)
 
