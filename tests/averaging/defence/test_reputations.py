@@ -136,6 +136,15 @@ def test_one_missing_proof_is_forgiven_but_not_two(tables: Tables) -> None:
     assert (table.counts(peer), table.standing(tables.records[peer])) == (False, "undelivered")
 
 
+def test_a_peer_that_withholds_a_proof_does_not_earn_a_longer_pass(tables: Tables) -> None:
+    table, peer = tables.node(), tables.peer()
+    audit(table, peer)
+    tables.now_s += 0.6 * FIRST_PASS_S
+    table.count_missing_proof(peer)
+    audit(table, peer, 2 * CONFIG.evidence_to_pass)
+    assert table.next_to_publish()[0].lasts_s == FIRST_PASS_S
+
+
 def test_the_time_of_the_next_audit_depends_on_the_auditors_key_and_is_before_the_expiry(tables: Tables) -> None:
     first, peer = tables.node(), tables.peer()
     audit(first, peer)
