@@ -144,15 +144,15 @@ class HarmConfig:
     """The share of a partner's earlier differences that is kept from one measurement to the next."""
     max_persistence: float = 0.3
     max_growth: float = 0.2
-    """The cosines that cause no excess."""
+    """Honest partners stay below these two cosines. Only the excess over them is added up."""
     max_excess: float = 1.0
     """A partner is harmful if the sum of its excess in all n slices is more than √n times this."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReputationConfig:
-    """Verdicts on public peers (defence/reputations.py). Periods are those of base rounds. Unless noted, the values are
-    chosen, not measured."""
+    """Verdicts on public peers (defence/reputations.py). A period here is `Manifest.period_s`, at any pace.
+    Unless noted, the values are chosen, not measured."""
 
     evidence_to_pass: float = 5.0
     """A peer that has not trained reaches this with a probability below e⁻⁵."""
@@ -186,7 +186,7 @@ class AuditConfig:
     """Audits of public peers (node/audits/). The measurements are in "Audits test a volunteer's own progress"."""
 
     num_sequences: int = 24
-    """The claimed sequences in an audit, each with one control sequence. A claim has at least this many."""
+    """The claimed sequences in an audit, each with one control sequence. Smaller claims are ignored."""
     max_weights: int = 1 << 22
     """A proof covers at most this many weights, and at most as many as a slice. Chosen for a download of 2 MB."""
     min_shift: float = 0.02
@@ -199,8 +199,11 @@ class AuditConfig:
     max_loss_share: float = 0.7
     """Audits with weights whose loss is above this share of random guessing also miss honest peers."""
     time_share: float = 0.03
-    """Of a training peer."""
+    """The share of a training peer's time that audits may take."""
     bootstrap_time_share: float = 1 / 3
+    """The same for the bootstrap node, which does not train."""
+    max_flops: float = 1e15
+    """No volunteer is believed to compute faster. This limits the harm of a pass by luck."""
     traffic_share: float = 0.05
     """Downloads for audits take at most this share of `sync.uplink_mbit`. Chosen, not measured."""
 

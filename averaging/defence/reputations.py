@@ -27,7 +27,7 @@ from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRe
 
 MAX_REMEMBERED = 4096
 _NEWS_S = 15.0
-"""A new verdict is in every record for this long. The others take turns."""
+"""A new verdict is in every record for this long. Each record also has some of the older ones."""
 _LATE_RENEWAL_PERIODS = 2.0
 """A peer is still shown as verified this long after its verdict has expired."""
 
@@ -54,6 +54,8 @@ class _Reputation:
     about_us: AuditVerdict | None = None
     """That peer's verdict on this node."""
     evidence: float = 0.0
+    least_tokens_per_s: float | None = None
+    """Of the claims that gave this evidence. Otherwise small true claims and one lucky false one could prove any speed."""
     has_missed_proof: bool = False
     """Since our last verdict. The next pass then holds no longer than a first one."""
     chance: float | None = None
@@ -123,11 +125,11 @@ class Reputations:
         """0 for a trusted peer, 1 if `is_verified`, else 2."""
         return 0 if is_trusted else 1 if self.is_verified(peer) else 2
 
-    def counts(self, peer: str) -> bool:
+    def uses_updates_of(self, peer: str) -> bool:
         """Whether this node uses the peer's updates."""
         return self._is_enough(self._verdict(peer), peer)
 
-    def counts_us(self, peer: str) -> bool:
+    def is_used_by(self, peer: str) -> bool:
         """Whether the peer uses this node's updates, as far as we know."""
         own = self._identity.peer_id
         return self.is_trusted or self._is_enough(self._decisive(self._shared(own), self._of(peer).about_us), own)
@@ -141,6 +143,8 @@ class Reputations:
         """A verified peer is audited again at a secret time. A public node leaves that to trusted ones while it can."""
         if (verdict := self._if_valid(self._verdict(peer))) is None:
             return True
+        if verdict.kind == "undelivered":
+            return verdict != self._of(peer).own  # our connection to it may be better
         share = self._config.renewal_share
         if self.is_trusted or verdict is self._of(peer).own:
             share *= random.Random(self._identity.sign("audit-time", f"{peer} {verdict.made_at_s}".encode())).random()
@@ -150,31 +154,38 @@ class Reputations:
         """The sum of the audits since our last verdict on this peer."""
         return self._of(peer).evidence
 
-    def count_audit(self, peer: str, evidence: float, *, tokens_per_s: float, least_s: float) -> None:
+    def count_audit(self, peer: str, evidence: float, *, tokens_per_s: float, min_pass_s: float) -> None:
         """Add the result of an audit.
 
         Args:
             tokens_per_s: the speed that the audited claim shows.
-            least_s: a pass must hold at least this long, so that the next audit can come in time.
+            min_pass_s: a pass must hold at least this long, so that the next audit can come in time.
         """
         entry, config = self._entry(peer), self._config
         entry.evidence += evidence
-        num_doublings = 0 if self.counts(peer) else min(self._num_harmful(peer), config.max_doublings)
+        tokens_per_s = entry.least_tokens_per_s = min(tokens_per_s, entry.least_tokens_per_s or tokens_per_s)
+        num_doublings = 0 if self.uses_updates_of(peer) else min(self._num_harmful(peer), config.max_doublings)
         if entry.evidence <= -config.evidence_to_fail:
             self._fail(peer, "untrained")
         elif entry.evidence >= config.evidence_to_pass * 2**num_doublings:
             lasts_s = config.first_pass_periods * self._period_s
             if (last := self._verdict(peer)) is not None and last.kind == "verified" and not entry.has_missed_proof:
                 lasts_s = last.lasts_s + min(2.0 * max(self._unix_time() - last.made_at_s, 0.0), last.lasts_s)
-            lasts_s = max(min(lasts_s, config.max_pass_periods * self._period_s), least_s)
+            lasts_s = max(min(lasts_s, config.max_pass_periods * self._period_s), min_pass_s)
             self._decide(peer, "verified", lasts_s=lasts_s, tokens_per_s=tokens_per_s)
 
     def count_missing_proof(self, peer: str) -> None:
-        """Note that the peer has not delivered what it had committed to. Otherwise it could choose what is audited."""
-        entry = self._entry(peer)
+        """Note that the peer has not delivered what it had committed to. Otherwise it could choose what is audited.
+
+        This does not end a pass, because our own connection may be the cause.
+        """
+        entry, config = self._entry(peer), self._config
         entry.has_missed_proof = True
-        entry.evidence -= self._config.evidence_of_missing_proof
-        if entry.evidence <= -self._config.evidence_to_fail:
+        if self.uses_updates_of(peer):
+            entry.evidence = min(entry.evidence, -config.evidence_of_missing_proof)
+            return
+        entry.evidence -= config.evidence_of_missing_proof
+        if entry.evidence <= -config.evidence_to_fail:
             self._fail(peer, "undelivered")
 
     def condemn(self, peer: str) -> None:
@@ -246,6 +257,7 @@ class Reputations:
         )
         entry = self._entry(peer)
         entry.evidence = 0.0
+        entry.least_tokens_per_s = None
         entry.has_missed_proof = False
         entry.own = self._decisive(verdict, entry.own)
         self.num_changes += 1
@@ -303,14 +315,14 @@ class Reputations:
         return self._table.get(peer) or _Reputation()
 
     def _entry(self, peer: str) -> _Reputation:
-        """Like `_of`, for a change. Keys cost nothing, so room is made by forgetting peers that have never passed."""
+        """Like `_of`, for a change. Keys cost nothing, so verified and harmful peers are forgotten last."""
         if peer not in self._table and len(self._table) >= MAX_REMEMBERED:
-            unproven = (other for other in self._table if not self._has_passed_once(other))
-            del self._table[next(itertools.chain(unproven, self._table))]
+            others = (other for other in self._table if not self._is_worth_keeping(other))
+            del self._table[next(itertools.chain(others, self._table))]
         entry = self._table.setdefault(peer, _Reputation())
         entry.invitation = self._invitation_of(peer)
         return entry
 
-    def _has_passed_once(self, peer: str) -> bool:
+    def _is_worth_keeping(self, peer: str) -> bool:
         verdict = self._if_valid(self._verdict(peer))
         return verdict is not None and verdict.kind in ("verified", "harmful")

@@ -39,7 +39,7 @@ def secret_of(weights: Tensor) -> int:
 
 
 @dataclass(slots=True, kw_only=True)
-class _Pulls:
+class _History:
     """The history of one partner and one slice."""
 
     directions: Tensor
@@ -54,12 +54,12 @@ class SteadyHarm:
     def __init__(self, config: HarmConfig) -> None:
         self._config = config
         self._seed: int | None = None
-        self._partners: dict[PeerId, _Pulls] = {}
+        self._partners: dict[PeerId, _History] = {}
 
     def excess(self, peer: PeerId) -> float:
         """The summed excess of a partner's cosines."""
-        pulls = self._partners.get(peer)
-        return 0.0 if pulls is None else pulls.excess
+        history = self._partners.get(peer)
+        return 0.0 if history is None else history.excess
 
     def is_due(self, peer: PeerId, *, base: Tensor, pace: float) -> bool:
         """Whether to measure this update. With short rounds, a secret random choice gives as many as base rounds would."""
@@ -76,14 +76,14 @@ class SteadyHarm:
         if not (distance := _norm(difference)):
             return
         direction = torch.nn.functional.normalize(self._projected(difference, base), dim=0, eps=1e-30)
-        pulls = self._partners.get(peer) or _Pulls(directions=torch.zeros_like(direction))
-        persistence = float(torch.cosine_similarity(direction, pulls.directions, dim=0))
-        persistence *= distance / max(distance, pulls.last_distance)
+        history = self._partners.get(peer) or _History(directions=torch.zeros_like(direction))
+        persistence = float(torch.cosine_similarity(direction, history.directions, dim=0))
+        persistence *= distance / max(distance, history.last_distance)
         excess = max(persistence - config.max_persistence, _growth(difference, base) - config.max_growth)
-        pulls.excess = max(pulls.excess + excess * min(token_ratio, 1.0, 2.0 / token_ratio), 0.0)
-        pulls.directions.mul_(config.decay).add_(direction)
-        pulls.last_distance = distance
-        self._partners[peer] = pulls
+        history.excess = max(history.excess + excess * min(token_ratio, 1.0, 2.0 / token_ratio), 0.0)
+        history.directions.mul_(config.decay).add_(direction)
+        history.last_distance = distance
+        self._partners[peer] = history
         if len(self._partners) > MAX_REMEMBERED:
             del self._partners[min(self._partners, key=self.excess)]  # the oldest of those with the least excess
 

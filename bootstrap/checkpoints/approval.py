@@ -162,7 +162,7 @@ class Approval:
 
     def _offers(self, stage: int, *, after_round: int) -> Iterator[_OfferedSnapshot]:
         """The snapshots of a stage to try, in order: those of trusted peers, the one in the control record, and, if no trusted
-        peer has trained lately, a random one from each public invitation."""
+        peer has trained lately, a random one from each public invitation. If there are verified peers, only theirs count."""
         directory, control = self._service.directory, self._membership.control
         trainers = {peer: record for peer, record in directory.trainers.items() if (record.stage or 0) == stage}
         elapsed_s = self._service.resources.unix_time() - (control.started_at_s or 0.0)
@@ -210,8 +210,15 @@ class Approval:
 
     def _may_approve(self, source: PeerRecord | None) -> bool:
         standing = "trusted" if source is None else self._service.reputations.standing(source)
+        if standing == "pending" and source is not None and self._is_time_over():  # it can no longer renew its pass
+            return self._service.reputations.was_verified(source.peer)
         has_first = self._membership.control.approved is not None
         return standing in ("trusted", "verified") or (standing == "unaudited" and has_first)
+
+    def _is_time_over(self) -> bool:
+        membership = self._membership
+        elapsed_s = self._service.resources.unix_time() - (membership.control.started_at_s or 0.0)
+        return 0 < membership.total_rounds <= membership.times.position(elapsed_s) + 1
 
     def _rivals(self, trainers: Iterable[PeerRecord]) -> set[SnapshotRef]:
         """Unchecked snapshots that are no newer than the current checkpoint, but may replace it, because it is from a public

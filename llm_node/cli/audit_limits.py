@@ -9,6 +9,8 @@ if TYPE_CHECKING:
 
 MIN_RELIABLE_PARAMETERS = 30_000_000
 """On a smaller model, a fast GPU trains so many sequences between two proofs that each changes the weights too little."""
+MIN_RELIABLE_SEQUENCES = 20_000
+"""With less data, a fast GPU also reads the control sequences between two proofs."""
 
 
 def audit_limit_lines(manifest: Manifest) -> list[str]:
@@ -20,9 +22,12 @@ def audit_limit_lines(manifest: Manifest) -> list[str]:
             "its length.",
         ]
     if manifest.num_parameters < MIN_RELIABLE_PARAMETERS:
-        return [
-            f"This model has fewer than {MIN_RELIABLE_PARAMETERS // 10**6}M parameters, so an honest volunteer with a "
-            "fast GPU may fail audits: it reads too many sequences per minute.",
-            "Send such volunteers a trusted invitation link if you know them.",
-        ]
-    return []
+        cause = f"This model has fewer than {MIN_RELIABLE_PARAMETERS // 10**6}M parameters"
+    elif manifest.train_tokens < MIN_RELIABLE_SEQUENCES * manifest.inner.sequence_tokens:
+        cause = f"The data has fewer than {MIN_RELIABLE_SEQUENCES:,} sequences"
+    else:
+        return []
+    return [
+        f"{cause}, so an honest volunteer with a fast GPU may fail audits: it reads too many sequences per minute.",
+        "Send such volunteers a trusted invitation link if you know them.",
+    ]

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import math
 import random
+import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
@@ -19,10 +20,10 @@ from kernels import lattice
 from node.audits.claimed_data import ClaimedData
 from node.audits.claims import Claim, Claims
 from node.audits.proof import AuditModel, area_under_curve, evidence_of
-from node.checkpoints.snapshot_store import SnapshotStore
 from node.events.audits import PeerAudited
 from node.runtime.compute import Compute
 from node.swarm.service import HeartbeatCallback, Service
+from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import fetch_blob
 from protocol.errors import LlmNodeError, ProtocolError, TransportError
 from protocol.identity import BlobId
@@ -34,8 +35,9 @@ DOWNLOAD_ROUNDS = 2
 MIN_DOWNLOAD_S = 10.0
 BURST_PERIODS = 8
 """The traffic of this many periods may be used at once, because all volunteers of a new run need an audit."""
-NUM_CHANCES = 8
-"""A pass holds at least until the peer has made this many claims, or each peer could be audited this often."""
+MIN_CLAIMS_PER_PASS = 8
+"""A pass holds at least as long as this many claims take, and this many audits of each verified peer. So it does not expire
+only because the peer or the auditor is slow."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,10 +72,9 @@ class Auditor:
         self._config = config
         self._manifest = service.membership.manifest
         self._reputations = service.reputations
-        self._claims = Claims(service)
+        self._claims = Claims(service, config)
         self._data = ClaimedData(service)
         self._paid_until_s = -math.inf
-        self._proofs = SnapshotStore(service.store, service.resources.folder, name="audited-proofs.json")
 
     @property
     def callbacks(self) -> list[HeartbeatCallback]:
@@ -106,7 +107,7 @@ class Auditor:
         chosen = max(
             due,
             key=lambda claim: (
-                reputations.counts(claim.peer),
+                reputations.uses_updates_of(claim.peer),
                 draws[claim.invitation],
                 reputations.evidence(claim.peer) > 0.0,
                 dice.random(),
@@ -116,13 +117,13 @@ class Auditor:
 
     async def _audit(self, claim: Claim, *, loss: float) -> None:
         loop, config = asyncio.get_running_loop(), self._config
-        started_s = loop.time()
         try:
             proof = await self._download(claim)
+            started_s = loop.time()  # not earlier, or a slow upload would earn a longer pass
             model = await self._in_budget(self._weights.model)
             shift = await self._in_budget(model.read_shift, proof, config)
         except (TransportError, ProtocolError, TimeoutError):
-            if self._service.directory.peers:  # otherwise we are offline
+            if self._service.directory.trainers:  # otherwise we may be offline
                 self._reputations.count_missing_proof(claim.peer)
             return
         dice = self._dice("audit-picks", f"{claim.peer} {claim.commitment.proof}")
@@ -133,29 +134,29 @@ class Auditor:
         if not loss <= config.max_loss_share * self._manifest.guessing_loss:  # honest peers would fail too
             evidence = max(evidence, -max(self._reputations.evidence(claim.peer), 0.0))
         # Unverified peers come last. So they do not delay the next audit, and cannot make a pass last longer.
-        num_verified = 1 + sum(map(self._reputations.counts, self._service.directory.trainers))
+        num_verified = 1 + sum(map(self._reputations.uses_updates_of, self._service.directory.trainers))
         self._reputations.count_audit(
             claim.peer,
             evidence,
-            tokens_per_s=min(claim.tokens / claim.seconds, 1e12),
-            least_s=NUM_CHANCES * max(claim.seconds, num_verified * (loop.time() - started_s)),
+            tokens_per_s=min(
+                claim.tokens / claim.seconds, config.max_flops / (6 * self._manifest.model.num_parameters)
+            ),
+            min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, num_verified * (loop.time() - started_s)),
         )
 
     async def _download(self, claim: Claim) -> bytes:
-        service, blob = self._service, BlobId(claim.commitment.proof)
+        """Into a store of its own, because a claim can name any blob, such as a snapshot that must not be deleted."""
+        transport, blob = self._service.transport, BlobId(claim.commitment.proof)
         max_bytes = lattice.payload_bytes(self._config.max_weights)
-        if not service.store.has(blob):
-            self._proofs.add(blob)
+        limit_s = max(DOWNLOAD_ROUNDS * self._manifest.sync.round_s, MIN_DOWNLOAD_S)
+        folder = self._service.store.root.with_name(f"{self._service.store.root.name}-audited")
         try:
-            async with asyncio.timeout(max(DOWNLOAD_ROUNDS * self._manifest.sync.round_s, MIN_DOWNLOAD_S)):
-                await fetch_blob(
-                    blob, transport=service.transport, store=service.store, donors=[claim.peer], max_bytes=max_bytes
-                )
-            if service.store.is_larger(blob, max_bytes):  # the claim names a blob that was here before
-                raise ProtocolError("proof of a wrong length")
-            proof = await asyncio.to_thread(service.store.read, blob)
+            store = BlobStore(folder)
+            async with asyncio.timeout(limit_s + max_bytes / max(transport.traffic.download.bytes_per_s, 1.0)):
+                await fetch_blob(blob, transport=transport, store=store, donors=[claim.peer], max_bytes=max_bytes)
+            proof = await asyncio.to_thread(store.read, blob)
         finally:
-            self._proofs.remove_others([])
+            shutil.rmtree(folder, ignore_errors=True)
         self._data.downloaded_bytes += len(proof)
         return proof
 

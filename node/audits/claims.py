@@ -1,13 +1,14 @@
 """Follows the commitments in the records of public peers, and counts the tokens of the verified ones.
 
-A commitment is a *claim* only if it is new, begins after all earlier ones of its peer, and follows this node's data plan.
-Its speed comes from our own clock. Each trusted node adds up all claims by itself, and the ledger keeps the highest sum.
-So no claim counts twice, and no node has to be online all the time.
+A commitment is a *claim* only if it begins after all earlier ones of its peer, follows this node's data plan, and is large
+enough for an audit. Its speed comes from our own clock. Each trusted node adds up all claims by itself, and the ledger keeps
+the highest sum. So no claim counts twice, and no node has to be online all the time.
 """
 
 import asyncio
 from dataclasses import dataclass
 
+from averaging.config import DEFAULT_CONFIG, AuditConfig
 from node.data.public_order import tokens_between
 from node.swarm.service import Service
 from protocol.discovery.directory import GONE_AFTER_S
@@ -39,11 +40,12 @@ class _Seen:
 class Claims:
     """The claims that one node has seen."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service, config: AuditConfig = DEFAULT_CONFIG.defence.audit) -> None:
         self.newest: dict[PeerId, Claim] = {}
         """For each peer that trains now, its newest claim, until the auditor takes it."""
         self._service = service
         self._membership = service.membership
+        self._least_tokens = config.num_sequences * self._membership.manifest.inner.sequence_tokens
         self._seen: dict[PeerId, _Seen] = {}
         """The peer that has committed last is at the end."""
         self._trainers: set[PeerId] = set()
@@ -54,7 +56,7 @@ class Claims:
     async def poll(self) -> None:
         """Read the newest records."""
         now_s = asyncio.get_running_loop().time()
-        if self._ledger is not self._membership.ledger:  # after a rollback, peers go back in their data
+        if self._ledger is not self._membership.ledger:  # after a rollback, the count begins again
             self._ledger = self._membership.ledger
             self._seen.clear()
             self.newest.clear()
@@ -82,18 +84,19 @@ class Claims:
         self._seen.pop(peer, None)
         self._seen[peer] = _Seen(end=end, at_s=now_s)
         if len(self._seen) > MAX_REMEMBERED:
-            counts = self._service.reputations.counts
+            counts = self._service.reputations.uses_updates_of
             del self._seen[next(other for other in self._seen if other == peer or not counts(other))]
         data = self._membership.control.data
         if last is None or commitment is None or not last.end <= commitment.start < commitment.end:
             return None
-        if commitment.plan != (data and data.plan):
+        tokens = tokens_between(commitment.start, commitment.end, self._ledger.units)
+        if commitment.plan != (data and data.plan) or tokens < self._least_tokens:
             return None
         return Claim(
             peer=peer,
             invitation=record.invitation,
             commitment=commitment,
-            tokens=tokens_between(commitment.start, commitment.end, self._ledger.units),
+            tokens=tokens,
             seconds=max(now_s - last.at_s, self._membership.manifest.sync.round_s),
         )
 

@@ -83,7 +83,7 @@ class BatchSource(ABC):
         num_missing = num_sequences
         if self._public_order is not self._choice.public:  # a public peer has started, or has a new plan
             self._public_order = self._choice.public
-            self._choice.public_position = first_position(self._run.times.elapsed_s(self._progress.round))
+            self._choice.public_position = max(self._choice.public_position, first_position(self._run.unix_time()))
             self._unit = None
         if self._unit is None:
             self._prefetch(num_sequences)

@@ -8,7 +8,7 @@ from pydantic import TypeAdapter
 from protocol.helpers.state_files import read_state
 from protocol.run.manifest import Manifest
 
-SNAPSHOT_LISTS = "snapshots.json", "copy-blobs.json", "approved-blobs.json", "proofs.json", "audited-proofs.json"
+SNAPSHOT_LISTS = "snapshots.json", "copy-blobs.json", "approved-blobs.json", "proofs.json"
 """The files of all `SnapshotStore`s. Those delete their snapshots themselves."""
 _ROOTS = TypeAdapter(list[str])
 

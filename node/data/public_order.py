@@ -16,7 +16,7 @@ from protocol.run.work_units import WorkUnits
 
 GROUP_SHARDS = 64
 """A peer stores many more shards than this, so it downloads each only once."""
-_MAX_POSITIONS_PER_S = 4096
+_MAX_POSITIONS_PER_S = 256
 
 
 class PublicOrder:
@@ -48,10 +48,10 @@ class PublicOrder:
         return whole._replace(part=half * whole.num_parts + whole.part, num_parts=2 * whole.num_parts)
 
 
-def first_position(elapsed_s: float) -> int:
-    """Where a peer begins that joins so long after the run's start. Auditors ignore a claim that goes back in the order.
-    This position is ahead of all earlier ones, even if the peer has lost its checkpoint."""
-    return int(_MAX_POSITIONS_PER_S * elapsed_s)
+def first_position(unix_time_s: float) -> int:
+    """Where a peer begins that starts at this time. Auditors ignore a claim that goes back in the order. No peer reads as fast
+    as this position grows, so it is ahead of all earlier ones, even if the peer has lost its checkpoint."""
+    return int(_MAX_POSITIONS_PER_S * unix_time_s)
 
 
 def tokens_between(start: float, end: float, units: WorkUnits) -> float:

@@ -199,13 +199,15 @@ class FinalModel:
                 return
             elif is_late and best is None:
                 skipped.add(publisher)
-                unverified = {peer for peer, record in self._view.trainers.items() if not self._is_proven(record)}
+                unverified = {
+                    peer for peer, record in self._view.trainers.items() if not self._is_trusted_or_verified(record)
+                }
                 if publisher in unverified:  # its invitation may have any number of further identities
                     skipped |= unverified
                 deadline_s = loop.time() + patience_s
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _is_proven(self, record: PeerRecord) -> bool:
+    def _is_trusted_or_verified(self, record: PeerRecord) -> bool:
         return record.is_trusted or self._session.run.reputations.is_verified(record.peer)
 
     def _own(self) -> SnapshotRef | None:

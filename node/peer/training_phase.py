@@ -74,7 +74,6 @@ class TrainingPhase:
         if num_rollbacks != session.announcement.num_rollbacks:
             session.announcement.num_rollbacks = num_rollbacks
             session.announcement.run_started_at_s = None
-            session.announcement.commitment = None  # auditors would ignore all claims that lie before it
             session.progress.forget_losses()
             report_divergence(
                 LossHistory(), manifest=session.manifest, progress=session.progress, events=session.events

@@ -114,7 +114,7 @@ class Partners:
             if peer is None or self._run.is_trusted(peer):
                 notes.append(note)
                 continue
-            if peer in outcome.verdicts or (result.remote is None and self._reputations.counts(peer)):
+            if peer in outcome.verdicts or (result.remote is None and self._reputations.uses_updates_of(peer)):
                 notes.append(note)
             self._reputations.count_exchange(peer, has_succeeded=note.outcome in ("averaged", "clipped"))
             if peer in outcome.harmful:
@@ -126,8 +126,8 @@ class Partners:
     ) -> tuple[dict[PeerId, PeerRecord], dict[PeerId, OneWay]]:
         """The trainers with which at least one side would gain, and those with which only one would."""
         reputations = self._reputations
-        gives = {peer for peer, record in trainers.items() if record.is_trusted or reputations.counts(peer)}
-        takes = {peer for peer in trainers if reputations.counts_us(peer)}
+        gives = {peer for peer, record in trainers.items() if record.is_trusted or reputations.uses_updates_of(peer)}
+        takes = {peer for peer in trainers if reputations.is_used_by(peer)}
         public = {peer for peer in gives | takes if not trainers[peer].is_trusted}
         chosen = {*((gives | takes) - public), *reputations.draw(public, round=round)}
         candidates = {peer: record for peer, record in trainers.items() if peer in chosen}
@@ -142,7 +142,7 @@ class Partners:
                 usable.append(each)
             elif tokens_per_s := self._reputations.max_tokens_per_s(each.peer):
                 usable.append(replace(each, tokens=min(each.tokens, math.ceil(tokens_per_s * period_s))))
-            elif self._reputations.counts(each.peer):
+            elif self._reputations.uses_updates_of(each.peer):
                 usable.append(replace(each, is_unaudited=True))
         return usable
 

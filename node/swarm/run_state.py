@@ -40,6 +40,7 @@ class RunState:
         self.clock = clock
         self.member = member
         self.peer = announcement.peer
+        self.unix_time = announcement.unix_time
         self._membership = membership
         self._announcement = announcement
         self._progress = progress

@@ -56,7 +56,9 @@ def audit(model: AuditModel, proof: bytes, claimed: Tensor, controls: Tensor) ->
     return round(area_under_curve(model.loss_drops(claimed[picks], shift), model.loss_drops(controls[picks], shift)), 2)
 
 
-def measure(learner: FullModelLearner, *, earlier: list[Tensor], audited: list[tuple[Tensor, Tensor]]) -> dict[str, Any]:
+def measure(
+    learner: FullModelLearner, *, earlier: list[Tensor], audited: list[tuple[Tensor, Tensor]]
+) -> dict[str, Any]:
     """Train the `earlier` claims, and then audit the others, each of which is given with its control sequences."""
     *_, last_proof = (train_claim(learner, claim) for claim in earlier)
     row: dict[str, Any] = {"sequences": len(audited[0][0]), "trained": [], "copied": []}

@@ -62,8 +62,8 @@ def tables() -> Tables:
     return Tables()
 
 
-def audit(table: Reputations, peer: str, evidence: float = CONFIG.evidence_to_pass, *, least_s: float = 0.0) -> None:
-    table.count_audit(peer, evidence, tokens_per_s=100.0, least_s=least_s)
+def audit(table: Reputations, peer: str, evidence: float = CONFIG.evidence_to_pass, *, min_pass_s: float = 0.0) -> None:
+    table.count_audit(peer, evidence, tokens_per_s=100.0, min_pass_s=min_pass_s)
 
 
 def periods_until_due(tables: Tables, table: Reputations, peer: str) -> float:
@@ -77,13 +77,13 @@ def periods_until_due(tables: Tables, table: Reputations, peer: str) -> float:
 def test_a_peer_counts_once_its_audits_add_up_and_until_the_pass_expires(tables: Tables) -> None:
     table, peer = tables.node(), tables.peer()
     audit(table, peer, 0.6 * CONFIG.evidence_to_pass)
-    assert (table.counts(peer), table.standing(tables.records[peer])) == (False, "pending")
+    assert (table.uses_updates_of(peer), table.standing(tables.records[peer])) == (False, "pending")
     audit(table, peer, 0.6 * CONFIG.evidence_to_pass)
     tables.now_s += FIRST_PASS_S - 1.0
-    assert (table.counts(peer), table.standing(tables.records[peer])) == (True, "verified")
+    assert (table.uses_updates_of(peer), table.standing(tables.records[peer])) == (True, "verified")
     assert table.max_tokens_per_s(peer) == CONFIG.speed_margin * 100.0
     tables.now_s += 1.0
-    assert (table.counts(peer), table.standing(tables.records[peer])) == (False, "pending")
+    assert (table.uses_updates_of(peer), table.standing(tables.records[peer])) == (False, "pending")
     assert table.max_tokens_per_s(peer) == 0.0
     assert not table.next_to_publish()
 
@@ -109,9 +109,9 @@ def test_many_passes_at_once_do_not_earn_a_long_one(tables: Tables) -> None:
 
 def test_the_pass_of_a_slow_peer_holds_until_its_next_audit_can_come(tables: Tables) -> None:
     table, peer = tables.node(), tables.peer()
-    audit(table, peer, least_s=1000 * PERIOD_S)
+    audit(table, peer, min_pass_s=1000 * PERIOD_S)
     tables.now_s += 999 * PERIOD_S
-    assert table.counts(peer)
+    assert table.uses_updates_of(peer)
 
 
 def test_a_failure_ends_a_pass_and_each_further_one_doubles_the_wait(tables: Tables) -> None:
@@ -121,19 +121,35 @@ def test_a_failure_ends_a_pass_and_each_further_one_doubles_the_wait(tables: Tab
     waits = []
     for _ in range(7):
         audit(table, peer, -CONFIG.evidence_to_fail)
-        assert (table.counts(peer), table.standing(tables.records[peer])) == (False, "untrained")
+        assert (table.uses_updates_of(peer), table.standing(tables.records[peer])) == (False, "untrained")
         waits.append(periods_until_due(tables, table, peer))
     assert waits == [min(2**number, CONFIG.max_failure_periods) for number in range(7)]
 
 
 def test_one_missing_proof_is_forgiven_but_not_two(tables: Tables) -> None:
     table, peer = tables.node(), tables.peer()
-    audit(table, peer)
+    table.count_missing_proof(peer)
+    assert table.standing(tables.records[peer]) == "pending"
+    table.count_missing_proof(peer)
+    assert table.standing(tables.records[peer]) == "undelivered"
+
+
+def test_an_auditor_with_a_bad_connection_neither_ends_a_pass_nor_delays_other_auditors(tables: Tables) -> None:
+    cut_off, other, verified, newcomer = tables.node(), tables.node(), tables.peer(), tables.peer()
+    audit(cut_off, verified)
     tables.now_s += 1.0
-    table.count_missing_proof(peer)
-    assert table.counts(peer)
-    table.count_missing_proof(peer)
-    assert (table.counts(peer), table.standing(tables.records[peer])) == (False, "undelivered")
+    for peer in (verified, newcomer) * 2:
+        cut_off.count_missing_proof(peer)
+    other.read([tables.record_of(cut_off)])
+    assert other.uses_updates_of(verified)
+    assert (cut_off.is_audit_due(newcomer), other.is_audit_due(newcomer)) == (False, True)
+
+
+def test_a_lucky_audit_of_a_huge_claim_proves_no_higher_speed_than_the_audits_before(tables: Tables) -> None:
+    table, peer = tables.node(), tables.peer()
+    audit(table, peer, 0.9 * CONFIG.evidence_to_pass)
+    table.count_audit(peer, 0.2 * CONFIG.evidence_to_pass, tokens_per_s=1e9, min_pass_s=0.0)
+    assert table.max_tokens_per_s(peer) == CONFIG.speed_margin * 100.0
 
 
 def test_a_peer_that_withholds_a_proof_does_not_earn_a_longer_pass(tables: Tables) -> None:
@@ -160,13 +176,13 @@ def test_the_time_of_the_next_audit_depends_on_the_auditors_key_and_is_before_th
 def test_the_verdict_of_a_trusted_node_holds_for_all(tables: Tables) -> None:
     auditor, trusted, public, subject = tables.node(), tables.node(), tables.node("forum"), tables.node("forum")
     peer = tables.id_of(subject)
-    assert not subject.counts_us(tables.id_of(trusted))
+    assert not subject.is_used_by(tables.id_of(trusted))
     audit(auditor, peer)
     for table in (trusted, public, subject):
         table.read([tables.record_of(auditor)])
         assert table.is_verified(peer)
-        assert table.counts(peer)
-    assert subject.counts_us(tables.id_of(trusted))
+        assert table.uses_updates_of(peer)
+    assert subject.is_used_by(tables.id_of(trusted))
     assert periods_until_due(tables, public, peer) == CONFIG.renewal_share * CONFIG.first_pass_periods
 
 
@@ -174,13 +190,13 @@ def test_the_pass_of_a_public_node_holds_only_for_that_node(tables: Tables) -> N
     auditor, trusted, public, subject = tables.node("forum"), tables.node(), tables.node("forum"), tables.node("forum")
     peer = tables.id_of(subject)
     audit(auditor, peer)
-    assert auditor.counts(peer)
+    assert auditor.uses_updates_of(peer)
     assert not auditor.is_verified(peer)
     for table in (trusted, public, subject):
         table.read([tables.record_of(auditor)])
-        assert not table.counts(peer)
-    assert subject.counts_us(tables.id_of(auditor))
-    assert not subject.counts_us(tables.id_of(public))
+        assert not table.uses_updates_of(peer)
+    assert subject.is_used_by(tables.id_of(auditor))
+    assert not subject.is_used_by(tables.id_of(public))
 
 
 def test_a_public_node_cannot_vote_a_peer_out(tables: Tables) -> None:
@@ -189,7 +205,7 @@ def test_a_public_node_cannot_vote_a_peer_out(tables: Tables) -> None:
     tables.now_s += 1.0
     liar.condemn(peer)
     trusted.read([tables.record_of(liar)])
-    assert trusted.counts(peer)
+    assert trusted.uses_updates_of(peer)
 
 
 @pytest.mark.parametrize("invitation", ["friends", "forum"])
@@ -197,14 +213,14 @@ def test_a_harmful_peer_does_not_count_despite_a_newer_pass(tables: Tables, invi
     victim, auditor, peer = tables.node(invitation), tables.node(), tables.peer()
     victim.condemn(peer)
     tables.now_s += 1.0
-    audit(auditor, peer, least_s=2 * CONFIG.harmful_periods * PERIOD_S)
+    audit(auditor, peer, min_pass_s=2 * CONFIG.harmful_periods * PERIOD_S)
     victim.read([tables.record_of(auditor)])
-    assert not victim.counts(peer)
+    assert not victim.uses_updates_of(peer)
     auditor.read([tables.record_of(victim)])
-    assert auditor.counts(peer) == (invitation == "forum")
+    assert auditor.uses_updates_of(peer) == (invitation == "forum")
     tables.now_s += CONFIG.harmful_periods * PERIOD_S
     victim.read([tables.record_of(auditor)])
-    assert victim.counts(peer), "there are no bans"
+    assert victim.uses_updates_of(peer), "there are no bans"
 
 
 @pytest.mark.parametrize("revoked", ["peer", "invitation"])
@@ -214,10 +230,10 @@ def test_the_verdicts_of_a_revoked_node_are_forgotten_even_if_its_record_is_stil
     signer, table, peer = tables.node(), tables.node("forum"), tables.peer()
     audit(signer, peer)
     table.read([published := tables.record_of(signer)])
-    assert table.counts(peer)
+    assert table.uses_updates_of(peer)
     tables.revoke(published.peer if revoked == "peer" else published.invitation)
     table.read([published])
-    assert not table.counts(peer)
+    assert not table.uses_updates_of(peer)
 
 
 def test_records_take_turns_with_the_verdicts_and_a_new_one_is_in_each(tables: Tables) -> None:
@@ -230,7 +246,7 @@ def test_records_take_turns_with_the_verdicts_and_a_new_one_is_in_each(tables: T
     records = [tables.record_of(auditor) for _ in range(3)]
     assert all(len(each.verdicts) == MAX_VERDICTS and each.verdicts[0].peer == newest for each in records)
     reader.read(records)
-    assert all(map(reader.counts, older))
+    assert all(map(reader.uses_updates_of, older))
 
 
 def test_a_restart_keeps_verdicts_and_evidence(tables: Tables) -> None:
@@ -284,12 +300,12 @@ def test_without_audits_peers_count_until_their_invitation_has_too_many_harmful_
     assert table.standing(tables.records[honest]) == "unaudited"
     assert (table.is_verified(honest), table.max_tokens_per_s(honest)) == (False, 0.0)
     for _ in range(CONFIG.max_unaudited_harmful):
-        assert table.counts(honest)
+        assert table.uses_updates_of(honest)
         table.condemn(bad := tables.peer())
-        assert not table.counts(bad)
-    assert (table.counts(honest), table.counts(other)) == (False, True)
+        assert not table.uses_updates_of(bad)
+    assert (table.uses_updates_of(honest), table.uses_updates_of(other)) == (False, True)
     tables.now_s += CONFIG.harmful_periods * PERIOD_S
-    assert table.counts(honest)
+    assert table.uses_updates_of(honest)
 
 
 def drawn_share(table: Reputations, peer: PeerId, *, beside: PeerId) -> float:

@@ -91,3 +91,14 @@ async def test_an_auditor_with_poor_or_outdated_weights_fails_no_peer(
         await audit_claims(scene, delivered(scene), num_claims=3, loss=loss)
         assert scene.trusted.service.reputations.evidence(scene.peer) == 0.0
         assert standing(scene) == "pending"
+
+
+@virtual
+async def test_a_claim_cannot_delete_a_blob_that_arrives_during_its_audit(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        blob, store = delivered(scene, b"a snapshot"), scene.trusted.service.store
+        async with asyncio.TaskGroup() as tasks, store.fetch_locks[blob]:
+            tasks.create_task(audit_claims(scene, blob))
+            await asyncio.sleep(7.0)
+            store.put(b"a snapshot")
+        assert store.has(blob)

@@ -1,5 +1,6 @@
 """An auditor reads the sequences that the volunteer has read, and control sequences that it has not."""
 
+import asyncio
 import random
 from pathlib import Path
 
@@ -84,7 +85,7 @@ async def test_both_sides_follow_an_amendment_of_the_data(run: Run, tmp_path: Pa
         for session in (scene.volunteer, scene.trusted):
             assert session.service.membership.update(swarm.controls().file.read_signed())
         assert source.updates is not None
-        scene.volunteer.progress.round = 1
+        await asyncio.sleep(3.0)
         await source.updates.follow()
         await check_claims(scene, source)
         with pytest.raises(UserError, match="data has changed"):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from averaging.config import DEFAULT_CONFIG
+from averaging.config import DEFAULT_CONFIG, AuditConfig
 from node.audits.claims import Claims
 from node.data.public_order import tokens_between
 from node.swarm.session import Session
@@ -19,8 +19,8 @@ MARGIN = DEFAULT_CONFIG.defence.reputation.speed_margin
 async def claims_of(scene: AuditScene, session: Session, *, tokens_per_s: float = 1e9) -> Claims:
     """The claims of a node that has seen the volunteer, and has verified it with this speed unless it is 0."""
     if tokens_per_s:
-        session.service.reputations.count_audit(scene.peer, 100.0, tokens_per_s=tokens_per_s, least_s=1e5)
-    claims = Claims(session.service)
+        session.service.reputations.count_audit(scene.peer, 100.0, tokens_per_s=tokens_per_s, min_pass_s=1e5)
+    claims = Claims(session.service, AuditConfig(num_sequences=1))
     scene.publish()
     await claims.poll()
     return claims
@@ -40,8 +40,8 @@ def counted_positions(session: Session) -> float:
 
 @pytest.mark.parametrize(
     ("start", "end"),
-    [(10, 20), (0, 5), (15, 30), (30, 30), (40, 30)],
-    ids=["same", "back", "overlap", "empty", "reversed"],
+    [(10, 20), (0, 5), (15, 30), (30, 30), (30, 30.001), (40, 30)],
+    ids=["same", "back", "overlap", "empty", "tiny", "reversed"],
 )
 @virtual
 async def test_a_commitment_that_does_not_go_forward_is_ignored(
