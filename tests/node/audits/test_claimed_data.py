@@ -117,7 +117,7 @@ async def test_a_peer_does_not_go_back_in_its_order_after_a_restart(
         await source.next(500)
         saved = source.state_dict()  # older than the last commitment
         before, _ = await read(source, 500)
-        scene.volunteer.progress.round = 1
+        await asyncio.sleep(3.0)
         restarted = await source_of(scene)
         restarted.resume(saved if has_checkpoint else None)
         after, sequences = await read(restarted, 30)
