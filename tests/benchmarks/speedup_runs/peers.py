@@ -12,6 +12,7 @@ from unittest import mock
 from torch import Tensor
 
 from bootstrap.amending import NOTICE_S
+from bootstrap.checkpoints.approval import PUBLIC_BYTES_PER_S
 from bootstrap.serve import ServeOptions, serve
 from model.training.trainer import StepStats
 from node.events.event import NodeEvent
@@ -69,6 +70,7 @@ def train_swarm(swarm: "RowSwarm") -> Result:
         mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.DONOR_BYTES_PER_S", 4 * slowest),
+        mock.patch("bootstrap.checkpoints.approval.PUBLIC_BYTES_PER_S", PUBLIC_BYTES_PER_S * slowest / MIN_BYTES_PER_S),
     ):
         return run_virtual(swarm.train())
 
