@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bootstrap.amending import AmendOptions, amended, first_amendable_round, moved_back_to, with_length_and_data
 from bootstrap.invitation_book import InvitationBook, opened_book
-from bootstrap.length_change import Reached, end_round, has_final_model, reached_by
+from bootstrap.length_change import Reached, end_round, ending_now, has_final_model, reached_by
 from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
 from node.runtime.home import Home, blobs_of, kept_manifest, read_list
 from node.status.store import SeenRecord, StatusStore
@@ -218,6 +218,19 @@ class Controls:
             control = control.model_copy(update={"started_at_s": started_at_s, "is_paused": True})
         store = blobs_of(self.folder)
         return with_length_and_data(control, options, manifest=manifest, reached=reached, store=store), reached.round
+
+    def finish_if_idle(self) -> int:
+        """If no script trains in a custom run, end it with its newest checkpoint. Returns that round, or else 0.
+
+        A run of a language model is not ended like this, because its learning rate must decay first.
+        """
+        with self.file.locked() as control:
+            self.check_leads(control)
+            is_idle = self.manifest.custom and control.is_paused and not has_final_model(self.manifest, control)
+            if not is_idle or not (changes := ending_now(control)):
+                return 0
+            self.file.sign(control.model_copy(update=changes), self._identity)
+            return changes["last_round"]
 
     def finish(self, *, in_s: float | None) -> int:
         """End the run after this many seconds of training, or after a default time; returns the number of rounds left."""

@@ -41,6 +41,12 @@ def has_final_model(manifest: Manifest, control: Control) -> bool:
     return control.approved is not None and 0 < end_round(manifest, control) <= control.approved.round
 
 
+def ending_now(control: Control) -> dict[str, int]:
+    """The changes that make the approved checkpoint the final model; none if there is no such checkpoint after round 0."""
+    round = 0 if control.approved is None else control.approved.round
+    return {"last_round": round, "fall_from_round": round} if round else {}
+
+
 def total_length(wanted: RunLength, *, manifest: Manifest, control: Control) -> Length:
     """Convert the organiser's option. Epochs are those of the run's present data.
 

@@ -5,13 +5,15 @@ this node signs the median of their start times. If only public peers train afte
 the current round is that of the newest approved checkpoint. Public peers that only pretend to train also end a pause.
 
 When the data of the run is used up, this node also signs the last round that the trusted peers have proposed.
-If only public peers train, it proposes that round itself.
+If only public peers train, it proposes that round itself. If the organiser has finished a custom run, and its scripts
+leave before the last round, the run ends with the newest checkpoint.
 """
 
 import asyncio
 from collections.abc import Mapping
 
 from averaging.clock import claimed_start_s, median_per_invitation
+from bootstrap.length_change import ending_now, has_final_model
 from node.data.work_unit_choice import earliest_end_round
 from node.swarm.control_file import ControlFile
 from node.swarm.service import Service
@@ -36,16 +38,23 @@ class Timekeeper:
         """Sign a new record if the run has paused, has gone on, or has another time or end."""
         control, now_s = self._service.membership.control, asyncio.get_running_loop().time()
         started_at_s, is_paused = control.started_at_s or 0.0, control.is_paused
-        if self._service.directory.trainers:
+        trainers = self._service.directory.trainers.values()
+        ending: dict[str, int] = {}
+        if trainers:
             self._trained_at_s = now_s
             if (observed_s := self._observed_start_s(control)) > started_at_s + _MIN_CHANGE_S:
                 started_at_s = observed_s
-            is_paused = self._was_offline = False
+            self._was_offline = False
+            # At once, because a script that hosts this node stops it right after handing over (node/peer/hand_over.py).
+            is_paused = all(r.is_done for r in trainers) and any(r.result and r.is_trusted for r in trainers)
         elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
             is_paused = True
+            manifest = self._service.membership.manifest
+            if manifest.custom and control.last_round and not has_final_model(manifest, control):
+                ending = ending_now(control)
         self._propose_end(started_at_s)
         last_round = self._service.membership.ledger.last_round
-        changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round}
+        changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round} | ending
         if control.model_copy(update=changes) != control:
             await asyncio.to_thread(self._sign, control, changes)
             self._service.control_gossip.read_file()

@@ -16,11 +16,19 @@ from llm_node.api.errors import RunEnded, SwarmError
 
 if TYPE_CHECKING:
     from llm_node.api.callback import SwarmCallback
+    from llm_node.api.host import Host
+    from llm_node.api.lightning_callback import LightningCallback
     from llm_node.api.runs import create_run
     from llm_node.api.swarm import Swarm
 
-__all__ = ["RunEnded", "Swarm", "SwarmCallback", "SwarmError", "create_run"]
-_MODULES = {"Swarm": "swarm", "SwarmCallback": "callback", "create_run": "runs"}
+__all__ = ["Host", "LightningCallback", "RunEnded", "Swarm", "SwarmCallback", "SwarmError", "create_run"]
+_MODULES = {
+    "Host": "host",
+    "LightningCallback": "lightning_callback",
+    "Swarm": "swarm",
+    "SwarmCallback": "callback",
+    "create_run": "runs",
+}
 
 if not TYPE_CHECKING:
 

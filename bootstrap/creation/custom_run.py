@@ -8,7 +8,8 @@ from torch import Tensor
 
 from bootstrap.creation.defaults import snapshot_rounds, with_pace
 from bootstrap.creation.new_run import RunRequest, setting_error, take_section
-from model.formats.weights import decode_tensors, encode_weights
+from model.formats.weights import decode_metadata, decode_tensors, encode_weights
+from node.learners.script.shared_memory import FROZEN_KEY
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.run.manifest import CustomSpec, InitialStateSpec, Manifest, SyncSpec
@@ -26,8 +27,8 @@ def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, uni
     sync = take_section(overrides, "sync")
     if overrides:
         raise UserError(f"--set cannot change {next(iter(overrides))!r} for a custom model; choose a field of sync")
-    tensors = _read_float_tensors(weights)
-    data = encode_weights(tensors)
+    tensors, metadata = _read_float_tensors(weights)
+    data = encode_weights(tensors, metadata={key: text for key, text in metadata.items() if key == FROZEN_KEY})
     try:
         custom = CustomSpec(num_values=sum(each.numel() for each in tensors.values()), unit=unit, has_loss=has_loss)
         draft = Manifest(
@@ -46,10 +47,10 @@ def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, uni
     return with_pace(request.length.applied_to(draft), fixed=request.overrides or {})
 
 
-def _read_float_tensors(path: Path) -> dict[str, Tensor]:
-    """In fp32. Other tensors, such as BatchNorm's counters, cannot be averaged."""
+def _read_float_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """In fp32, and the file's metadata. Other tensors, such as BatchNorm's counters, cannot be averaged."""
     try:
-        tensors = decode_tensors(path.read_bytes())
+        tensors = decode_tensors(data := path.read_bytes())
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; name a safetensors file") from None
     except CheckpointError:
@@ -62,4 +63,4 @@ def _read_float_tensors(path: Path) -> dict[str, Tensor]:
     for name, tensor in floats.items():
         if not bool(tensor.isfinite().all()):
             raise UserError(f"{name} in {path} has values that are not finite; leave it out if it is a constant mask")
-    return floats
+    return floats, decode_metadata(data)

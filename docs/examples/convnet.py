@@ -1,7 +1,7 @@
 """Trains a small convolutional net on handwritten digits, together with other machines. It needs scikit-learn.
 
-    python convnet.py --create          # the organiser, once; then: llm-node bootstrap run.toml
-    python convnet.py LINK              # each peer
+    python convnet.py                     # hosts the run, and prints its invitation link
+    python convnet.py LINK --home second  # each further peer
 """
 
 import argparse
@@ -39,8 +39,8 @@ def train(model, link, home):
     def heldout_loss():
         return F.cross_entropy(model(heldout_images), heldout_labels)
 
-    torch.seed()  # each peer must draw other batches
     with llm_node.Swarm(link, model, optimizer, loss=heldout_loss, home=home) as swarm:
+        torch.manual_seed(swarm.seed)  # each peer must draw other batches
         while True:  # the block ends when the run ends
             batch = torch.randint(len(images), (BATCH_SIZE,))
             loss = F.cross_entropy(model(images[batch]), labels[batch])
@@ -55,18 +55,13 @@ def train(model, link, home):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
-    action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("link", nargs="?", help="join the run of this invitation link")
-    action.add_argument("--create", action="store_true", help="write run.toml")
-    parser.add_argument("--home", help="each node on one machine needs its own folder")
+    parser.add_argument("link", nargs="?", help="join the run of this invitation link; without it, host the run")
+    parser.add_argument("--home", help="each script on one machine needs its own folder")
     parser.add_argument("--save", default="convnet.pt", help="file for the final weights")
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
     model = new_model()
-    if args.create:
-        settings = {"sync.round_s": 5, "sync.total_rounds": 24}
-        llm_node.create_run(model, name="digits", unit="images", settings=settings, home=args.home)
-    else:
-        train(model, args.link, args.home)
-        torch.save(model.state_dict(), args.save)
+    host = llm_node.Host("digits", unit="images", settings={"sync.round_s": 5, "sync.total_rounds": 24})
+    train(model, args.link or host, args.home)
+    torch.save(model.state_dict(), args.save)

@@ -1,14 +1,13 @@
 """Trains LoRA adapters with `transformers.Trainer`, together with other machines. It needs transformers, accelerate and peft.
 
-    python peft_trainer.py --create --model NAME                # the organiser, once; then: llm-node bootstrap run.toml
-    python peft_trainer.py LINK --model NAME --text input.txt   # each peer
+    python peft_trainer.py --model NAME --text input.txt        # hosts the run, and prints its invitation link
+    python peft_trainer.py LINK --model NAME --text input.txt   # each further peer
 
 Only the adapters are sent. Each peer loads the frozen model by itself.
 """
 
 import argparse
 import logging
-import random
 from pathlib import Path
 
 import torch
@@ -34,7 +33,6 @@ def train(model, link, tokens, home):
         per_device_train_batch_size=4,
         learning_rate=2e-4,
         lr_scheduler_type="constant",
-        seed=random.SystemRandom().randrange(2**31),  # each peer must draw other batches
         logging_steps=10,
         save_strategy="no",
         disable_tqdm=True,
@@ -51,19 +49,14 @@ def train(model, link, tokens, home):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
-    action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("link", nargs="?", help="join the run of this invitation link")
-    action.add_argument("--create", action="store_true", help="write run.toml")
+    parser.add_argument("link", nargs="?", help="join the run of this invitation link; without it, host the run")
     parser.add_argument("--model", required=True, help="a folder, or a name on the Hugging Face Hub")
     parser.add_argument("--text", type=Path, default="input.txt")
-    parser.add_argument("--home", help="each node on one machine needs its own folder")
+    parser.add_argument("--home", help="each script on one machine needs its own folder")
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
     lora = LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(args.model), lora)
-    if args.create:
-        llm_node.create_run(model, name="adapters", unit="sequences", days=1 / 24, home=args.home)
-    else:
-        tokens = AutoTokenizer.from_pretrained(args.model)(args.text.read_text())["input_ids"]
-        train(model, args.link, tokens, args.home)
+    tokens = AutoTokenizer.from_pretrained(args.model)(args.text.read_text())["input_ids"]
+    train(model, args.link or llm_node.Host("adapters", unit="sequences", days=1 / 24), tokens, args.home)

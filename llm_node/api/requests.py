@@ -11,15 +11,24 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from llm_node.api.errors import SwarmError
+from llm_node.api.frozen import check_frozen
 from llm_node.api.peer_interface import shared_memory
 from llm_node.api.peer_process import PeerProcess
+from llm_node.api.undo_check import UndoCheck
 from llm_node.api.weights import ModelWeights
 
 Loss = Callable[[], float | Tensor]
 
+_MAX_LOSS_RISE = 0.25
+"""If the run's weights have a loss that is higher than the script's by this share, the script has probably loaded a checkpoint."""
+_MIN_LOSS_RISE = 0.1
+
 
 class Requests:
     """The script's side of the connection.
+
+    Args:
+        discard_weights: see `Swarm`.
 
     Attributes:
         layout: the run's tensors; empty until the peer has found the run.
@@ -27,37 +36,53 @@ class Requests:
         was_replaced: whether that was all of it, with other weights.
     """
 
-    def __init__(self, peer: PeerProcess, model: nn.Module, loss: Loss | None) -> None:
+    def __init__(self, peer: PeerProcess, model: nn.Module, loss: Loss | None, *, discard_weights: bool) -> None:
         self.loss = loss
         self.layout: list[tuple[str, list[int]]] = []
         self.changed = range(0)
         self.was_replaced = False
+        self.undo_check = UndoCheck(model)
         self._peer = peer
         self._model = model
+        self._may_replace = discard_weights
+        self._postponed: dict[tuple[int, int], Tensor] = {}
+        """By range, the corrections that the model does not have yet."""
+        self._held: shared_memory.Message | None = None
+        """A request that cannot be answered without changing the model."""
 
-    def answer_next(self, *, timeout_s: float) -> bool:
+    def answer_next(self, *, timeout_s: float, may_change: bool = True) -> bool:
         """Answer a request if one arrives in time, and return whether one did.
+
+        Args:
+            may_change: if False, the model stays as it is. Corrections then wait for the next call that may change it, but
+                the peer already gets weights that include them.
 
         Raises:
             EOFError: the peer has ended.
             SwarmError: the model does not match the run. Errors of `loss` are passed on, too.
         """
+        while may_change and self._postponed:
+            (begin, end), values = self._postponed.popitem()
+            self._change(begin, end, values, adds=True)
         connection = self._peer.connection
         try:
-            if not connection.poll(timeout_s):
+            if self._held is None and not connection.poll(timeout_s):
                 return False
-            request = shared_memory.receive(connection)
+            request = self._held or shared_memory.receive(connection)
         except OSError:
             raise EOFError from None
+        self._held = request if request["kind"] == "replace" and not may_change else None
+        if self._held is not None:
+            return False
         answer: shared_memory.Message = {"error": "the script was interrupted"}
         try:
-            answer = {"value": self._carry_out(request)}
+            answer = {"value": self._carry_out(request, may_change=may_change)}
         finally:
             with contextlib.suppress(OSError):  # the next call notices that the peer has ended
                 shared_memory.send(connection, **answer)
         return True
 
-    def _carry_out(self, request: shared_memory.Message) -> float | None:
+    def _carry_out(self, request: shared_memory.Message, *, may_change: bool) -> float | None:
         kind = request["kind"]
         if kind == "layout":
             self._take_layout(request)
@@ -65,14 +90,44 @@ class Requests:
         begin, end = request["begin"], request["end"]
         if kind == "loss":
             return self._loss_with(begin, end, seed=request["seed"])
+        values = self._window[begin:end]
         if kind == "read":
-            self._weights.read(self._window, begin, end)
-            return None
-        self._weights.write(self._window, begin, end, adds=kind == "add")
-        self.was_replaced |= kind == "replace"
+            self._read(begin, end)
+        elif kind == "replace":
+            self._check_not_worse()
+            self._change(begin, end, values, adds=False)
+            self.was_replaced = True
+        elif may_change:
+            self._change(begin, end, values, adds=True)
+        else:
+            self._postponed[begin, end] = values + self._postponed.get((begin, end), 0.0)
+        return None
+
+    def _read(self, begin: int, end: int) -> None:
+        self._weights.read(self._window[begin:end], begin, end)
+        for (first, last), values in self._postponed.items():
+            if (start := max(first, begin)) < (stop := min(last, end)):
+                self._window[start:stop] += values[start - first : stop - first]
+
+    def _change(self, begin: int, end: int, values: Tensor, *, adds: bool) -> None:
+        with self.undo_check.changing():
+            self._weights.write(values, begin, end, adds=adds)
         earlier = self.changed or range(begin, end)
         self.changed = range(min(begin, earlier.start), max(end, earlier.stop))
-        return None
+
+    def _check_not_worse(self) -> None:
+        """Compare the script's weights with the first ones of the swarm, which are in the window."""
+        if self._may_replace:
+            return
+        own = self._loss_with(0, 0, seed=0)
+        theirs = self._loss_with(0, self._weights.size, seed=0)
+        if own is not None and theirs is not None and theirs > own + max(_MAX_LOSS_RISE * abs(own), _MIN_LOSS_RISE):
+            raise SwarmError(
+                f"the script's weights have a loss of {own:.3g}, but joining would replace them by the run's, which have "
+                f"{theirs:.3g}; start a new run from your weights with llm_node.Host and a new name, or join with "
+                "discard_weights=True"
+            )
+        self._may_replace = True
 
     def _take_layout(self, request: shared_memory.Message) -> None:
         if request["needs_loss"] and self.loss is None:
@@ -81,6 +136,8 @@ class Requests:
                 "has_loss=False"
             )
         self._weights = ModelWeights(self._model, request["tensors"])
+        if not self.layout:  # after a pause, the script may have changed them on purpose
+            check_frozen(self._model, request["frozen"])
         self._window = shared_memory.map_window(self._peer.file, self._weights.size)
         self.layout = request["tensors"]
 
@@ -91,11 +148,13 @@ class Requests:
         own = [tensor.detach().to("cpu", copy=True) for tensor in tensors]
         with torch.no_grad(), _evaluating(self._model, seed):
             try:
-                self._weights.write(self._window, begin, end)
+                self._weights.write(self._window[begin:end], begin, end)
+                torch.clear_autocast_cache()  # it has casts of the old values
                 found = float(self.loss())
             finally:
                 for tensor, values in zip(tensors, own, strict=True):
-                    tensor.copy_(values)
+                    tensor.data.copy_(values)
+                torch.clear_autocast_cache()
         return found if math.isfinite(found) else math.inf
 
 

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from llm_node.api.command import command_line, failure
 from llm_node.api.errors import SwarmError
+from llm_node.api.frozen import fingerprints
 from llm_node.api.peer_interface import shared_memory
 from llm_node.api.weights import named_tensors
 
@@ -32,8 +33,10 @@ def create_run(
 ) -> Path:
     """Write the manifest of a run that starts from the model's present weights. Publish it with `llm-node bootstrap`.
 
+    This is for a bootstrap node that runs without a script. With `Host`, the first script does both.
+
     The peers average the trained parameters and BatchNorm's statistics. Frozen parameters are not sent, so each script
-    must load the same ones. No code is ever sent.
+    must load the same ones, which is checked. No code is ever sent.
 
     Args:
         path: the manifest file to write. It must not exist.
@@ -52,7 +55,8 @@ def create_run(
     options += [f"--set={key}={json.dumps(value)}" for key, value in (settings or {}).items()]
     with tempfile.TemporaryDirectory(prefix="llm-node-") as folder:
         weights = Path(folder, "weights.safetensors")
-        save_file(_shared_tensors(model, buffers), weights)
+        tensors = _shared_tensors(model, buffers)
+        save_file(tensors, weights, {shared_memory.FROZEN_KEY: fingerprints(model, shared=tensors)})
         arguments = os.fspath(path), f"--weights={weights}", "--loss" if has_loss else "--no-loss", *options
         done = subprocess.run(command_line("init", *arguments), capture_output=True, text=True, check=False)
     if done.returncode:

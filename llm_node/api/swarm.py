@@ -1,8 +1,8 @@
 """`Swarm`: lets a training loop take part in a run.
 
 The peer runs in a process of its own, so the network never competes for this process's GIL. It asks for a slice of the
-weights once per round, and later sends a correction. `Swarm.step` answers these requests, so the model only ever changes
-between two steps, and on the script's own thread.
+weights once per round, and later sends a correction. `Swarm.step` answers these requests (peer_driver.py), so the model only
+ever changes between two steps, and on the script's own thread.
 """
 
 from __future__ import annotations
@@ -11,60 +11,54 @@ import atexit
 import contextlib
 import math
 import os
-import time
-from collections.abc import Sequence
+import secrets
+from collections.abc import Callable, Iterable, Sequence, Sized
 from types import TracebackType
-from typing import NamedTuple, Self
+from typing import Self
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Sampler
 
+from llm_node.api.batches import NUM_SEEDS, PeerSampler
+from llm_node.api.command import logger
 from llm_node.api.errors import RunEnded, SwarmError
-from llm_node.api.peer_process import PeerProcess, logger
+from llm_node.api.host import Host, HostedRun
+from llm_node.api.peer_driver import News, PeerDriver
+from llm_node.api.peer_process import PeerProcess
 from llm_node.api.ranks import Ranks
 from llm_node.api.requests import Loss, Requests
 from llm_node.api.weights import named_tensors
 
-_POLL_S = 0.05
-_LOSS_INTERVAL_S = 1.0
-"""The training loss is read this seldom, because reading a tensor waits for the GPU."""
-_MAX_REST_S = 60.0
-_FOLLOW_UP_SHARE = 0.02
-"""Requests come in series. After each, the script waits for the next for this share of a step's time. Otherwise a script
-with long steps would take minutes for one series."""
-_MAX_FOLLOW_UP_S = 0.25
-_MAX_LEAVING_S = 300.0
+Optimizers = torch.optim.Optimizer | Iterable[torch.optim.Optimizer] | None
 
-
-class _News(NamedTuple):
-    """What rank 0 has learnt from the peer since the last step."""
-
-    round: int = 0
-    num_peers: int = 1
-    progress: float = 0.0
-    lr_factor: float = 1.0
-    changed: range = range(0)
-    was_replaced: bool = False
-    has_ended: bool = False
-    error: str = ""
+_DEFAULT_WAIT_S = 600.0
 
 
 class Swarm:
     """Averages the weights of `model` with those of other peers, while you train it. Use it in a `with` block.
 
-    Entering the block waits until the model has the swarm's weights. Leaving it, also by an exception, saves a checkpoint
-    and ends the peer. If the run ends first, the block ends by itself, and the model has the final weights. Under DDP, all
-    ranks use the same code, and are one peer. The peer's messages go to the logger `llm_node`.
+    Entering the block waits until the model has the swarm's weights. If the run ends first, the block ends by itself, and
+    the model has the final weights. If your loop ends first, the block waits for the other peers, and all get the same
+    weights. The last peers to leave give their weights to the bootstrap node. Under DDP, all ranks use the same code, and
+    are one peer. The peer's messages go to the logger `llm_node`.
 
     Args:
-        link: the invitation link that the organiser has sent.
-        model: on its final device. Its trained parameters must be those of the run.
-        optimizer: its state is cleared if the weights are replaced during training, as after a rollback.
-        loss: returns the model's loss on a little held-out data; lower is better. It is called inside `step`, in evaluation
-            mode and without gradients, to check partners and for the status page. It should take about as long as a step.
+        link: the invitation link that the organiser has sent, or a `Host` to organise the run yourself.
+        model: on its final device. Its trained and frozen parameters must be those of the run.
+        optimizer: one or several. Their state is cleared if the weights are replaced during training, as after a rollback.
+        loss: returns the model's loss on a little held-out data; lower is better. It is called in evaluation mode and
+            without gradients, to check partners and for the status page. It should take about as long as a step.
         name: shown on the status page.
-        home: the folder for this peer's key, limits and checkpoints. Each peer on a machine needs its own.
+        home: the folder for this peer's key, limits and checkpoints. Each script on a machine needs its own.
         options: further options of `llm-node join`, such as `["--upload-mbit=5"]`.
+        wait_s: the longest wait for the other peers after your loop. By default ten minutes, and no limit for a host.
+        discard_weights: join even if `loss` shows that the model's weights are much better than the run's.
+
+    Attributes:
+        seed: a random seed for your batches. It differs between peers, between ranks, and after a restart.
+        peer_seed: the same, but inside the block all ranks have that of rank 0.
+        link: the invitation link. A host knows it inside the block.
 
     Raises:
         SwarmError: on entering and in `step`, if the run cannot be reached, the model does not match it, or the peer fails.
@@ -72,30 +66,36 @@ class Swarm:
 
     def __init__(
         self,
-        link: str,
+        link: str | Host,
         model: nn.Module,
-        optimizer: torch.optim.Optimizer | None = None,
+        optimizer: Optimizers = None,
         *,
         loss: Loss | None = None,
         name: str = "",
         home: str | os.PathLike[str] | None = None,
         options: Sequence[str] = (),
+        wait_s: float | None = None,
+        discard_weights: bool = False,
     ) -> None:
-        self._link = link
+        if not isinstance(link, Host) and not (isinstance(link, str) and link.strip()):
+            raise SwarmError(f"{link!r} is no invitation link; give the organiser's, or llm_node.Host() for a new run")
+        self._host = link if isinstance(link, Host) else None
+        self.link = "" if isinstance(link, Host) else link
+        self.seed = self.peer_seed = secrets.randbelow(NUM_SEEDS)
         self._model = model
-        self._optimizer = optimizer
+        self._optimizers = _as_list(optimizer)
         self._loss = loss
-        self._options = [
-            *([f"--name={name}"] if name else []),
-            *([f"--home={os.fspath(home)}"] if home else []),
-            *options,
-        ]
+        self._home = home
+        self._options = [*([f"--name={name}"] if name else []), *options]
+        self._wait_s = wait_s if wait_s is not None else math.inf if self._host else _DEFAULT_WAIT_S
+        self._discard_weights = discard_weights
         self._ranks: Ranks | None = None
-        self._peer: PeerProcess | None = None
-        self._news = _News()
+        self._driver: PeerDriver | None = None
+        """Only on rank 0."""
+        self._cleanup = contextlib.ExitStack()
+        self._news = News()
         self._final_weights: dict[str, Tensor] = {}
         """Only if the run has ended during joining. The block cannot be skipped, so its one step is undone."""
-        self._stepped_at_s = self._loss_read_at_s = -math.inf
 
     @property
     def round(self) -> int:
@@ -125,29 +125,54 @@ class Swarm:
         """Whether the run has ended, or this peer has done the number of rounds that `--rounds` names."""
         return self._news.has_ended
 
+    def sampler(self, dataset: Sized) -> Sampler[int]:
+        """A sampler for a `DataLoader`, with another random order for each peer and each epoch. Under DDP, it also divides
+        the data between the ranks. You can create it before the block, but iterate over it inside."""
+        return PeerSampler(dataset, lambda: self.peer_seed)
+
     def __enter__(self) -> Self:
         if self._ranks is not None:
             raise SwarmError("this Swarm is in use; leave its `with` block first")
-        self._ranks = Ranks(self._model)
+        named_tensors(self._model)  # all ranks refuse a sharded model, before any process starts
+        ranks = self._ranks = Ranks(self._model)
         atexit.register(self.close)
         try:
-            if self._ranks.is_first:
-                self._peer = PeerProcess(self._link, self._options)
-                self._requests = Requests(self._peer, self._model, self._loss)
-            self._catch_up(step_s=0.0)
+            self._share(self._start_peer)
+            self.peer_seed, self.link = ranks.share((self.seed, self.link))
         except BaseException:
             self.close()
             raise
-        final = named_tensors(self._model) if self.has_ended else {}
-        self._final_weights = {name: tensor.detach().to("cpu", copy=True) for name, tensor in final.items()}
-        self._stepped_at_s = time.monotonic()
+        self._final_weights = {}
+        if self.has_ended:
+            logger.warning(
+                "the run has already ended, so the model gets its final weights; to train more, host a new run"
+            )
+            final = named_tensors(self._model)
+            self._final_weights = {name: tensor.detach().to("cpu", copy=True) for name, tensor in final.items()}
         return self
+
+    def _start_peer(self) -> News:
+        addresses = [self.link]
+        options = [f"--home={os.fspath(self._home)}"] if self._home else []
+        if self._host is not None:
+            hosted = HostedRun(self._host, self._model, has_loss=self._loss is not None, home=self._home)
+            self._cleanup.callback(hosted.close)
+            addresses = hosted.wait_until_published()
+            options = hosted.peer_options
+            self.link = addresses[0]
+        peer = PeerProcess(" ".join(addresses), [*options, *self._options])
+        self._cleanup.callback(peer.close)
+        requests = Requests(peer, self._model, self._loss, discard_weights=self._discard_weights)
+        self._driver = PeerDriver(peer, requests, self._model)
+        self._cleanup.callback(self._driver.leave)
+        return self._driver.join()
 
     def step(self, samples: int, *, loss: float | Tensor | None = None) -> None:
         """Call this after each step of the optimizer. It never waits for the network.
 
         It waits only while the owner's limits pause this peer, for the weights of a rollback, and at the end of the run.
-        The peer can only exchange weights if this is called several times per round. During long other work, call `step(0)`.
+        The peer can exchange weights only in this call and after a backward pass. During long other work, call `step(0)`.
+        Under DDP, rank 0 may call `step(0)` alone, because the model then changes only in the next real step.
 
         Args:
             samples: how many this step has trained on; under DDP, on one rank. Peers count in the mean by their samples.
@@ -160,90 +185,66 @@ class Swarm:
             raise SwarmError("Swarm.step was called outside the `with` block; move it inside")
         if not 0 <= samples < math.inf:
             raise ValueError(f"samples must be a number of at least 0, not {samples!r}")
-        if self._peer is not None:
-            self._count(self._peer, samples * self._ranks.size, loss)
-        self._catch_up(step_s=time.monotonic() - self._stepped_at_s)
-        if self._news.was_replaced and self._optimizer is not None and not self.has_ended:
-            self._optimizer.state.clear()
-        self._stepped_at_s = time.monotonic()
+        if self._ranks.size > 1 and not samples:
+            if self._driver is not None:
+                self._driver.answer_between_steps()
+            return
+        total = samples * self._ranks.size
+        self._share(lambda: self._first_driver.step(total, loss))
         if self.has_ended:
-            tensors = named_tensors(self._model)
-            for name, values in self._final_weights.items():
-                tensors[name].detach().copy_(values)
+            self._restore_final_weights()
             raise RunEnded
+        if self._news.was_replaced:
+            for optimizer in self._optimizers:
+                optimizer.state.clear()
 
-    def _count(self, peer: PeerProcess, samples: int, loss: float | Tensor | None) -> None:
-        now_s = time.monotonic()
-        peer.counters.num_samples += samples
-        if loss is not None and now_s >= self._loss_read_at_s + _LOSS_INTERVAL_S:
-            peer.counters.loss = float(loss.detach() if isinstance(loss, Tensor) else loss)
-            self._loss_read_at_s = now_s
+    @property
+    def _first_driver(self) -> PeerDriver:
+        assert self._driver is not None
+        return self._driver
 
-    def _catch_up(self, *, step_s: float) -> None:
-        """Answer the peer's requests, and tell the other ranks what has changed."""
+    def _share(self, work: Callable[[], News]) -> None:
+        """Let rank 0 do this work with the peer, and tell the other ranks what has changed."""
         assert self._ranks is not None
-        news = _News(error="rank 0 has failed; see its error")
+        news = News(error="rank 0 has failed; see its error")
         try:
-            if self._peer is not None:
-                news = self._answer_requests(self._peer, step_s=step_s)
+            if self._ranks.is_first:
+                news = work()
         finally:
             self._news = self._ranks.share(news)
         if self._news.error:
             raise SwarmError(self._news.error)
-        self._ranks.share_weights(self._news.changed, [] if self._peer is None else self._requests.layout)
+        self._ranks.share_weights(self._news.changed, [] if self._driver is None else self._driver.layout)
 
-    def _answer_requests(self, peer: PeerProcess, *, step_s: float) -> _News:
-        """Answer until the script may take its next step. With a duty cycle, that is after a rest."""
-        requests = self._requests
-        counters = peer.counters
-        until_s = time.monotonic() + min(step_s * (1.0 / counters.duty - 1.0), _MAX_REST_S)
-        has_ended = False
-        try:
-            while True:
-                timeout_s = max(until_s - time.monotonic(), 0.0) if counters.may_train else _POLL_S
-                if requests.answer_next(timeout_s=timeout_s):
-                    until_s = max(until_s, time.monotonic() + min(_FOLLOW_UP_SHARE * step_s, _MAX_FOLLOW_UP_S))
-                elif counters.may_train:
-                    break
-        except EOFError:
-            peer.check_exit()
-            has_ended = True
-        news = _News(
-            round=int(counters.round),
-            num_peers=int(counters.num_peers),
-            progress=counters.progress,
-            lr_factor=counters.lr_factor,
-            changed=requests.changed,
-            was_replaced=requests.was_replaced,
-            has_ended=has_ended,
-        )
-        requests.changed = range(0)
-        requests.was_replaced = False
-        return news
+    def _restore_final_weights(self) -> None:
+        tensors = named_tensors(self._model)
+        for name, values in self._final_weights.items():
+            tensors[name].detach().copy_(values)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        self.close()
+        try:
+            if error is None and self._ranks is not None and not self.has_ended and not self._news.error:
+                self._share(lambda: self._first_driver.finish(wait_s=self._wait_s))
+        finally:
+            self.close()
         return isinstance(error, RunEnded)
 
     def close(self) -> None:
-        """Leave the run. The `with` block does this. A second Ctrl-C skips the checkpoint."""
+        """Leave the run without waiting for the other peers, as after an exception. A second Ctrl-C skips the checkpoint."""
         atexit.unregister(self.close)
-        peer = self._peer
-        self._ranks = self._peer = None
-        if peer is None:
-            return
-        deadline_s = time.monotonic() + _MAX_LEAVING_S
-        with contextlib.closing(peer):
-            peer.ask_to_leave()
-            self._requests.loss = None  # it may be what has failed
-            while peer.is_running and time.monotonic() < deadline_s:
-                try:
-                    self._requests.answer_next(timeout_s=_POLL_S)
-                except EOFError:
-                    time.sleep(_POLL_S)
-                except SwarmError:  # the model does not match, but the peer leaves anyway
-                    pass
-                except RuntimeError as error:  # as after a failure of the GPU; it must not hide the script's own error
-                    logger.warning("the last checkpoint could not be saved: %s", error)
+        self._ranks = self._driver = None
+        self._cleanup.close()
+
+
+def _as_list(optimizer: Optimizers) -> list[torch.optim.Optimizer]:
+    if optimizer is None:
+        return []
+    found = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
+    for each in found:
+        if not hasattr(getattr(each, "state", None), "clear"):
+            raise SwarmError(
+                f"a {type(each).__name__} is no optimizer; give Swarm one of torch.optim, or a list of them"
+            )
+    return found

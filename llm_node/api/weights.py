@@ -12,7 +12,9 @@ from llm_node.api.errors import SwarmError
 
 _LEAST_VARIANCE_SHARE = 0.1
 """A correction leaves at least this share of a running variance. Rounding could make a small one negative."""
-_MAX_NAME_CHARS = 200
+MAX_NAME_CHARS = 200
+_MARKS_OF_SHARDS = "to_local", "_is_flat_param", "_fsdp_flattened", "ds_id"
+"""Attributes of the parameters of FSDP2, of FSDP1 without and with `use_orig_params`, and of DeepSpeed's ZeRO-3."""
 _PIECE = 1 << 24
 """Values that are copied to the device at a time, since it may have no room for a whole embedding in fp32."""
 
@@ -35,8 +37,12 @@ def named_tensors(model: nn.Module) -> dict[str, Tensor]:
 
     visit(model, "")
     for name, tensor in found.items():
-        if tensor.requires_grad and (tensor.is_meta or nn.parameter.is_lazy(tensor) or hasattr(tensor, "to_local")):
-            raise SwarmError(f"{name} is sharded or has no values yet; give a whole, initialised model")
+        if not tensor.requires_grad:
+            continue
+        if any(hasattr(tensor, mark) for mark in _MARKS_OF_SHARDS):
+            raise SwarmError(f"{name} is sharded, as by FSDP, but each peer must hold the full model; use DDP instead")
+        if tensor.is_meta or nn.parameter.is_lazy(tensor):
+            raise SwarmError(f"{name} has no values yet; initialise the model first")
     return found
 
 
@@ -79,18 +85,19 @@ class ModelWeights:
 
     @torch.no_grad()
     def read(self, vector: Tensor, begin: int, end: int) -> None:
-        """Copy this range of the weights into `vector`, fp32 [size]."""
+        """Copy this range of the weights into `vector`, fp32 [end − begin]."""
         for part in self._parts_in(begin, end):
             for own, other in _pieces(part, part.tensor.detach().reshape(-1), vector, begin, end):
                 other.copy_(own)
 
     @torch.no_grad()
     def write(self, vector: Tensor, begin: int, end: int, *, adds: bool = False) -> None:
-        """Replace this range of the weights by that of `vector`, or add that."""
+        """Replace this range of the weights by `vector`, fp32 [end − begin], or add that."""
         for part in self._parts_in(begin, end):
             if part.is_alias:
                 continue
-            flat = part.tensor.detach().reshape(-1)  # a copy if the layout is channels_last
+            # With `data`, a backward pass that is still due does not fail after a loss check has restored the values.
+            flat = part.tensor.data.reshape(-1)  # a copy if the layout is channels_last
             for own, other in _pieces(part, flat, vector, begin, end):
                 new = other.to(own.device)
                 new = own + new if adds else new
@@ -98,7 +105,7 @@ class ModelWeights:
                     new = new.clamp(min=_LEAST_VARIANCE_SHARE * own.float()) if adds else new.abs()
                 own.copy_(new)
             if not part.tensor.is_contiguous():
-                part.tensor.copy_(flat.view(part.tensor.shape))
+                part.tensor.data.copy_(flat.view(part.tensor.shape))
 
     def _parts_in(self, begin: int, end: int) -> list[_Part]:
         """The tensors are looked up again, because an assignment or `to` replaces a module's buffer."""
@@ -109,7 +116,7 @@ class ModelWeights:
 
 def _find(tensors: dict[str, Tensor], name: str, shape: Sequence[int]) -> Tensor:
     if (tensor := tensors.get(name)) is None:
-        raise _mismatch(f"it has no tensor {name[:_MAX_NAME_CHARS]!r}")  # the organiser's text may hold anything
+        raise _mismatch(f"it has no tensor {name[:MAX_NAME_CHARS]!r}")  # the organiser's text may hold anything
     if list(tensor.shape) != list(shape):
         raise _mismatch(f"{name} has the shape {list(tensor.shape)}, but {list(shape)} in the run")
     if not tensor.is_floating_point():
@@ -118,11 +125,11 @@ def _find(tensors: dict[str, Tensor], name: str, shape: Sequence[int]) -> Tensor
 
 
 def _pieces(part: _Part, flat: Tensor, vector: Tensor, begin: int, end: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """Corresponding pieces of a flattened tensor and of the vector, within a range of the vector."""
+    """Corresponding pieces of a flattened tensor and of `vector`, which has the values of this range."""
     last = min(end, part.begin + len(flat))
     for first in range(max(begin, part.begin), last, _PIECE):
         stop = min(first + _PIECE, last)
-        yield flat[first - part.begin : stop - part.begin], vector[first:stop]
+        yield flat[first - part.begin : stop - part.begin], vector[first - begin : stop - begin]
 
 
 def _mismatch(difference: str) -> SwarmError:

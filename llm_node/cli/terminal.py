@@ -26,6 +26,7 @@ from llm_node.cli.live import LiveView
 from llm_node.cli.pasting import has_command, pasteable
 from llm_node.cli.printing import RoundFilter, print_event, print_for_script, print_json
 from llm_node.cli.safe_stream import safe_stream
+from llm_node.cli.script_host import end_with_script, print_for_host
 from node.events.log import EventLog
 from node.events.logged import LogToEvents
 from node.events.rounds import StopRequested
@@ -44,8 +45,10 @@ from protocol.run.invitation_link import InvitationLink
 T = TypeVar("T")
 
 
-def run_bootstrap(home: Home, source: RunSource, config: DaemonConfig, options: ServeOptions, *, as_json: bool) -> None:
-    """Run a bootstrap node until a signal arrives."""
+def run_bootstrap(
+    home: Home, source: RunSource, config: DaemonConfig, options: ServeOptions, *, as_json: bool, script: int = 0
+) -> None:
+    """Run a bootstrap node until a signal arrives. `script` is the process id of a user's script that has started it."""
     console = Console(file=safe_stream(sys.stdout))
     view = BootstrapView(console)
 
@@ -53,11 +56,15 @@ def run_bootstrap(home: Home, source: RunSource, config: DaemonConfig, options: 
         this = asyncio.current_task()
         assert this is not None
         _on_signals(this.cancel)
-        with contextlib.suppress(asyncio.CancelledError), contextlib.nullcontext() if as_json else view:
+        with contextlib.suppress(asyncio.CancelledError), contextlib.nullcontext() if as_json or script else view:
             await serve_run(home, source, config, options, events=log)
 
     with _event_log() as log:
-        log.listen(partial(print_json, console) if as_json else view if console.is_terminal else RoundFilter(view))
+        if script:
+            end_with_script(script)
+            log.listen(partial(print_for_host, console, config.listen))
+        else:
+            log.listen(partial(print_json, console) if as_json else view if console.is_terminal else RoundFilter(view))
         _run(main(log))
 
 

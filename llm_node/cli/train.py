@@ -20,6 +20,7 @@ from bootstrap.creation.new_run import RunRequest
 from bootstrap.saved_run import IfChanged, SavedRun, has_ended, peer_home
 from llm_node.cli.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.descriptions import summary_lines
+from llm_node.cli.hosting import local_addresses
 from llm_node.cli.pasting import join_command, pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
@@ -143,7 +144,7 @@ class LocalRun:
                 store.take_from(blobs_of(self._folder), BlobId(blob))
         config = DaemonConfig(
             runtime_dir=home.runtime,
-            initial_peers=[*self._local_addresses(), *published.addresses],
+            initial_peers=[*local_addresses(self._hosting.listen, self.manifest.organiser), *published.addresses],
             listen=[*{f"{address.rpartition('/')[0]}/0": None for address in self._hosting.listen}],
             port_mapping=self._hosting.port_mapping,
         )
@@ -157,12 +158,6 @@ class LocalRun:
             signal.signal(number, handler)
         release_freed_memory()
         return summary
-
-    def _local_addresses(self) -> list[str]:
-        """Many routers do not let a machine reach its own public address."""
-        known = [address for address in self._hosting.listen if not address.endswith("/0")]
-        local = [address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/") for address in known]
-        return [f"{address}/p2p/{self.manifest.organiser}" for address in local]
 
     def export(self, folder: Path, *, device: str) -> None:
         """Write the final model, and print what it has learnt."""

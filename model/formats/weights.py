@@ -55,9 +55,9 @@ def encode_chunks(tensors: Mapping[str, Tensor], *, metadata: Mapping[str, str] 
             yield raw[start : start + _CHUNK_BYTES].data
 
 
-def encode_weights(weights: Mapping[str, Tensor]) -> bytes:
+def encode_weights(weights: Mapping[str, Tensor], *, metadata: Mapping[str, str] | None = None) -> bytes:
     """A safetensors file as bytes; equal weights give equal bytes."""
-    return b"".join(encode_chunks(weights))
+    return b"".join(encode_chunks(weights, metadata=metadata))
 
 
 def in_dtype(name: str, weight: Tensor, dtype: Dtype) -> Tensor:
@@ -103,6 +103,13 @@ def decode_tensors(data: Buffer) -> dict[str, Tensor]:
     if position != len(values):
         raise CheckpointError("weights: the file is cut off or too long; fetch or save them again")
     return tensors
+
+
+def decode_metadata(data: Buffer) -> dict[str, str]:
+    """The texts in the `__metadata__` of a file that `decode_tensors` has accepted."""
+    view = memoryview(data)
+    found = json.loads(bytes(view[8 : 8 + int.from_bytes(view[:8], "little")])).get("__metadata__")
+    return {key: text for key, text in found.items() if isinstance(text, str)} if isinstance(found, dict) else {}
 
 
 def decode_weights(

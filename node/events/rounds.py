@@ -217,6 +217,56 @@ class HandingOver(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class WaitingForTrainers(NodeEvent):
+    """The script has stopped training, but other peers have not."""
+
+    NAME = "waiting_for_trainers"
+    LEVEL = "warning"
+
+    def sentence(self) -> str:
+        return "This script has finished. It waits for the other peers, so that all get the same model; Ctrl-C ends the wait"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResultKept(NodeEvent):
+    """The last trainers leave before the end of the run, and the bootstrap node has approved their weights."""
+
+    NAME = "result_kept"
+
+    def sentence(self) -> str:
+        return "No peer trains any more. The bootstrap node has the newest weights"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResultNotKept(NodeEvent):
+    """The last trainers leave before the end of the run, but the bootstrap node lacks their weights."""
+
+    NAME = "result_not_kept"
+    LEVEL = "warning"
+
+    def sentence(self) -> str:
+        return (
+            "The bootstrap node has not received the newest weights; start this script again when that node is online"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class SameBatchesFound(NodeEvent):
+    """The script of the peer called `name` began with the same batches as ours."""
+
+    NAME = "same_batches"
+    LEVEL = "warning"
+
+    name: str
+
+    def sentence(self) -> str:
+        return (
+            f"This script trains on the same batches as {self.name}, so averaging gains nothing; shuffle the data with "
+            "Swarm.sampler, or seed its random order with Swarm.seed"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
 class NewRunFound(NodeEvent):
     """The organiser has replaced this run by the one called `name`."""
 

@@ -29,6 +29,7 @@ from node.rounds.partners import Partners
 from node.swarm.session import Session
 from protocol.identity import PeerId
 from protocol.run.invitations import member_of
+from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord, SnapshotRef
 
 FINAL_MARGIN = 0.15
@@ -43,6 +44,15 @@ CHECK_S = 300.0
 HANDOVER_POLL_INTERVAL_S = 2.0
 NUM_DOWNLOADS = 3
 """Attempts to download the approved model."""
+
+
+def hand_over_limit_s(manifest: Manifest) -> float:
+    """The longest wait for a bootstrap node that is online."""
+    return HANDOVER_S + _sending_s(manifest) + CHECK_S
+
+
+def _sending_s(manifest: Manifest) -> float:
+    return 4 * manifest.num_trained_per_peer / (HANDOVER_UPLINK_SHARE * manifest.sync.uplink_bytes_per_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,8 +82,7 @@ class FinalModel:
         self._view = snapshots.offers.view
         self._peer = self._session.identity.peer_id
         self._round = self._session.run.total_rounds
-        manifest = self._session.manifest
-        self._sending_s = 4 * manifest.num_trained_per_peer / (HANDOVER_UPLINK_SHARE * manifest.sync.uplink_bytes_per_s)
+        self._sending_s = _sending_s(session.manifest)
 
     async def agree(self) -> None:
         """Steps 1 to 3."""
@@ -101,7 +110,7 @@ class FinalModel:
             return False  # there is no common model, or no node that wants it
         if stage is None and session.progress.has_diverged and self._offers.approved is None:
             return False  # that node will refuse these weights, and has no earlier ones
-        limit_s = HANDOVER_S + (self._sending_s + CHECK_S if session.run.bootstrap_record else 0.0)
+        limit_s = hand_over_limit_s(session.manifest) if session.run.bootstrap_record else HANDOVER_S
         session.events.emit(HandingOver(seconds=round(limit_s, 1)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):

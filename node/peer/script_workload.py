@@ -1,11 +1,19 @@
 """A peer whose model is trained by a user's script."""
 
+import asyncio
+
+from node.checkpoints.snapshots import Snapshots
 from node.data.work_unit_choice import WorkUnitChoice
+from node.events.event import peer_name
+from node.events.rounds import SameBatchesFound
 from node.learners.script.channel import ScriptChannel
-from node.learners.script.custom_weights import fetch_custom_weights, initial_weights
+from node.learners.script.custom_weights import fetch_custom_weights, frozen_fingerprints, initial_weights
 from node.learners.script.script_learner import ScriptLearner
+from node.peer.hand_over import HandOver
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
+from node.rounds.loop import RoundLoop
+from node.swarm.service import HeartbeatCallback
 from node.swarm.session import Session
 from protocol.errors import UserError
 
@@ -25,16 +33,52 @@ class ScriptWorkload(Workload):
         self._session = session
         self._channel = channel
         self._learner: ScriptLearner | None = None
+        self._has_warned = False
 
     async def new_learner(self) -> Learner:
         session = self._session
         await fetch_custom_weights(session.manifest, session.service)
         flat = await session.compute.run(initial_weights, session.manifest, session.service.store)
+        frozen = await session.compute.run(frozen_fingerprints, session.manifest, session.service.store)
         choice = WorkUnitChoice(session.run, heartbeat_s=session.service.heartbeat_s)
         self._learner = await session.compute.run(
-            ScriptLearner, flat, channel=self._channel, choice=choice, compute=session.compute
+            ScriptLearner, flat, frozen=frozen, channel=self._channel, choice=choice, compute=session.compute
         )
         return self._learner
+
+    def heartbeat_callbacks(self) -> list[HeartbeatCallback]:
+        return [self._compare_batches]
+
+    async def _compare_batches(self) -> None:
+        session = self._session
+        own = session.announcement.batches_hash = int(self._channel.counters.batches_hash)
+        trainers = session.service.directory.trainers
+        same = [peer for peer, record in trainers.items() if own and record.batches_hash == own]
+        if same and not self._has_warned:
+            self._has_warned = True
+            session.events.emit(SameBatchesFound(name=peer_name(same[0], trainers)))
+
+    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
+        counters = self._channel.counters
+        hand_over = HandOver(self._session, snapshots=snapshots, counters=counters)
+        self._session.announcement.result = None  # that of an earlier training phase
+        counters.can_hand_over = True
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                training = tasks.create_task(rounds.run(max_rounds=max_rounds))
+                waiting = tasks.create_task(hand_over.wait_until_due(rounds))
+                await asyncio.wait((training, waiting), return_when=asyncio.FIRST_COMPLETED)
+                training.cancel()
+                waiting.cancel()
+            if 0 < self._session.run.total_rounds <= snapshots.state.round:
+                return True
+            if waiting.cancelled() and not max_rounds:
+                return True  # the run has become longer after its last round
+            counters.may_train = False
+            await hand_over.run()
+            return False
+        finally:
+            counters.can_hand_over = False
 
     async def release(self) -> None:
         self._learner = None

@@ -137,7 +137,7 @@ class TrainingPhase:
         ):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.events.emit(learner.started())
-            await self._lifecycle.work(lambda: self._train(rounds, snapshots))
+            await self._lifecycle.work(lambda: self._train(rounds, snapshots, workload))
 
     async def _try_to_save(self, state: TrainingState, *, final: bool) -> None:
         try:
@@ -147,10 +147,11 @@ class TrainingPhase:
         except UserError as error:  # a user's script has been killed
             self._session.events.emit(CheckpointFailed(reason=str(error)))
 
-    async def _train(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
+    async def _train(self, rounds: RoundLoop, snapshots: Snapshots, workload: Workload) -> None:
         state = snapshots.state
         async with rounds.partners.averager:
-            await rounds.run(max_rounds=self._max_rounds)
+            if not await workload.run_rounds(rounds, snapshots, max_rounds=self._max_rounds):
+                return
             if not self._is_over(state) and 0 < self._max_rounds <= self._session.progress.rounds_done:
                 return
             self._lifecycle.advance(Trigger.LAST_ROUND_DONE)

@@ -2,8 +2,10 @@
 
 from abc import ABC, abstractmethod
 
+from node.checkpoints.snapshots import Snapshots
 from node.limits.monitor import Pause
 from node.rounds.learner import Learner
+from node.rounds.loop import RoundLoop
 from node.swarm.service import HeartbeatCallback
 from protocol.errors import OutOfMemoryError
 
@@ -30,6 +32,11 @@ class Workload(ABC):
     def heartbeat_callbacks(self) -> list[HeartbeatCallback]:
         """Functions to run after every heartbeat, while the newest learner trains."""
         return []
+
+    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
+        """See `RoundLoop.run`. Returns False if the peer leaves without making the run's final model."""
+        await rounds.run(max_rounds=max_rounds)
+        return True
 
     async def release(self) -> None:  # noqa: B027
         """Forget the newest learner, so that its memory is free."""

@@ -64,6 +64,9 @@ class Announcement:
     snapshots: Sequence[SnapshotRef] = ()
     commitment: Commitment | None = None
     wants_state: bool = False
+    batches_hash: int = 0
+    is_done: bool = False
+    result: SnapshotRef | None = None
     _sequence: int = 0
 
     def record(self, addresses: Sequence[str]) -> PeerRecord:
@@ -126,6 +129,9 @@ class Announcement:
             verdicts=self.verdicts(),
             snapshots=list(self.snapshots[-2:]),
             wants_state=self.wants_state,
+            batches_hash=self.batches_hash,
+            is_done=self.is_done,
+            result=self.result,
         )
 
 

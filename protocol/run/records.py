@@ -226,6 +226,12 @@ class PeerRecord(Message):
     """Newest last."""
     wants_state: bool = False
     """This peer has no model to start from, and asks other peers to publish a snapshot now."""
+    batches_hash: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
+    """Of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
+    is_done: bool = False
+    """This peer's script has stopped training before the end of the run (node/peer/hand_over.py)."""
+    result: SnapshotRef | None = None
+    """The snapshot with which this peer will leave, after all trusted peers are done."""
 
     @property
     def is_trusted(self) -> bool:

@@ -1,7 +1,7 @@
 """Trains the GPT of model.py on a text file, with a learning rate that follows the progress of the whole swarm.
 
-    python train.py --create                # the organiser, once; then: llm-node bootstrap run.toml
-    python train.py LINK --text input.txt   # each peer
+    python train.py --text input.txt        # hosts the run, and prints its invitation link
+    python train.py LINK --text input.txt   # each further peer
 """
 
 import argparse
@@ -26,8 +26,8 @@ def train(model, link, text, home):
     rows = data[num_heldout:].unfold(0, CONTEXT + 1, 1)
     optimizer = torch.optim.AdamW(model.parameters())
 
-    torch.seed()  # each peer must draw other batches
     with llm_node.Swarm(link, model, optimizer, loss=lambda: model(heldout), home=home) as swarm:
+        torch.manual_seed(swarm.seed)  # each peer must draw other batches
         while True:  # the block ends when the run ends
             for group in optimizer.param_groups:
                 group["lr"] = PEAK_LR * swarm.lr_factor * (1.0 - 0.9 * swarm.progress)
@@ -42,17 +42,11 @@ def train(model, link, text, home):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
-    action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("link", nargs="?", help="join the run of this invitation link")
-    action.add_argument("--create", action="store_true", help="write run.toml")
+    parser.add_argument("link", nargs="?", help="join the run of this invitation link; without it, host the run")
     parser.add_argument("--text", type=Path, default="input.txt")
-    parser.add_argument("--home", help="each node on one machine needs its own folder")
+    parser.add_argument("--home", help="each script on one machine needs its own folder")
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
-    model = GPT()
-    if args.create:
-        settings = {"sync.round_s": 5}
-        llm_node.create_run(model, name="nanogpt", unit="bytes", samples=10**7, settings=settings, home=args.home)
-    else:
-        train(model, args.link, args.text.read_bytes(), args.home)
+    host = llm_node.Host("nanogpt", unit="bytes", samples=10**7, settings={"sync.round_s": 5})
+    train(GPT(), args.link or host, args.text.read_bytes(), args.home)

@@ -128,18 +128,27 @@ def finish(
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """End a run: lower its learning rate, and let the peers agree on one final model."""
+    """End a run: lower its learning rate, and let the peers agree on one final model.
+
+    If all scripts of a custom run have stopped, it ends at once, with its newest checkpoint.
+    """
     in_s = None if after is None else seconds_in(after)
     controls = controls_of(home, run)
-    controls.check_leads()
+    if round := controls.finish_if_idle():
+        say(
+            f"No peer trains, so the run has ended with the weights of round {round}. `llm-node export FOLDER` writes them."
+        )
+        return
     if not is_node_running(home):
         raise UserError(
             "the bootstrap node must be running, because it knows the round; start `llm-node bootstrap MANIFEST` first"
         )
     num_rounds = controls.finish(in_s=in_s)
-    round_s = controls.times(controls.file.read()).newest_s
+    control = controls.file.read()
+    round_s = controls.times(control).newest_s
     say(
-        f"The run ends in {num_rounds} rounds, which take {duration(num_rounds * round_s)}.",
+        f"The run ends in {num_rounds} rounds, which take {duration(num_rounds * round_s)}."
+        + " No peer trains now, so these rounds begin only when one joins." * control.is_paused,
         "Let the bootstrap node run until then. Afterwards, `llm-node export FOLDER` writes the model.",
     )
 

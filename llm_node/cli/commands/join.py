@@ -140,6 +140,9 @@ def join(
     disk_gb: limits.DiskOption = None,
     events: EventsOption = False,
     script: Annotated[str, typer.Option("--script", hidden=True, help="The descriptors of `llm_node.Swarm`.")] = "",
+    limits_home: Annotated[
+        Path | None, typer.Option("--limits-home", hidden=True, help="The home of a script that hosts its run.")
+    ] = None,
     home: HomeOption = None,
 ) -> None:
     """Take part in a run. Ctrl-C leaves the run; `llm-node join` continues it later.
@@ -162,7 +165,8 @@ def join(
     from node.runtime.home import Home
 
     place = Home.at(home)
-    limits.save_limit_options(context, place)
+    owners = place if limits_home is None else Home.at(limits_home)
+    limits.save_limit_options(context, owners)
     from llm_node.cli import terminal  # takes seconds, so it comes after the checks
     from node.learners.script.channel import ScriptChannel
     from node.peer.options import PeerOptions
@@ -183,6 +187,7 @@ def join(
         compiles=compile,
         noise=noise,
         follows=follow,
+        limits_home=owners,
         script=ScriptChannel(*map(int, script.split(","))) if script else None,
     )
     config = DaemonConfig(runtime_dir=place.runtime, port_mapping=port_mapping, **addresses)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from llm_node.cli.audit_limits import audit_limit_lines
+from llm_node.cli.hosting import NODE_PORT, free_node_port, free_page_address
 from llm_node.cli.options import (
     AnnounceOption,
     DaysOption,
@@ -236,6 +237,7 @@ def bootstrap(
     ] = False,
     run: RunOption = None,
     events: EventsOption = False,
+    script: Annotated[int, typer.Option("--script", hidden=True, help="The process id of `llm_node.Host`.")] = 0,
     home: HomeOption = None,
 ) -> None:
     """Publish a run: give volunteers an invitation link, provide the data, and serve the status page.
@@ -248,8 +250,8 @@ def bootstrap(
     if new_run and manifest is None:
         raise UserError("--new-run needs a manifest; name the file")
     link, peers = link_and_addresses(peer)
-    addresses = network_options(peers, listen, announce, port=4001)
-    page = host_port(http)
+    addresses = network_options(peers, listen, announce, port=free_node_port() if script and not listen else NODE_PORT)
+    page = host_port(http or (free_page_address() if script else None))
     if tensorboard is not None:
         require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
     from bootstrap.serve import ServeOptions
@@ -271,7 +273,7 @@ def bootstrap(
         tensorboard=tensorboard,
         is_new_run=new_run,
     )
-    terminal.run_bootstrap(place, source, config, options, as_json=events)
+    terminal.run_bootstrap(place, source, config, options, as_json=events, script=script)
 
 
 def _own_run(home: Home, run: str | None, link: InvitationLink | None, *, has_peers: bool) -> RunSource:

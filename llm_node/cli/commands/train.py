@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
+from llm_node.cli.hosting import free_node_port, free_page_address
 from llm_node.cli.options import (
     AnnounceOption,
     CompileOption,
@@ -37,11 +36,6 @@ from llm_node.cli.options import (
 )
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
-from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
-
-NODE_PORT = 4001
-PAGE_PORT = 8080
-_NUM_PORTS = 20
 
 
 def train(
@@ -116,8 +110,8 @@ def train(
     overrides = {"inner.lora_rank": lora} | dict(map(setting, settings or []))
     if "local" in data or overrides.get("pipeline.stages", 1) != 1:
         raise UserError("runs with --data local or with stages need other peers; use `llm-node init` for them")
-    addresses = network_options(None, listen, announce, port=0 if listen else _free_port(NODE_PORT, on_all_interfaces))
-    http = http or f"127.0.0.1:{_free_port(PAGE_PORT, lambda port: [f'/ip4/127.0.0.1/tcp/{port}'])}"
+    addresses = network_options(None, listen, announce, port=0 if listen else free_node_port())
+    http = http or free_page_address()
     host_port(http)
     from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
@@ -163,14 +157,3 @@ def _short_name(source: str) -> str:
 def _run_name(text: str) -> str:
     """Keep the characters that a run's name may have."""
     return re.sub(r"[^a-z0-9_]+", "-", text.lower()).strip("-")[:64] or "my-run"
-
-
-def _free_port(first: int, addresses: Callable[[int], list[str]]) -> int:
-    """The first port from `first` on whose addresses are free, or else 0. Unlike a random port, it keeps the
-    invitation link valid when the command is started again."""
-    for port in range(first, first + _NUM_PORTS):
-        with contextlib.suppress(UserError):
-            for address in addresses(port):
-                check_port_is_free(address)
-            return port
-    return 0

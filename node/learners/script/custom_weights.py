@@ -3,10 +3,10 @@
 import torch
 from torch import Tensor
 
-from model.formats.weights import Buffer, decode_tensors, decode_weights
+from model.formats.weights import Buffer, decode_metadata, decode_tensors, decode_weights
 from model.training.flat_parameters import FlatWeights
 from node.data.run_files import fetch_run_file
-from node.learners.script.shared_memory import RUNNING_STATISTICS
+from node.learners.script.shared_memory import FROZEN_KEY, RUNNING_STATISTICS
 from node.swarm.service import Service
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
@@ -38,6 +38,11 @@ def initial_weights(manifest: Manifest, store: BlobStore) -> FlatWeights:
         torch.cat([tensors[name].flatten().float() for name in names]),
         num_buffer_values=sum(tensors[name].numel() for name in names if name.endswith(RUNNING_STATISTICS)),
     )
+
+
+def frozen_fingerprints(manifest: Manifest, store: BlobStore) -> str:
+    """See `FROZEN_KEY`; empty if the run has none. Call `initial_weights` first, which checks the file."""
+    return decode_metadata(store.read(BlobId(manifest.initial_state.files[0]))).get(FROZEN_KEY, "")
 
 
 def decode_snapshot(manifest: Manifest, store: BlobStore, data: Buffer) -> dict[str, Tensor]:

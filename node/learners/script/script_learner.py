@@ -35,13 +35,16 @@ class ScriptLearner(Learner):
 
     Args:
         flat: the run's initial weights.
+        frozen: the run's fingerprints of the other tensors, which the script checks.
         choice: counts the script's samples in the ledger.
 
     Raises:
         UserError: the script has ended, or its model does not match. All methods may raise the first.
     """
 
-    def __init__(self, flat: FlatWeights, *, channel: ScriptChannel, choice: WorkUnitChoice, compute: Compute) -> None:
+    def __init__(
+        self, flat: FlatWeights, *, frozen: str, channel: ScriptChannel, choice: WorkUnitChoice, compute: Compute
+    ) -> None:
         manifest = choice.run.manifest
         assert manifest.custom is not None
         super().__init__(manifest, flat, compute=compute)
@@ -60,7 +63,7 @@ class ScriptLearner(Learner):
         self._choice = choice
         channel.wait()
         channel.open_window(len(flat.theta))
-        channel.call("layout", tensors=[*flat.shapes.items()], needs_loss=manifest.custom.has_loss)
+        channel.call("layout", tensors=[*flat.shapes.items()], frozen=frozen, needs_loss=manifest.custom.has_loss)
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:

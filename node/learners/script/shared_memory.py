@@ -5,7 +5,7 @@ request at a time, as JSON. The script answers between two of its steps, with `v
 
 | `kind` | the script … |
 |---|---|
-| `layout` | checks its model against `tensors`, the names and shapes in the order of the vector, and maps the window |
+| `layout` | checks its model against `tensors` (names and shapes in the order of the vector) and `frozen`, and maps the window |
 | `read` | copies the values from `begin` to `end` into the same place of the window |
 | `add` | adds that part of the window to its weights |
 | `replace` | takes that part of the window as its weights |
@@ -26,15 +26,22 @@ COUNTERS_BYTES = mmap.ALLOCATIONGRANULARITY
 RUNNING_STATISTICS = "running_mean", "running_var"
 """The names of BatchNorm's buffers."""
 
+FROZEN_KEY = "llm_node.frozen"
+"""The entry in the metadata of the initial weights that describes the other tensors (llm_node/api/frozen.py)."""
+
 Message = dict[str, Any]
 
 
 class Counters(ctypes.Structure):
-    """The script writes the first two, and the peer all others.
+    """The script writes the first five, and the peer all others.
 
     Attributes:
         num_samples: trained since the script began.
         loss: of the last step; NaN if it is unknown.
+        batches_hash: see `PeerRecord`.
+        is_done: the script has stopped training, so the peer must hand over its weights (node/peer/hand_over.py).
+        is_waiting: after that, the script still waits for the other peers.
+        can_hand_over: the peer reacts to `is_done` now. Otherwise only a signal lets it leave.
         may_train: otherwise the script waits, as in a pause and during the final averaging.
         duty: the share of the time in which the owner's limits let it compute.
         has_ended: the peer has done its work, and was not stopped before. Its exit code is 0 in either case.
@@ -42,6 +49,10 @@ class Counters(ctypes.Structure):
 
     num_samples: float
     loss: float
+    batches_hash: float
+    is_done: float
+    is_waiting: float
+    can_hand_over: float
     may_train: float
     duty: float
     round: float
@@ -49,20 +60,9 @@ class Counters(ctypes.Structure):
     progress: float
     lr_factor: float
     has_ended: float
-    _fields_ = [
-        (name, ctypes.c_double)
-        for name in (
-            "num_samples",
-            "loss",
-            "may_train",
-            "duty",
-            "round",
-            "num_peers",
-            "progress",
-            "lr_factor",
-            "has_ended",
-        )
-    ]
+
+
+Counters._fields_ = [(name, ctypes.c_double) for name in Counters.__annotations__]
 
 
 def map_counters(file: int) -> Counters:

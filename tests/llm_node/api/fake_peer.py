@@ -14,6 +14,7 @@ from unittest.mock import Mock
 
 from torch import nn
 
+from llm_node.api.frozen import fingerprints
 from llm_node.api.peer_process import _file_in_memory
 from llm_node.api.runs import _shared_tensors
 from model.formats.weights import encode_weights
@@ -59,7 +60,7 @@ class _ThreadPeer:
         return self._thread.is_alive()
 
     def ask_to_leave(self) -> None:
-        pass
+        self.counters.is_done = True  # ends `wait_for_steps`
 
     def check_exit(self) -> None:
         self._thread.join()
@@ -75,6 +76,7 @@ class _ThreadPeer:
 def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_train: bool = True) -> Iterator[None]:
     """Inside the block, a `Swarm` takes part in a run that starts from the weights of `initial`."""
     tensors = _shared_tensors(initial, ())
+    frozen = fingerprints(initial, shared=tensors)
     with tempfile.TemporaryDirectory() as folder:
         store = BlobStore(Path(folder))
         manifest = Manifest(
@@ -87,12 +89,13 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
 
     def main(channel: ScriptChannel) -> None:
         choice = Mock(run=Mock(manifest=manifest, total_rounds=0))
-        learner = ScriptLearner(flat, channel=channel, choice=choice, compute=Mock())
+        learner = ScriptLearner(flat, frozen=frozen, channel=channel, choice=choice, compute=Mock())
         learner._begin()
         if lets_train:
             channel.counters.may_train = True
             wait_for_steps(learner, 1)
         story(learner, channel)
+        channel.counters.may_train = False
         channel.wait()
 
     with mock.patch("llm_node.api.swarm.PeerProcess", functools.partial(_ThreadPeer, main)):
@@ -100,7 +103,7 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
 
 
 def wait_for_steps(learner: ScriptLearner, num_samples: int) -> None:
-    """Return when the script has trained on this many more samples."""
+    """Return when the script has trained on this many more samples, or has stopped."""
     counters = learner._counters
     wanted = counters.num_samples + num_samples
-    eventually_blocking(lambda: counters.num_samples >= wanted, poll_s=0.001)
+    eventually_blocking(lambda: counters.num_samples >= wanted or counters.is_done, poll_s=0.001)

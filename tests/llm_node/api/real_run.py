@@ -1,6 +1,7 @@
 """A real bootstrap node for a custom run, and real scripts that take part."""
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -18,14 +19,17 @@ EXAMPLES = ROOT / "docs" / "examples"
 
 
 _WITH_PAUSES = """
-import os, runpy, sys, time, llm_node
+import json, os, runpy, sys, time, llm_node
 step = llm_node.Swarm.step
 llm_node.Swarm.step = lambda *args, **options: (time.sleep(0.05), step(*args, **options))
-del sys.argv[0]
+Host, changes = llm_node.Host, json.loads(sys.argv[1])
+llm_node.Host.__init__.__kwdefaults__["options"] = ["--http=127.0.0.1:0"]
+llm_node.Host = lambda name, **run: Host(name, **run | changes)
+del sys.argv[:2]
 sys.path[0] = os.path.dirname(sys.argv[0])
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-"""Runs a script with a pause after each step, so that it leaves the CPU to other tests."""
+"""Runs a script with a pause after each step, so that it leaves the CPU to other tests, and with other arguments of `Host`."""
 
 
 class RealRun:
@@ -51,9 +55,9 @@ class RealRun:
         """Run a command of the organiser, and return its output."""
         return done(*arguments, f"--home={self.home}")
 
-    def example(self, path: Path, *arguments: object) -> "subprocess.Popen[str]":
-        """Start a script of docs/examples."""
-        return self.script("-c", _WITH_PAUSES, path, *arguments)
+    def example(self, path: Path, *arguments: object, **host: object) -> "subprocess.Popen[str]":
+        """Start a script of docs/examples. `host` replaces arguments of its `Host`."""
+        return self.script("-c", _WITH_PAUSES, json.dumps(host), path, *arguments)
 
     def script(self, *arguments: object) -> "subprocess.Popen[str]":
         """Start Python in the run's folder. Its standard error is part of its output."""
@@ -78,8 +82,20 @@ def real_run(folder: Path) -> Iterator[RealRun]:
         yield RealRun(folder, Path(temporary), cleanup)
 
 
+def read_until(script: "subprocess.Popen[str]", text: str) -> str:
+    """Wait for the next line of a script's output that contains `text`, and return it."""
+    assert script.stdout is not None
+    seen = []
+    for line in script.stdout:
+        if text in line:
+            return line.strip()
+        seen.append(line)
+    raise AssertionError("".join(seen))
+
+
 def output_of(script: "subprocess.Popen[str]") -> str:
     """Wait for a script that must succeed."""
-    output = script.communicate()[0]
-    assert script.returncode == 0, output
+    assert script.stdout is not None
+    output: str = script.stdout.read()
+    assert script.wait() == 0, output
     return output

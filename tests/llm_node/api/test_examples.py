@@ -9,8 +9,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.llm_node.api.real_run import EXAMPLES, RealRun, output_of, real_run
-from tests.net.swarm import status_until
+from tests.llm_node.api.real_run import EXAMPLES, RealRun, output_of, read_until, real_run
+from tests.llm_node.api.tiny_model import save_tiny_model
 
 pytestmark = pytest.mark.net
 
@@ -30,10 +30,10 @@ def final_loss(output: str) -> float:
 @pytest.mark.slow
 def test_two_peers_of_the_convnet_end_with_the_weights_that_the_organiser_exports(run: RealRun) -> None:
     convnet = EXAMPLES / "convnet.py"
-    output_of(run.example(convnet, "--create", "--home=bootstrap"))
-    link = run.publish(round_s=2.0, total_rounds=0)
-    scripts = [run.example(convnet, link, f"--home={name}", f"--save={name}.pt") for name in "ab"]
-    status_until(run.bootstrap, lambda status: status["swarm"]["exchanges_ok"] >= 2 or any(s.poll() for s in scripts))
+    host = run.example(convnet, "--home=bootstrap", "--save=a.pt", settings={"sync.round_s": 2})
+    scripts = [host, run.example(convnet, read_until(host, "llmnode1"), "--home=second", "--save=b.pt")]
+    for _ in range(2):
+        read_until(host, "veraged")
     assert "The run ends in" in run.command("finish")
     for script in scripts:
         assert final_loss(output_of(script)) < 0.5 * math.log(10)
@@ -51,9 +51,8 @@ def test_two_peers_of_the_convnet_end_with_the_weights_that_the_organiser_export
 def test_a_script_with_its_own_model_py_trains_for_a_number_of_samples(run: RealRun) -> None:
     train = EXAMPLES / "nanogpt" / "train.py"
     (run.folder / "input.txt").write_text(TEXT)
-    output_of(run.example(train, "--create", "--home=bootstrap"))
-    link = run.publish(round_s=1.0, total_tokens=20_000)
-    assert final_loss(output_of(run.example(train, link, "--home=peer"))) < 0.7 * math.log(256)
+    host = run.example(train, "--home=bootstrap", samples=20_000, settings={"sync.round_s": 1})
+    assert final_loss(output_of(host)) < 0.7 * math.log(256)
 
     run.command("export", run.folder / "exported")
     names = load_file(run.folder / "exported" / "model.safetensors").keys()
@@ -61,26 +60,13 @@ def test_a_script_with_its_own_model_py_trains_for_a_number_of_samples(run: Real
     assert not names & {"head.weight", "blocks.0.mask"}
 
 
-def save_tiny_model(folder: Path) -> None:
-    from tokenizers import Tokenizer, models, pre_tokenizers
-    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
-
-    words = sorted(set(TEXT.split()))
-    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, unk_token=words[0]))
-    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
-    shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    LlamaForCausalLM(LlamaConfig(vocab_size=len(words), **shape)).save_pretrained(folder)
-
-
 @pytest.mark.very_slow
 def test_the_trainer_of_transformers_shares_only_its_adapters_and_stops_with_the_run(run: RealRun) -> None:
     trainer = EXAMPLES / "peft_trainer.py"
     (run.folder / "input.txt").write_text(TEXT)
-    save_tiny_model(run.folder / "tiny")
-    output_of(run.example(trainer, "--create", "--model=tiny", "--home=bootstrap"))
-    link = run.publish(round_s=1.0, total_rounds=4)
-    output_of(run.example(trainer, link, "--model=tiny", "--home=peer"))
+    save_tiny_model(run.folder / "tiny", TEXT.split())
+    settings = {"sync.round_s": 1, "sync.total_rounds": 4}
+    output_of(run.example(trainer, "--model=tiny", "--home=bootstrap", days=None, settings=settings))
 
     run.command("export", run.folder / "exported")
     exported = load_file(run.folder / "exported" / "model.safetensors")

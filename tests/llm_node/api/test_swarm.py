@@ -1,18 +1,12 @@
 """`Swarm` and `ScriptLearner` together, in one process and without a network."""
 
 import random
-from collections.abc import Callable
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
-from torch import distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
-import llm_node
 from averaging.rule.replica import Replica
 from averaging.rule.slice import RemoteUpdate
 from llm_node import Swarm, SwarmError
@@ -21,33 +15,8 @@ from node.learners.script.script_learner import ScriptLearner
 from node.rounds.training_state import ALL_WEIGHTS
 from protocol.identity import PeerId
 from tests.llm_node.api.fake_peer import fake_peer, wait_for_steps
-from tests.net.process import FORKS
-
-
-def net(value: float | None = None) -> nn.Module:
-    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    if value is not None:
-        for parameter in model.parameters():
-            nn.init.constant_(parameter, value)
-    return model
-
-
-def values_of(model: nn.Module) -> set[float]:
-    return {value for parameter in model.parameters() for value in parameter.flatten().tolist()}
-
-
-def train(swarm: Swarm, step: Callable[[], object] = lambda: None) -> Swarm:
-    """Take steps until the run ends."""
-    with swarm:
-        while True:
-            step()
-            swarm.step(1)
-    return swarm
-
-
-def add_one(learner: ScriptLearner, channel: ScriptChannel) -> None:
-    with learner.changing(ALL_WEIGHTS):
-        learner.flat.theta += 1
+from tests.llm_node.api.scripts import add_one, net, train, values_of
+from tests.waiting import eventually_blocking
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -127,7 +96,7 @@ def test_measuring_a_loss_leaves_the_weights_modes_and_random_numbers_of_the_scr
 
     with fake_peer(net(1.0), story, has_loss=True):
         states = torch.get_rng_state().tolist(), random.getstate()
-        train(Swarm("link", model, loss=loss))
+        train(Swarm("link", model, loss=loss, discard_weights=True))
     assert losses[0] == losses[1] == pytest.approx((losses[2] or 0.0) + 10)
     assert values_of(model) == {1.0}
     assert [module.training for module in model.modules()] == [True, False, True]
@@ -149,30 +118,31 @@ def test_a_public_partner_is_checked_by_a_loss_that_is_negative(slope: float, is
     initial, model = nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False)
     nn.init.ones_(initial.weight)
     with fake_peer(initial, story, has_loss=True):
-        swarm = Swarm("link", model, loss=lambda: slope * model.weight.sum() - 10)
+        swarm = Swarm("link", model, loss=lambda: slope * model.weight.sum() - 10, discard_weights=True)
         train(swarm, lambda: model.weight.data.clamp_(min=1.5))
     assert (outcomes == ["refused"]) == is_refused
     assert (values_of(model) == {1.5}) == is_refused
 
 
-@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.Adagrad])
-def test_a_script_that_diverges_gets_its_last_good_weights_and_a_new_optimizer_state(kind: Any) -> None:
+def test_a_script_that_diverges_gets_its_last_good_weights_and_a_new_state_in_all_its_optimizers() -> None:
     def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
         learner.state.end_round(1)
         wait_for_steps(learner, 2)
 
     model = net()
-    optimizer = kind(model.parameters())
+    parameters = [*model.parameters()]
+    optimizers = [torch.optim.Adam(parameters[:2]), torch.optim.Adagrad(parameters[2:])]
     factors = [torch.nan]
 
     def step() -> None:
         for parameter in model.parameters():
             parameter.grad = torch.full_like(parameter, factors[0])
         factors[0] = 0.0
-        optimizer.step()
+        for optimizer in optimizers:
+            optimizer.step()
 
     with fake_peer(net(1.0), story):
-        train(Swarm("link", model, optimizer), step)
+        train(Swarm("link", model, optimizers), step)
     assert values_of(model) == {1.0}
 
 
@@ -224,28 +194,6 @@ def test_a_run_that_ends_during_joining_leaves_the_final_weights() -> None:
     assert values_of(model) == {2.0}
 
 
-def test_the_callback_answers_during_an_evaluation_even_if_the_loss_evaluates_too() -> None:
-    def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
-        assert learner.evaluate() == 0.5
-        add_one(learner, channel)
-
-    def evaluate() -> float:
-        callback.on_prediction_step(None, None, control)
-        return 0.5
-
-    model = net()
-    control = SimpleNamespace(should_training_stop=False)
-    callback = llm_node.SwarmCallback("link", loss=evaluate)
-    with fake_peer(net(1.0), story):
-        callback.on_train_begin(None, None, control, model=model)
-        callback.on_step_end(SimpleNamespace(train_batch_size=1, gradient_accumulation_steps=1), None, control)
-        while not control.should_training_stop:
-            evaluate()
-        callback.on_train_end(None, None, control)
-    evaluate()
-    assert values_of(model) == {2.0}
-
-
 def test_the_script_can_read_the_state_of_the_swarm() -> None:
     def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
         channel.counters.progress = 0.25
@@ -273,42 +221,44 @@ def test_an_error_in_the_loss_reaches_the_script_with_its_own_weights() -> None:
 
     model = net()
     with fake_peer(net(1.0), story), pytest.raises(ZeroDivisionError):
-        train(Swarm("link", model, loss=lambda: 1 / 0))
+        train(Swarm("link", model, loss=lambda: 1 / 0, discard_weights=True))
     assert values_of(model) == {1.0}
 
 
-def _rank(rank: int, folder: Path) -> None:
-    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
-    torch.manual_seed(rank)
-    model = DistributedDataParallel(net())
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
+def test_exchanges_go_on_during_a_gradient_accumulation_and_the_model_changes_only_after_it() -> None:
+    seen: list[tuple[float, float | None]] = []
 
     def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
-        for _ in range(3):
-            assert learner.evaluate() is not None
+        eventually_blocking(lambda: losses)
+        for _ in range(12):
             add_one(learner, channel)
-            wait_for_steps(learner, 4)
-        assert channel.counters.num_samples % 2 == 0  # those of both ranks
+            seen.append((float(learner.flat.theta[0]), learner.sample_loss(slice(0, 10), torch.full((10,), 7.0))))
+        wait_for_steps(learner, 1)
 
-    def step() -> None:
-        model(torch.randn(4, 2)).tanh().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    def micro_batch() -> bool:
+        earlier = model(torch.randn(4, 2)).sum()  # as in a GAN, this graph outlives another backward pass
+        losses.append(model[0](torch.ones(2)).sum())
+        losses[-1].backward()
+        earlier.backward()
+        return len(seen) == 12
 
-    with fake_peer(net(1.0), story):
-        train(Swarm("link", model, optimizer, loss=lambda: model(torch.ones(4, 2)).mean()), step)
-    torch.save(torch.cat([parameter.detach().flatten() for parameter in model.parameters()]), folder / f"{rank}.pt")
-    dist.destroy_process_group()
+    losses: list[Any] = []
+    model: Any = net()
+    swarm = Swarm("link", model, loss=lambda: model[0].bias[0], discard_weights=True)
+    with fake_peer(net(0.0), story), swarm:
+        swarm.step(1)
+        eventually_blocking(micro_batch, poll_s=0.001)
+        assert values_of(model) == {0.0}
+        swarm.step(1)
+    assert seen == [(number + 1.0, 7.0) for number in range(12)]
+    assert values_of(model) == {12.0}
 
 
-@pytest.mark.net
-def test_the_ranks_of_ddp_keep_equal_weights_even_if_the_loss_calls_the_wrapper(tmp_path: Path) -> None:
-    ranks = [FORKS.Process(target=_rank, args=(rank, tmp_path), daemon=True) for rank in range(2)]
-    for rank in ranks:
-        rank.start()
-    for rank in ranks:
-        rank.join()
-        assert rank.exitcode == 0
-    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
-    assert first.equal(second)
-    assert first.tolist() == pytest.approx([4.0] * 10, abs=0.1)
+@pytest.mark.parametrize("wait_s", [0.0, 0.01])
+def test_a_script_whose_loop_has_ended_leaves_after_wait_s(wait_s: float) -> None:
+    def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
+        eventually_blocking(lambda: channel.counters.is_done and not channel.counters.is_waiting)
+
+    with fake_peer(net(), story), Swarm("link", net(), wait_s=wait_s) as swarm:
+        swarm.step(1)
+    assert not swarm.has_ended

@@ -28,12 +28,12 @@ def test_any_range_is_read_and_changed_in_the_order_of_the_state_dict(change: di
     weights = ModelWeights(model, layout_of(model))
     expected = torch.arange(27.0)
     weights.write(expected, 0, 27)
-    weights.write(torch.ones(27), 5, 25, adds=True)
+    weights.write(torch.ones(20), 5, 25, adds=True)
     expected[5:25] += 1
     assert torch.cat([model.weight.flatten(), model.state_dict()["bias"]]).tolist() == expected.tolist()
     assert (model.weight.data_ptr(), model.weight.stride()) == (address, strides)
     found = torch.zeros(27)
-    weights.read(found, 3, 26)
+    weights.read(found[3:26], 3, 26)
     assert found.tolist() == [0, 0, 0, *expected[3:26].tolist(), 0]
 
 
@@ -92,5 +92,5 @@ def test_a_mismatch_names_the_first_tensor_that_differs(layout: list[tuple[str, 
 
 
 def test_a_model_without_values_is_refused() -> None:
-    with pytest.raises(SwarmError, match="weight is sharded or has no values yet"):
+    with pytest.raises(SwarmError, match="weight has no values yet"):
         named_tensors(nn.Linear(2, 3, device="meta"))

@@ -1,0 +1,154 @@
+"""The callbacks in the real trainers of transformers, trl and Lightning, with a fake peer."""
+
+import json
+import runpy
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import llm_node
+from node.learners.script.channel import ScriptChannel
+from node.learners.script.script_learner import ScriptLearner
+from tests.llm_node.api.fake_peer import Story, fake_peer, wait_for_steps
+from tests.llm_node.api.real_run import EXAMPLES
+from tests.llm_node.api.scripts import add_one, net, values_of
+from tests.llm_node.api.tiny_model import SUM_WORDS, save_tiny_model
+from tests.waiting import eventually_blocking
+
+FINAL = 0.125
+ROWS = torch.arange(64.0).view(32, 2) / 64
+
+
+def ending(first: str, hashes: list[float]) -> Story:
+    """Either the run or the script ends first. All final weights are FINAL. Adds the hash of the batches to `hashes`."""
+
+    def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
+        hashes.append(eventually_blocking(lambda: channel.counters.batches_hash))
+        if first == "script":
+            eventually_blocking(lambda: channel.counters.is_waiting)
+        wait_for_steps(learner, 1)
+        channel.counters.may_train = False
+        learner.flat.theta.fill_(FINAL)
+        learner.restart()
+
+    return story
+
+
+def test_the_callback_answers_during_an_evaluation_even_if_the_loss_evaluates_too() -> None:
+    def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
+        assert learner.evaluate() == 0.5
+        add_one(learner, channel)
+
+    def evaluate() -> float:
+        callback.on_prediction_step(None, None, control)
+        return 0.5
+
+    model = net()
+    control = SimpleNamespace(should_training_stop=False)
+    callback = llm_node.SwarmCallback("link", loss=evaluate)
+    with fake_peer(net(1.0), story):
+        callback.on_train_begin(None, None, control, model=model)
+        callback.on_step_end(SimpleNamespace(train_batch_size=1, gradient_accumulation_steps=1), None, control)
+        while not control.should_training_stop:
+            evaluate()
+        callback.on_train_end(None, None, control)
+    evaluate()
+    assert values_of(model) == {2.0}
+
+
+class Regression(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(2, 1)
+
+    def forward(self, rows: Tensor) -> dict[str, Tensor]:  # type: ignore[override]
+        return {"loss": super().forward(rows).square().mean()}
+
+
+def saved_values(folder: Path) -> set[float]:
+    """Those of the Trainer's last checkpoint."""
+    last = max(folder.glob("checkpoint-*"), key=lambda path: int(path.name.partition("-")[2]))
+    return {value for tensor in load_file(last / "model.safetensors").values() for value in tensor.flatten().tolist()}
+
+
+@pytest.mark.slow
+def test_the_trainer_of_transformers_saves_the_final_model_and_has_other_batches_on_each_peer(tmp_path: Path) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    hashes: list[float] = []
+    for first, max_steps in (("run", 10**9), ("script", 5)):
+        arguments = TrainingArguments(tmp_path / first, max_steps=max_steps, save_steps=10**9, use_cpu=True, seed=1337)
+        data = [{"rows": row} for row in ROWS]
+        trainer = Trainer(Regression(), arguments, train_dataset=data, callbacks=[llm_node.SwarmCallback("link")])
+        with fake_peer(Regression(), ending(first, hashes)):
+            trainer.train()
+        assert saved_values(tmp_path / first) == {FINAL}
+    assert hashes[0] != hashes[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["dpo", "grpo"])
+def test_an_example_with_trl_saves_the_final_model_and_has_other_batches_on_each_peer(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from transformers import AutoModelForCausalLM
+
+    monkeypatch.chdir(tmp_path)
+    save_tiny_model(tmp_path / "tiny", SUM_WORDS)
+    pairs = [{"prompt": f"{a} + {b} =", "chosen": f" {a + b}", "rejected": " +"} for a in range(5) for b in range(5)]
+    Path("pairs.jsonl").write_text("\n".join(map(json.dumps, pairs)))
+    hashes: list[float] = []
+    for first, steps in (("run", 10**6), ("script", 4)):
+        arguments = ["link", "--model=tiny", f"--steps={steps}", f"--output={first}"]
+        monkeypatch.setattr(sys, "argv", [name, *arguments, *["--data=pairs.jsonl"] * (name == "dpo")])
+        with fake_peer(AutoModelForCausalLM.from_pretrained("tiny"), ending(first, hashes)):
+            runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
+        assert saved_values(tmp_path / first) == {FINAL}
+    assert hashes[0] != hashes[1]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*(does not have many workers|available but not used|LeafSpec)")
+def test_lightning_saves_the_final_model_and_has_other_batches_on_each_peer(tmp_path: Path) -> None:
+    import lightning
+
+    class Module(lightning.LightningModule):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = Regression()
+
+        def training_step(self, batch: Tensor) -> Any:
+            return self.layer(batch)
+
+        def validation_step(self, batch: Tensor) -> None:
+            self.layer(batch)
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.Adam(self.parameters())
+
+    hashes: list[float] = []
+    rows: Any = ROWS
+    for first, epochs in (("run", 10**6), ("script", 2)):
+        lightning.seed_everything(1337)
+        trainer = lightning.Trainer(
+            accelerator="cpu",
+            default_root_dir=tmp_path / first,
+            min_epochs=epochs,
+            max_epochs=epochs,
+            accumulate_grad_batches=2,
+            logger=False,
+            enable_progress_bar=False,
+            callbacks=[llm_node.LightningCallback("link")],
+        )
+        with fake_peer(Module(), ending(first, hashes)):
+            trainer.fit(Module(), DataLoader(rows, batch_size=4, shuffle=True), DataLoader(rows, batch_size=16))
+        saved = {path.name: torch.load(path)["state_dict"] for path in (tmp_path / first).rglob("*.ckpt")}
+        assert "final.ckpt" in saved
+        assert all((tensor == FINAL).all() for weights in saved.values() for tensor in weights.values())
+    assert hashes[0] != hashes[1]
