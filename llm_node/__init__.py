@@ -1,6 +1,6 @@
 """Train any PyTorch model together with other machines, over the internet. docs/library.md is the tutorial.
 
-    with llm_node.Swarm(link, model, optimizer, loss=held_out_loss) as swarm:
+    with llm_node.Swarm(link or llm_node.Host(), model, optimizer, loss=held_out_loss) as swarm:
         for batch in loader:
             ...  # your training step
             swarm.step(samples=len(batch))

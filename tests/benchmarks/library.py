@@ -1,16 +1,16 @@
 """Four processes train a convolutional net with `llm_node.Swarm` and with `hivemind.Optimizer`. One is killed half-way.
 
-    python -m tests.benchmarks.library [--json] [--seconds 40] [--optimizer sgd] [--rows alone llm_node]
+    python -m tests.benchmarks.library [--json] [--seconds 160] [--optimizer sgd] [--rows alone llm_node]
 
 All rows have the same time, model, data, schedule and speed of a step (library_runs/task.py). The time starts when all
-processes have joined. The row `hivemind` is the best of its settings. Rows that end in `_sgd` use SGD with momentum.
+processes have joined. The row `hivemind` is the best of its settings.
 
     loss            held-out; the mean of the three remaining processes
     steps           per remaining process
     bytes_per_peer  all bytes on the loopback interface, divided by four; so no other program may use that interface
     overhead        the share of the loop's time in `swarm.step`, or in hivemind's `step`, with steps of 50 ms
 
-It takes about six minutes.
+It takes about 13 minutes.
 """
 
 from collections.abc import Callable
@@ -21,8 +21,8 @@ from tests.benchmarks.library_runs.peers import HivemindSettings
 from tests.benchmarks.library_runs.swarms import Row, alone, with_hivemind, with_llm_node
 
 HIVEMIND = {
-    "hivemind_local_2s": HivemindSettings(use_local_updates=True, target_batch_size=1280),
     "hivemind_local_5s": HivemindSettings(use_local_updates=True, target_batch_size=3200),
+    "hivemind_local_20s": HivemindSettings(use_local_updates=True, target_batch_size=12_800),
     "hivemind_synchronous": HivemindSettings(use_local_updates=False, target_batch_size=256, lr_factor=3.0),
 }
 """Four processes train on 640 samples per second."""
@@ -31,7 +31,7 @@ HIVEMIND = {
 def main() -> None:
     """Run the rows one after the other."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--seconds", type=float, default=40.0, help="of training in each row")
+    parser.add_argument("--seconds", type=float, default=160.0, help="of training in each row")
     parser.add_argument("--optimizer", choices=("adam", "sgd"), default="adam")
     parser.add_argument("--rows", nargs="+", help="only rows whose names begin with one of these")
     arguments = parser.parse_args()
@@ -41,8 +41,6 @@ def main() -> None:
         "llm_node": partial(with_llm_node, optimizer),
         **{name: partial(with_hivemind, optimizer, settings=settings) for name, settings in HIVEMIND.items()},
     }
-    if optimizer != "sgd":
-        runs |= {"alone_sgd": partial(alone, "sgd"), "llm_node_sgd": partial(with_llm_node, "sgd")}
     rows: dict[str, Row] = {}
     for name, run in runs.items():
         if name.startswith(tuple(arguments.rows or [""])):

@@ -24,8 +24,8 @@ ROUND_S = 2.0
 _PATIENCE_S = 90.0
 _LATE_S = 20.0
 """A process that has no result this long after the end is stuck."""
-_FORKS = multiprocessing.get_context("forkserver")
-_FORKS.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", "hivemind", peers.__name__])
+FORKS = multiprocessing.get_context("forkserver")
+FORKS.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", "hivemind", peers.__name__])
 
 Row = dict[str, float]
 
@@ -62,14 +62,14 @@ def with_llm_node(optimizer: str, seconds: float) -> Row:
 
 def with_hivemind(optimizer: str, seconds: float, settings: peers.HivemindSettings) -> Row:
     """A node of the DHT and four scripts."""
-    with _process(peers.hivemind_node) as (_, node):
+    with forked(peers.hivemind_node) as (_, node):
         assert node.poll(_PATIENCE_S)
         return _run(peers.hivemind_peer, (optimizer, node.recv(), settings), seconds)
 
 
 def _run(main: Callable[..., None], arguments: tuple[object, ...], seconds: float) -> Row:
     with contextlib.ExitStack() as cleanup:
-        started = [cleanup.enter_context(_process(main, number, *arguments)) for number in range(NUM_PEERS)]
+        started = [cleanup.enter_context(forked(main, number, *arguments)) for number in range(NUM_PEERS)]
         for _, connection in started:
             assert connection.poll(_PATIENCE_S), "a peer could not join"
             connection.recv()
@@ -93,9 +93,10 @@ def _run(main: Callable[..., None], arguments: tuple[object, ...], seconds: floa
 
 
 @contextlib.contextmanager
-def _process(main: Callable[..., None], *arguments: object) -> Iterator[tuple[int, Connection]]:
-    ours, theirs = _FORKS.Pipe()
-    process = _FORKS.Process(target=main, args=(theirs, *arguments))
+def forked(main: Callable[..., None], *arguments: object) -> Iterator[tuple[int, Connection]]:
+    """Run `main` with one end of a pipe in a new process, and kill that after the block. Gives its id and the other end."""
+    ours, theirs = FORKS.Pipe()
+    process = FORKS.Process(target=main, args=(theirs, *arguments))
     process.start()
     theirs.close()
     assert process.pid is not None

@@ -1,4 +1,4 @@
-"""The convolutional net of docs/examples, on digits that are distorted so much that a minute is too short to learn them."""
+"""The convolutional net of docs/examples, on digits that are distorted so much that minutes are too short to learn them."""
 
 import runpy
 from pathlib import Path

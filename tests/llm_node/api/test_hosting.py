@@ -6,10 +6,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from safetensors.torch import load_file
+import torch
+from safetensors.torch import load_file, save_file
 
+from bootstrap.saved_run import has_ended as has_run_ended
+from node.runtime.home import Home, load_run
 from tests.llm_node.api.real_run import RealRun, output_of, read_until, real_run
 from tests.net.process import has_ended
+from tests.net.swarm import status_until
 from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
@@ -32,6 +36,9 @@ with llm_node.Swarm(link[0] if link else host, model, home=home) as swarm:
         swarm.step(2)
         if os.path.exists(f"{home}.stop"):
             break
+        if os.path.exists(f"{home}.fail"):
+            print("failed with", json.dumps(model[1].weight.tolist()), flush=True)
+            raise KeyError
 print("ended with", json.dumps(model[1].weight.tolist()))
 """
 
@@ -85,3 +92,19 @@ def test_a_host_keeps_its_last_weights_continues_with_them_and_leaves_no_process
     processes = psutil.Process(host.pid).children(recursive=True)
     host.kill()
     eventually_blocking(lambda: all(map(has_ended, processes)))
+
+
+@pytest.mark.very_slow
+def test_a_finished_run_ends_with_the_weights_of_a_script_that_fails_before_the_last_round(run: RealRun) -> None:
+    save_file({"1.weight": torch.ones(8, 4)}, run.folder / "weights")
+    run.command("init", run.folder / "run.toml", f"--weights={run.folder / 'weights'}", "--no-loss")
+    script = run.script("-c", SCRIPT, "peer", run.publish(round_s=1.0))
+    read_until(script, "joined with")
+    status_until(run.bootstrap, lambda status: status["swarm"]["training"])
+    assert "The run ends in" in run.command("finish", "--in=1h")
+
+    (run.folder / "peer.fail").touch()
+    weights = weights_in(read_until(script, "failed with"))
+    home = Home.at(run.home)
+    eventually_blocking(lambda: has_run_ended(home, load_run(home, None)[0]))
+    assert exported(run, "final") == weights
