@@ -51,8 +51,8 @@ class PeerDriver:
         self._hooks = call_after_backward(model, self._after_backward)
         self._stepped_at_s = time.monotonic()
         self._loss_read_at_s = -math.inf
-        self._is_answering = False
-        """The script's `loss` may have a backward pass, or call `step(0)`."""
+        self.is_answering = False
+        """Then no further request may be read. The script's `loss` may have a backward pass, or call `step(0)`."""
         self._has_good_weights = True
         """Weights that have failed the undo check are not handed over."""
         self._has_left = False
@@ -105,15 +105,15 @@ class PeerDriver:
         """Answer the waiting requests without changing the model, so other ranks and the script need not know."""
         timeout_s = 0.0
         with contextlib.suppress(EOFError):  # the next step notices it
-            while not self._is_answering and self._answer_next(timeout_s=timeout_s, may_change=False):
+            while not self.is_answering and self._answer_next(timeout_s=timeout_s, may_change=False):
                 timeout_s = _follow_up_s(time.monotonic() - self._stepped_at_s)
 
     def _answer_next(self, *, timeout_s: float, may_change: bool = True) -> bool:
-        self._is_answering = True
+        self.is_answering = True
         try:
             return self._requests.answer_next(timeout_s=timeout_s, may_change=may_change)
         finally:
-            self._is_answering = False
+            self.is_answering = False
 
     def _news(self, *, has_ended: bool) -> News:
         requests = self._requests

@@ -185,6 +185,8 @@ class Swarm:
             raise SwarmError("Swarm.step was called outside the `with` block; move it inside")
         if not 0 <= samples < math.inf:
             raise ValueError(f"samples must be a number of at least 0, not {samples!r}")
+        if self._driver is not None and self._driver.is_answering:  # `loss` has called this
+            return
         if self._ranks.size > 1 and not samples:
             if self._driver is not None:
                 self._driver.answer_between_steps()

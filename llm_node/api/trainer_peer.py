@@ -17,7 +17,7 @@ class TrainerPeer:
         self._link = link
         self._options = options
         self._can_step = False
-        """Not outside training, and not inside `Swarm.step`, whose `loss` may call the trainer's evaluation."""
+        """Only between joining and the end of the run or of training."""
 
     def _join(self, model: nn.Module, optimizer: Optimizers) -> int:
         """Returns a seed that differs between peers, but not between ranks."""
@@ -30,13 +30,11 @@ class TrainerPeer:
         """Returns whether this step has found that the run is over."""
         if self.swarm is None or not self._can_step:
             return False
-        self._can_step = False
         try:
             self.swarm.step(samples, loss=loss)
         except RunEnded:
-            return True
-        self._can_step = True
-        return False
+            self._can_step = False
+        return not self._can_step
 
     def _finish(self) -> None:
         """Like the normal end of the `with` block."""

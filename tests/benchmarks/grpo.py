@@ -1,6 +1,6 @@
 """Do three peers reach a higher reward with GRPO than one trainer alone, after the same number of steps each?
 
-    python -m tests.benchmarks.grpo [--json] [--seeds 3] [--steps 100] [--lr 0.003] [--alone]
+    python -m tests.benchmarks.grpo [--json] [--seeds 3] [--steps 100] [--lr 0.001] [--alone]
 
 A tiny model with random weights learns the sums of docs/examples/grpo.py. The first peer hosts the run. The reward is the
 exact probability of the right answer, as a mean over all prompts. It takes about two minutes per seed.
@@ -64,7 +64,7 @@ class _Pace(TrainerCallback):  # type: ignore[misc]
 def _train(setting: Setting, name: str, callbacks: list[Any]) -> float:
     torch.set_num_threads(1)
     example = runpy.run_path(str(_EXAMPLE))
-    quiet = {"disable_tqdm": True, "logging_strategy": "no", "gradient_checkpointing": False}
+    quiet = {"disable_tqdm": True, "logging_strategy": "no"}
     trainer = example["new_trainer"](
         str(setting.folder / "model"),
         str(setting.folder / name),
@@ -106,10 +106,10 @@ def main() -> None:
     parser = arguments_for(__doc__)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=100)
-    parser.add_argument("--lr", type=float, default=0.003)
+    parser.add_argument("--lr", type=float, default=0.001)
     parser.add_argument("--alone", action="store_true", help="only the single trainer, to choose its learning rate")
     arguments = parser.parse_args()
-    FORKS.set_forkserver_preload(["trl.trainer.grpo_trainer", "tests.benchmarks.grpo"])
+    FORKS.set_forkserver_preload(["trl.trainer.grpo_trainer", forked.__module__])
     rewards: dict[str, list[float]] = {"one": [], "three": []}
     for seed in range(arguments.seeds):
         with tempfile.TemporaryDirectory(prefix="grpo-") as folder:
