@@ -23,7 +23,7 @@ import json, os, runpy, sys, time, llm_node
 step = llm_node.Swarm.step
 llm_node.Swarm.step = lambda *args, **options: (time.sleep(0.05), step(*args, **options))
 Host, changes = llm_node.Host, json.loads(sys.argv[1])
-llm_node.Host.__init__.__kwdefaults__["options"] = ["--http=127.0.0.1:0"]
+llm_node.Host.__init__.__kwdefaults__["options"] = ["--http=127.0.0.1:0", "--listen=" + os.environ["LLM_NODE_LISTEN"]]
 llm_node.Host = lambda name, **run: Host(name, **run | changes)
 del sys.argv[:2]
 sys.path[0] = os.path.dirname(sys.argv[0])

@@ -25,7 +25,8 @@ torch.manual_seed(1337)
 model = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.Linear(4, 8, bias=False))
 if home == "other-base":
     model[0].bias += 1
-host = llm_node.Host(settings={"sync.round_s": 1}, options=["--http=127.0.0.1:0"])
+options = ["--http=127.0.0.1:0", "--listen=" + os.environ["LLM_NODE_LISTEN"]]
+host = llm_node.Host(settings={"sync.round_s": 1}, options=options)
 with llm_node.Swarm(link[0] if link else host, model, home=home) as swarm:
     assert not {"node", "model", "kernels", "protocol"} & sys.modules.keys()
     print("joined with", json.dumps(model[1].weight.tolist()), flush=True)
