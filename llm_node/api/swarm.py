@@ -18,7 +18,6 @@ from typing import Self
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import Sampler
 
 from llm_node.api.batches import NUM_SEEDS, PeerSampler
 from llm_node.api.command import logger
@@ -125,7 +124,7 @@ class Swarm:
         """Whether the run has ended, or this peer has done the number of rounds that `--rounds` names."""
         return self._news.has_ended
 
-    def sampler(self, dataset: Sized) -> Sampler[int]:
+    def sampler(self, dataset: Sized) -> PeerSampler:
         """A sampler for a `DataLoader`, with another random order for each peer and each epoch. Under DDP, it also divides
         the data between the ranks. You can create it before the block, but iterate over it inside."""
         return PeerSampler(dataset, lambda: self.peer_seed)

@@ -18,6 +18,8 @@ _MIN_CHANGED = 8
 """With fewer changed values, a step could undo them by chance."""
 _NEAR = 0.5
 """A ratio of the two distances."""
+_VERY_NEAR = 0.1
+"""The first change replaces all weights. If it is undone this clearly, the peer must not send its weights even once."""
 _MAX_UNDONE = 3
 """This many corrections in a row are an error. An ordinary step may also go back, if a correction has overshot."""
 
@@ -29,9 +31,8 @@ class UndoCheck:
         self._parameters = [each for each in model.parameters() if each.requires_grad and each.numel()]
         self._before: Tensor | None = None
         self._after = torch.empty(0)
-        self._has_judged = False
-        self._num_undone = _MAX_UNDONE - 1
-        """The first change replaces all weights. If that is undone, the peer must not send its weights even once."""
+        self._num_undone = 0
+        self._is_first = True
 
     @contextlib.contextmanager
     def changing(self) -> Iterator[None]:
@@ -53,10 +54,10 @@ class UndoCheck:
         from_after = float((now - self._after)[is_changed].norm())
         self._before = None
         if int(is_changed.sum()) >= _MIN_CHANGED and from_before < _NEAR * from_after:
-            self._num_undone += 1
-        elif from_after < _NEAR * from_before or not self._has_judged:
+            self._num_undone += _MAX_UNDONE if self._is_first and from_before < _VERY_NEAR * from_after else 1
+        elif from_after < _NEAR * from_before:
             self._num_undone = 0
-        self._has_judged = True
+        self._is_first = False
         if self._num_undone >= _MAX_UNDONE:
             raise SwarmError(
                 "the script's step has undone the swarm's changes to the weights, as fp32 master weights outside the model "

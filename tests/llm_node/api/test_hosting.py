@@ -56,7 +56,7 @@ def weights_in(line: str) -> list[list[float]]:
 
 def exported(run: RealRun, name: str) -> list[list[float]]:
     run.command("export", run.folder / name)
-    return load_file(run.folder / name / "model.safetensors")["1.weight"].tolist()
+    return list(load_file(run.folder / name / "model.safetensors")["1.weight"].tolist())
 
 
 @pytest.mark.slow

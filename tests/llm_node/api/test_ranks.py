@@ -102,7 +102,8 @@ def _sample(rank: int) -> list[float]:
     swarm = Swarm("link", DistributedDataParallel(net()))
     sampler = swarm.sampler(range(101))
     with fake_peer(net(), add_one), swarm:
-        return [swarm.seed, len(sampler), *sampler]
+        found = [swarm.seed, len(sampler), *sampler]
+    return [*found]
 
 
 def test_the_sampler_divides_the_data_between_the_ranks_and_each_has_its_own_seed(tmp_path: Path) -> None:
