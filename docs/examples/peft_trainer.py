@@ -33,6 +33,7 @@ def train(model, link, tokens, home):
         per_device_train_batch_size=4,
         learning_rate=2e-4,
         lr_scheduler_type="constant",
+        dataloader_pin_memory=torch.accelerator.is_available(),
         logging_steps=10,
         save_strategy="no",
         disable_tqdm=True,
