@@ -86,8 +86,10 @@ def lora_row(folder: Path) -> dict[str, Any]:
     learner = device_learner(manifest, heldout=torch.zeros(0).numpy(), store=store)
     windows = batches_of(manifest, store)
     first, second = windows.next(windows.num_sequences), windows.next(windows.num_sequences)
-    claims, controls = (half.split(CONFIG.num_sequences)[:2] for half in second.chunk(2))
-    return measure(learner, earlier=[*first.split(CONFIG.num_sequences)], audited=[*zip(claims, controls, strict=True)])
+    claims, controls = (torch.split(half, CONFIG.num_sequences)[:2] for half in second.chunk(2))
+    return measure(
+        learner, earlier=[*torch.split(first, CONFIG.num_sequences)], audited=[*zip(claims, controls, strict=True)]
+    )
 
 
 def tiny_row(folder: Path, name: str) -> dict[str, Any]:
