@@ -29,6 +29,7 @@ from model.training.learning_rate import RateFactors
 from node.rounds.divergence import LossHistory
 
 ALL_WEIGHTS = slice(None)
+MAX_VARIANCE_FACTOR = 2.0
 
 
 class LearnerCalls(Protocol):
@@ -169,6 +170,19 @@ class TrainingState:
             yield
         self._busy_s[-1] += time.perf_counter() - started_s
 
+    @contextlib.contextmanager
+    def _limiting_variances(self) -> Iterator[None]:
+        """Averaging changes BatchNorm's variances by a limited factor. The rounding step of a small one follows its large
+        neighbours, so rounding alone could bring it near zero, which multiplies the layer's output."""
+        vectors = (self.flat.theta, self.replica.base) if self.flat.num_buffer_values else ()
+        views = [
+            view for each in vectors for name, view in self.flat.views(each).items() if name.endswith("running_var")
+        ]
+        before = [view.clone() for view in views]
+        yield
+        for view, old in zip(views, before, strict=True):
+            view.copy_(torch.where(old > 0.0, view.clamp(old / MAX_VARIANCE_FACTOR, old * MAX_VARIANCE_FACTOR), view))
+
     def _checked_loss(self, span: slice, values: Tensor) -> float | None:
         """Its time does not count in `averaging_s`, because public partners could then slow the pace."""
         started_s = time.perf_counter()
@@ -188,14 +202,15 @@ class TrainingState:
 
     def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
         """Average with the first partners, while the updates of others may still arrive. `apply` must follow."""
-        with self._changing(self.replica.span_of(own.round)):
+        with self._changing(self.replica.span_of(own.round)), self._limiting_variances():
             self.replica.slice_of(own.round).add(own, partners)
 
     def apply(self, own: Update, partners: Sequence[RemoteUpdate]) -> Outcome:
         """Average the slice of our update with those of the partners, if there are any."""
         replica, span = self.replica, self.replica.span_of(own.round)
         current = replica.slice_of(own.round)
-        with contextlib.nullcontext() if current.has_added(partners) else self._changing(span):
+        changing = contextlib.nullcontext() if current.has_added(partners) else self._changing(span)
+        with changing, self._limiting_variances():
             outcome = current.apply(own, partners)
         self.num_changes += 1
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")

@@ -112,7 +112,8 @@ def test_a_public_partner_is_checked_by_a_loss_that_is_negative(slope: float, is
         own = learner.state.end_round(1)
         other = Replica(torch.ones(4))
         other.theta += 0.75
-        update = RemoteUpdate(peer=partner, round=0, tokens=1, payload=other.end_round(0).payload, is_trusted=False)
+        payload = other.end_round(0).payload
+        update = RemoteUpdate(peer=partner, round=0, tokens=1, payload=payload, is_trusted=False, is_unaudited=True)
         outcomes.append(learner.state.apply(own, [update]).kind)
 
     initial, model = nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False)
