@@ -45,12 +45,14 @@ class Timekeeper:
             if (observed_s := self._observed_start_s(control)) > started_at_s + _MIN_CHANGE_S:
                 started_at_s = observed_s
             self._was_offline = False
-            # At once, because a script that hosts this node stops it right after handing over (node/peer/hand_over.py).
+            # The pause begins at once, because a script that hosts this node stops it right after handing over
+            # (node/peer/hand_over.py).
             is_paused = all(r.is_done for r in trainers) and any(r.result and r.is_trusted for r in trainers)
         elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
             is_paused = True
             manifest = self._service.membership.manifest
-            if manifest.custom and control.last_round and not has_final_model(manifest, control):
+            is_finishing = manifest.custom and control.last_round and not has_final_model(manifest, control)
+            if is_finishing and not self._has_trusted_peer():
                 ending = ending_now(control)
         self._propose_end(started_at_s)
         last_round = self._service.membership.ledger.last_round
@@ -58,6 +60,11 @@ class Timekeeper:
         if control.model_copy(update=changes) != control:
             await asyncio.to_thread(self._sign, control, changes)
             self._service.control_gossip.read_file()
+
+    def _has_trusted_peer(self) -> bool:
+        """A peer that is paused or still joining may have newer weights than the approved checkpoint."""
+        records = self._service.directory.peers.values()
+        return any(r.role == "trainer" and r.is_trusted and r.state != "leaving" for r in records)
 
     def _propose_end(self, started_at_s: float) -> None:
         service, directory = self._service, self._service.directory
