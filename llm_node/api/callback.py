@@ -31,7 +31,10 @@ class SwarmCallback(TrainerPeer, TrainerCallback):  # type: ignore[misc]
         control.should_training_stop |= self._step(samples, loss=self._loss)
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        control.should_training_stop |= self._step(0)  # otherwise a long evaluation would miss exchanges
+        """Without this, a long evaluation would miss exchanges."""
+        if self._step(0):
+            control.should_training_stop = True
+            control.should_save = True  # `on_epoch_end` may be over already
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, float] | None = None, **given: Any) -> None:
         self._loss = (logs or {}).get("loss", self._loss)

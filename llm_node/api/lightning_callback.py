@@ -6,10 +6,11 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from llm_node.api.batches import reseed_loader
+from llm_node.api.batches import reseed_globals, reseed_loader
 from llm_node.api.trainer_peer import TrainerPeer
 
 # Lightning has two names, and its Trainer accepts only callbacks of its own.
@@ -35,7 +36,11 @@ class LightningCallback(TrainerPeer, _Callback):  # type: ignore[misc]
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """The script has split its data by now, but the loader has not drawn a batch."""
         self._seed = self._join(module, trainer.optimizers)
+        rank_seed = torch.initial_seed()
+        # Lightning gives this seed to its DistributedSampler, so it must be the same on all ranks.
         _lightning.seed_everything(self._seed, workers=os.environ.get("PL_SEED_WORKERS") == "1", verbose=False)
+        torch.manual_seed(rank_seed)  # ranks that drew different noise must go on doing so
+        reseed_globals(self._seed)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         reseed_loader(trainer.train_dataloader, self._seed)
@@ -60,9 +65,8 @@ class LightningCallback(TrainerPeer, _Callback):  # type: ignore[misc]
     def _step_or_stop(self, trainer: Any, samples: int, *, loss: Any = None) -> None:
         if self._step(samples, loss=loss):
             trainer.should_stop = True
-            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = (
-                0  # more steps would change the final model
-            )
+            # More steps would change the final model.
+            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._finish()

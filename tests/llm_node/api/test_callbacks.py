@@ -63,6 +63,24 @@ def test_the_callback_answers_during_an_evaluation_even_if_the_loss_evaluates_to
     assert values_of(model) == {2.0}
 
 
+def test_the_trainer_must_save_if_the_run_ends_in_the_evaluation_after_an_epoch() -> None:
+    def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
+        eventually_blocking(lambda: is_evaluating)
+
+    is_evaluating = False
+    control = SimpleNamespace(should_training_stop=False, should_save=False)
+    callback = llm_node.SwarmCallback("link")
+    with fake_peer(net(), story):
+        callback.on_train_begin(None, None, control, model=net())
+        callback.on_step_end(SimpleNamespace(train_batch_size=1, gradient_accumulation_steps=1), None, control)
+        callback.on_epoch_end(None, SimpleNamespace(global_step=1, max_steps=100), control)
+        is_evaluating = True
+        while not control.should_training_stop:
+            callback.on_prediction_step(None, None, control)
+        assert control.should_save
+        callback.on_train_end(None, None, control)
+
+
 class Regression(nn.Linear):
     def __init__(self) -> None:
         super().__init__(2, 1)
@@ -152,3 +170,16 @@ def test_lightning_saves_the_final_model_and_has_other_batches_on_each_peer(tmp_
         assert "final.ckpt" in saved
         assert all((tensor == FINAL).all() for weights in saved.values() for tensor in weights.values())
     assert hashes[0] != hashes[1]
+
+
+@pytest.mark.slow
+def test_ranks_with_different_seeds_still_draw_different_noise_under_lightning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(llm_node.LightningCallback, "_join", lambda *unused: 5)
+    monkeypatch.setenv("PL_GLOBAL_SEED", "0")  # so that both are restored after the test
+    monkeypatch.setenv("PL_SEED_WORKERS", "0")
+    noise = []
+    for rank_seed in (0, 1, 1):
+        torch.manual_seed(rank_seed)
+        llm_node.LightningCallback("link").on_fit_start(SimpleNamespace(optimizers=[]), None)
+        noise.append(float(torch.rand(())))
+    assert noise[0] != noise[1] == noise[2]
