@@ -34,10 +34,10 @@ class PeerSampler(Sampler[int]):
         self._num_passes = 0
 
     def __len__(self) -> int:
-        return -(-len(self._dataset) // _place()[1])
+        return -(-len(self._dataset) // _rank_and_world_size()[1])
 
     def __iter__(self) -> Iterator[int]:
-        rank, num_ranks = _place()
+        rank, num_ranks = _rank_and_world_size()
         self._num_passes += 1
         order = torch.randperm(
             len(self._dataset), generator=torch.Generator().manual_seed(self._seed() + self._num_passes)
@@ -46,7 +46,7 @@ class PeerSampler(Sampler[int]):
         yield from order[torch.arange(rank, len(self) * num_ranks, num_ranks) % max(len(order), 1)].tolist()
 
 
-def _place() -> tuple[int, int]:
+def _rank_and_world_size() -> tuple[int, int]:
     return (dist.get_rank(), dist.get_world_size()) if dist.is_available() and dist.is_initialized() else (0, 1)
 
 

@@ -52,7 +52,7 @@ class PeerDriver:
         self._stepped_at_s = time.monotonic()
         self._loss_read_at_s = -math.inf
         self.is_answering = False
-        """Then no further request may be read. The script's `loss` may have a backward pass, or call `step(0)`."""
+        """While True, no further request is read, even if the script's `loss` has a backward pass or calls `step(0)`."""
         self._has_good_weights = True
         """Weights that have failed the undo check are not handed over."""
         self._has_left = False

@@ -17,11 +17,11 @@ _MIN_VALUES_PER_TENSOR = 16
 _MIN_CHANGED = 8
 """With fewer changed values, a step could undo them by chance."""
 _NEAR = 0.5
-"""A ratio of the two distances."""
+"""A step has undone a change if its distance to the old weights is below this share of that to the new ones."""
 _VERY_NEAR = 0.1
 """The first change replaces all weights. If it is undone this clearly, the peer must not send its weights even once."""
 _MAX_UNDONE = 3
-"""This many corrections in a row are an error. An ordinary step may also go back, if a correction has overshot."""
+"""It is an error if this many corrections in a row are undone. An ordinary step may also go back, if a correction has overshot."""
 
 
 class UndoCheck:

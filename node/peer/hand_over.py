@@ -61,8 +61,8 @@ class HandOver:
         """Steps 3 and 4. Call this after the rounds have stopped."""
         session = self._session
         await self._announce()
-        has_news = self._counters.num_samples > 0 or bool(self._view.trusted_trainers)
-        if not (self._is_last and has_news):
+        has_new_weights = self._counters.num_samples > 0 or bool(self._view.trusted_trainers)
+        if not (self._is_last and has_new_weights):
             return
         await session.compute.run(self._snapshots.state.end_training)
         with contextlib.suppress(TimeoutError):
