@@ -5,7 +5,7 @@ this node signs the median of their start times. If only public peers train afte
 the current round is that of the newest approved checkpoint. Public peers that only pretend to train also end a pause.
 
 When the data of the run is used up, this node also signs the last round that the trusted peers have proposed.
-If only public peers train, it proposes that round itself. If the organiser has finished a custom run, and its scripts
+If only public peers train, it proposes that round itself. If the organiser has finished a custom run, and its trusted scripts
 leave before the last round, the run ends with the newest checkpoint.
 """
 
@@ -30,7 +30,7 @@ class Timekeeper:
     def __init__(self, service: Service, file: ControlFile) -> None:
         self._service = service
         self._file = file
-        self._trained_at_s = asyncio.get_running_loop().time()
+        self._trained_at_s = self._trusted_at_s = asyncio.get_running_loop().time()
         self._was_offline = True
         """Until this node has seen a trainer, it cannot know whether the run has paused in its absence."""
 
@@ -39,7 +39,7 @@ class Timekeeper:
         control, now_s = self._service.membership.control, asyncio.get_running_loop().time()
         started_at_s, is_paused = control.started_at_s or 0.0, control.is_paused
         trainers = self._service.directory.trainers.values()
-        ending: dict[str, int] = {}
+        ending = self._early_end(control, now_s=now_s)
         if trainers:
             self._trained_at_s = now_s
             if (observed_s := self._observed_start_s(control)) > started_at_s + _MIN_CHANGE_S:
@@ -50,10 +50,6 @@ class Timekeeper:
             is_paused = all(r.is_done for r in trainers) and any(r.result and r.is_trusted for r in trainers)
         elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
             is_paused = True
-            manifest = self._service.membership.manifest
-            is_finishing = manifest.custom and control.last_round and not has_final_model(manifest, control)
-            if is_finishing and not self._has_trusted_peer():
-                ending = ending_now(control)
         self._propose_end(started_at_s)
         last_round = self._service.membership.ledger.last_round
         changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round} | ending
@@ -61,10 +57,15 @@ class Timekeeper:
             await asyncio.to_thread(self._sign, control, changes)
             self._service.control_gossip.read_file()
 
-    def _has_trusted_peer(self) -> bool:
-        """A peer that is paused or still joining may have newer weights than the approved checkpoint."""
-        records = self._service.directory.peers.values()
-        return any(r.role == "trainer" and r.is_trusted and r.state != "leaving" for r in records)
+    def _early_end(self, control: Control, *, now_s: float) -> dict[str, int]:
+        """The changes that end a finished custom run, once no trusted peer is left that could have newer weights than the
+        approved checkpoint. Public peers do not matter, because their weights are never approved."""
+        manifest, records = self._service.membership.manifest, self._service.directory.peers.values()
+        if any(r.role == "trainer" and r.is_trusted and r.state != "leaving" for r in records):
+            self._trusted_at_s = now_s
+            return {}
+        is_finishing = manifest.custom and control.last_round and not has_final_model(manifest, control)
+        return ending_now(control) if is_finishing and now_s >= self._trusted_at_s + PAUSE_AFTER_S else {}
 
     def _propose_end(self, started_at_s: float) -> None:
         service, directory = self._service, self._service.directory

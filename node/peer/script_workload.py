@@ -52,7 +52,7 @@ class ScriptWorkload(Workload):
     async def _compare_batches(self) -> None:
         session = self._session
         own = session.announcement.batches_hash = int(self._channel.counters.batches_hash)
-        trainers = session.service.directory.trainers
+        trainers = session.service.directory.trusted_trainers  # a public peer could copy our hash
         same = [peer for peer, record in trainers.items() if own and record.batches_hash == own]
         if same and not self._has_warned:
             self._has_warned = True

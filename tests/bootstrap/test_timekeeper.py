@@ -1,4 +1,4 @@
-"""The end of a custom run that the organiser has finished, while no peer trains."""
+"""The end of a custom run that the organiser has finished, while no trusted peer trains."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,8 @@ from tests.protocol.samples import ORGANISER
 
 
 @pytest.mark.parametrize(
-    ("state", "is_trusted", "last_round"), [("paused", True, 100), ("paused", False, 7), ("leaving", True, 7)]
+    ("state", "is_trusted", "last_round"),
+    [("paused", True, 100), ("paused", False, 7), ("leaving", True, 7), ("training", False, 7)],
 )
 def test_a_finished_run_ends_early_only_if_no_trusted_peer_can_go_on(
     state: str, is_trusted: bool, last_round: int, monkeypatch: pytest.MonkeyPatch
@@ -31,7 +32,9 @@ def test_a_finished_run_ends_early_only_if_no_trusted_peer_can_go_on(
     service = Mock()
     service.resources.identity = ORGANISER
     service.membership = Mock(manifest=manifest, control=control, ledger=Mock(last_round=0, is_used_up=False))
-    service.directory = Mock(trainers={}, peers={"peer": Mock(role="trainer", state=state, is_trusted=is_trusted)})
+    peers = {"peer": Mock(role="trainer", state=state, is_trusted=is_trusted, is_done=False)}
+    service.directory = Mock(trainers=peers if state == "training" else {}, peers=peers)
+    monkeypatch.setattr(Timekeeper, "_observed_start_s", lambda self, control: 0.0)
     file = Mock(locked=lambda: contextlib.nullcontext(control))
 
     async def poll() -> None:

@@ -141,7 +141,7 @@ def finish(
         return
     if not is_node_running(home):
         raise UserError(
-            "the bootstrap node must be running, because it knows the round; start `llm-node bootstrap MANIFEST` first"
+            "the bootstrap node must be running, because it knows the round; start `llm-node bootstrap` first"
         )
     num_rounds = controls.finish(in_s=in_s)
     control = controls.file.read()
