@@ -16,23 +16,19 @@ import itertools
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Literal
 
 from pydantic import TypeAdapter
 
 from averaging.config import DEFAULT_CONFIG, ReputationConfig
 from protocol.identity import Identity, PeerId
 from protocol.run.membership import Membership
-from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRecord, VerdictKind
+from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRecord, Standing, VerdictKind
 
 MAX_REMEMBERED = 4096
 _NEWS_S = 15.0
 """A new verdict is in every record for this long. Each record also has some of the older ones."""
 _LATE_RENEWAL_PERIODS = 2.0
 """A peer is still shown as verified this long after its verdict has expired."""
-
-Standing = Literal["trusted", "pending", "unaudited"] | VerdictKind
-"""What the trusted nodes say about a peer. pending: no valid verdict yet; unaudited: this run has no audits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """Tells the owner of a public peer whether that peer is verified."""
 
-from averaging.defence.reputations import Standing
 from node.events.audits import StandingChanged, VerificationFailed
 from node.swarm.session import Session
+from protocol.run.records import Standing
 
 
 class OwnStanding:

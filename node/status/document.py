@@ -14,13 +14,12 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from averaging.defence.reputations import Standing
 from node.status.store import ValRound
 from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
-from protocol.run.records import ExchangeOutcome, Loss, PauseReason
+from protocol.run.records import ExchangeOutcome, Loss, PauseReason, Standing
 from protocol.version import VERSION, checked_version, is_older, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport

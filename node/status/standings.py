@@ -3,9 +3,9 @@
 from collections import Counter
 from collections.abc import Iterable
 
-from averaging.defence.reputations import Reputations, Standing
+from averaging.defence.reputations import Reputations
 from protocol.run.manifest import Manifest
-from protocol.run.records import PeerRecord
+from protocol.run.records import PeerRecord, Standing
 
 
 class Standings:

@@ -13,7 +13,7 @@ from operator import attrgetter
 from statistics import median, median_low
 from typing import Any, NamedTuple
 
-from averaging.defence.reputations import Reputations, Standing
+from averaging.defence.reputations import Reputations
 from node.status.contributors import contributors
 from node.status.document import (
     MAX_AMENDMENTS,
@@ -44,7 +44,7 @@ from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.manifest import Manifest
 from protocol.run.membership import ledger_under
-from protocol.run.records import PeerRecord, reads_data
+from protocol.run.records import PeerRecord, Standing, reads_data
 from protocol.run.round_times import RoundTimes
 from protocol.version import VERSION
 

@@ -77,6 +77,8 @@ class Commitment(Message):
 VerdictKind = Literal["verified", "untrained", "undelivered", "harmful"]
 """untrained: the proofs did not show the claimed training; undelivered: they could not be downloaded; harmful: the peer's
 updates kept pulling in one direction."""
+Standing = Literal["trusted", "pending", "unaudited"] | VerdictKind
+"""What the trusted nodes say about a peer. pending: no valid verdict yet; unaudited: this run has no audits."""
 
 
 class AuditVerdict(Message):
