@@ -3,8 +3,9 @@
     python -m tests.benchmarks.attack [--json] [--rows NAME …] [--jobs 2]
 
 The run has the default settings, a bootstrap node without a GPU, and scaled home links, so two partners and five slices. It
-lasts 80 periods. All public peers use the same link. In rows that end in `_only`, two peers are trusted and three attack.
-The attacks are in tests/benchmarks/attack_runs/attackers.py. The last line is one JSON object:
+lasts 80 periods, and all rows take about an hour of CPU time. All public peers use the same link. In `rows`, two peers
+are trusted and three attack. The attacks are in tests/benchmarks/attack_runs/attackers.py.
+The last line is one JSON object:
 
     trusted_alone    `loss` (held-out, of the first peer) and `speedup` over one peer, for two trusted peers
     clean            the same with seven honest public peers
