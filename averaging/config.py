@@ -142,7 +142,7 @@ class HarmConfig:
 
     decay: float = 0.85
     """The share of a partner's earlier differences that is kept from one measurement to the next."""
-    max_persistence: float = 0.3
+    max_persistence: float = 0.5
     max_growth: float = 0.2
     """Honest partners stay below these two cosines. Only the excess over them is added up."""
     max_excess: float = 1.0

@@ -55,7 +55,7 @@ async def check_learning(page: Page) -> None:
     await expect(loss).not_to_have_text(await loss.inner_text())
     await expect(page.locator("#learning")).to_have_text("Yes")
     await expect(page.locator("#sample-now-title")).to_contain_text("Now, after round")
-    await expect(page.locator("#peers tr", has_text="first …")).to_contain_text("compute 20 % of the time")
+    await expect(page.locator("#peers tr", has_text="first trusted")).to_contain_text("compute 20 % of the time")
     async with page.expect_download() as download:
         await page.get_by_text("Download CSV").click()
     header, *rows = (await (await download.value).path()).read_text().splitlines()

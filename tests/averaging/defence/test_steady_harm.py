@@ -61,6 +61,10 @@ def test_differences_that_are_new_in_each_period_are_no_harm(num_slices: int) ->
     assert not is_found(fresh, num_slices=num_slices)
 
 
+def test_the_small_lasting_difference_of_peers_with_a_converged_model_is_no_harm() -> None:
+    assert not is_found(lambda ours, round: fresh(ours, round) + noise(999, 0.8 * STEP, NUMEL))
+
+
 def test_two_peers_that_were_apart_and_converge_do_no_harm() -> None:
     assert not is_found(lambda ours, round: fresh(ours, round) + noise(999, 4 * STEP, NUMEL) * 0.5**round)
 
