@@ -63,7 +63,7 @@ check: .venv/extra-check         ## code style, types, and imports between packa
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
-NAMES ?= attack audits churn compression data epochs finetune gpu_step grpo library limits mirror outcomes partial pipeline precision scale schedule speedup sync training utilisation web
+NAMES ?= attack audits churn compression data epochs finetune footprint gpu_step grpo library limits mirror outcomes partial pipeline precision scale schedule speedup sync training utilisation web
 bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync scale"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 

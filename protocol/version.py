@@ -7,7 +7,7 @@ import re
 
 from protocol.helpers.install_hints import upgrade_remedy
 
-VERSION = "1.1.0"
+VERSION = "2.0.0"
 """The same as in pyproject.toml."""
 FIRST_VERSION = "1.0.0"
 """The oldest version that can take part in a run."""

@@ -37,6 +37,15 @@ def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
     return [slice(begin, end) for begin, end in itertools.pairwise(ends)]
 
 
+Zeros = Callable[[int, torch.dtype], Tensor]
+"""Makes a vector of this many zeros for the CPU."""
+
+
+def zeros_in_memory(num_values: int, dtype: torch.dtype) -> Tensor:
+    """The usual `Zeros`."""
+    return in_huge_pages(torch.empty(num_values, dtype=dtype)).zero_()
+
+
 class Replica:
     """Averaging state of one model. Not thread-safe: call it from the thread that trains, between two inner steps.
 
@@ -44,6 +53,7 @@ class Replica:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; changed in place.
         num_buffer_values: this many values at the end of θ get no outer momentum, which could make a variance negative.
         loss: returns the loss on a short text if θ[span] were replaced by the given values; None if it cannot be measured.
+        zeros: makes `base` and the outer momentum, which have 6 bytes per weight.
     """
 
     def __init__(
@@ -53,22 +63,25 @@ class Replica:
         num_slices: int = 1,
         num_buffer_values: int = 0,
         loss: Callable[[slice, Tensor], float | None] = lambda span, values: None,
+        zeros: Zeros = zeros_in_memory,
         config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self._rule = config.rule
         self._max_excess = config.defence.harm.max_excess
         self.theta = theta
-        self.base = in_huge_pages(torch.empty(theta.numel())).copy_(theta)
+        self.base = zeros(theta.numel(), torch.float32)
         """Each slice as it was after its last exchange; fp32 [N], in main memory."""
         self.swarm_size = SwarmSize(config.swarm_size)
         self.pace = 1.0
         """Rounds per base round (protocol/run/round_times.py)."""
         self._num_learnt = theta.numel() - num_buffer_values
         self._spans = slice_spans(theta.numel(), num_slices)
+        momentum = zeros(theta.numel(), torch.bfloat16)
         self.slices = [
             Slice(
                 theta[span],
                 base=self.base[span],
+                momentum=momentum[span],
                 loss=functools.partial(loss, span),
                 swarm_size=self.swarm_size,
                 num_slices=len(self._spans),
@@ -79,6 +92,12 @@ class Replica:
         ]
         self._tokens = [0] * len(self.slices)
         """For each slice, the training tokens since its last exchange."""
+        self.copy_to_base()
+
+    def copy_to_base(self) -> None:
+        """Set `base` to θ. Slice by slice, because a copy from a GPU to another dtype needs temporary memory."""
+        for each in self.slices:
+            each.base.copy_(each.theta)
 
     def slice_of(self, round: int) -> Slice:
         """The slice that is exchanged after `round`."""

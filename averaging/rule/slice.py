@@ -118,6 +118,7 @@ class Slice:
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
         base: θ after its last exchange, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
+        momentum: the outer momentum v; bf16 [N], zeros in main memory; changed in place.
         loss: returns the model's loss on a short text with other values for θ, or None if it cannot be measured. It
             decides whether partners beyond the limits of `admission` are accepted.
         num_slices: of the full model.
@@ -128,6 +129,7 @@ class Slice:
         theta: Tensor,
         *,
         base: Tensor,
+        momentum: Tensor,
         loss: Callable[[Tensor], float | None],
         swarm_size: SwarmSize,
         num_slices: int,
@@ -147,8 +149,7 @@ class Slice:
         self._loss = loss
         self._noise_scale = 1.0 / math.sqrt(num_slices)
         """The noise of the loss is smaller by this factor if only one slice changes."""
-        self._momentum = torch.zeros(theta.numel(), dtype=torch.bfloat16)
-        """The outer momentum v, bf16 [N], in main memory."""
+        self._momentum = momentum
         self._expected = ExpectedDistances(theta.numel(), config=rule.rounding)
         self._pending: _PendingExchanges | None = None
         self._motion = 0.0
@@ -158,6 +159,11 @@ class Slice:
     def payload_bytes(self) -> int:
         """Exact number of bytes that a peer sends to each partner."""
         return lattice.payload_bytes(self.theta.numel())
+
+    @property
+    def usual_distance(self) -> float:
+        """The distance (L2 norm) up to which the update of a partner is not scaled down."""
+        return self.admission.limit(self._motion)
 
     @property
     def _payload(self) -> Tensor:
@@ -176,7 +182,8 @@ class Slice:
         self._pace = pace
         step = self.swarm_size.gains.momentum_step / pace
         if not step:
-            self._momentum.zero_()
+            if self._momentum.any():  # it may be in a file, which each write wears out
+                self._momentum.zero_()
             return
         vectors = (torch.split(vector[:num_values], _PIECE) for vector in (self.theta, self.base, self._momentum))
         for theta, base, momentum in zip(*vectors, strict=True):
@@ -249,8 +256,7 @@ class Slice:
         if own.tokens:  # if no step has ended since the last exchange, the shares say nothing about the speeds
             own_share = 1.0 - sum(shares.values())
             self.swarm_size.count_round({peer: share / own_share for peer, share in shares.items()})
-        limit = self.admission.limit(self._motion)
-        self._expected.adapt(pending.measured, accepted=accepted, proven=pending.proven, limit=limit)
+        self._expected.adapt(pending.measured, accepted=accepted, proven=pending.proven, limit=self.usual_distance)
         self.is_behind = self.is_behind and not accepted
         self._pending = None
         return _outcome(pending.verdicts, pending.measured)

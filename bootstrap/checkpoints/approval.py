@@ -14,6 +14,7 @@ The check finds damage, but not a backdoor that keeps the loss low (SECURITY.md)
 """
 
 import asyncio
+import contextlib
 import math
 import secrets
 from collections.abc import Iterable, Iterator
@@ -22,6 +23,8 @@ from pathlib import Path
 
 from bootstrap.checkpoints.model_check import full_model_loss
 from model.data.shards import Tokens
+from model.formats.rounded_weights import encode_rounded
+from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
 from node.checkpoints.offers import final_patience_s, vouched_snapshots
 from node.checkpoints.snapshot_store import SnapshotStore
@@ -296,6 +299,7 @@ class Approval:
         if not self._may_approve(source):
             self._keep_for_audits(Approved(parts=parts, loss=loss))
             return
+        parts = [await asyncio.to_thread(self._with_own_rounding, part) for part in parts]
         checkpoint = KeptCheckpoint(
             approved=Approved(parts=parts, loss=loss, ledger=self._ledger_of(source)),
             approved_at_s=service.resources.unix_time(),
@@ -307,6 +311,15 @@ class Approval:
             service.control_gossip.read_file()
             is_custom = self._manifest.custom is not None
             service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss, is_custom=is_custom))
+
+    def _with_own_rounding(self, ref: SnapshotRef) -> SnapshotRef:
+        """Make the rounded copy from the checked weights. The publisher's copy has the same id, unless it has other weights."""
+        rounded = None
+        if ref.rounded is not None:
+            with contextlib.suppress(UserError):  # the disk is full, so new peers get the exact weights
+                stored = decode_tensors(self._service.store.mapped(BlobId(ref.root)))
+                rounded = self._blobs.put(encode_rounded(stored))
+        return ref.model_copy(update={"rounded": rounded})
 
     def _keep_for_audits(self, checked: Approved) -> None:
         """Only a lower loss replaces the last one, so that an attacker cannot spoil the audits."""
@@ -400,7 +413,9 @@ class Approval:
             refs += checked.parts
         offered = [ref for record in self._service.directory.trusted_trainers.values() for ref in record.snapshots]
         partial = [ref for ref in offered if not self._service.store.has(BlobId(ref.root))]
-        self._blobs.remove_others(ref.root for ref in [*refs, *partial])
+        approved = self._membership.control.approved
+        newest = [blob for part in (approved.parts if approved else []) for blob in part.blobs]  # with its rounded copy
+        self._blobs.remove_others([*newest, *(ref.root for ref in [*refs, *partial])])
 
 
 def _invitation_name(record: PeerRecord | None) -> str:

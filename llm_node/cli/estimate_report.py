@@ -59,6 +59,8 @@ def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
     memory = f"{gibibytes(needs.memory_bytes)} per peer, or {gibibytes(needs.saving_memory_bytes)} with --save-memory"
     if needs.main_memory_bytes:
         memory += f", on the GPU; and {gibibytes(needs.main_memory_bytes)} of main memory"
+    if needs.least_main_memory_bytes < needs.main_memory_bytes:
+        memory += f", or {gibibytes(needs.least_main_memory_bytes)} with more writes to the disk"
     uplink = f"needs an uplink of {rate(needs.least_uplink_bytes_per_s)}"
     return [
         ("Memory", memory),

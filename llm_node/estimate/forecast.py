@@ -52,7 +52,8 @@ class PeerNeeds:
 
     Attributes:
         memory_bytes, saving_memory_bytes: free memory on the device, without and with `--save-memory`.
-        main_memory_bytes: beside a GPU; 0 if the CPU trains.
+        main_memory_bytes, least_main_memory_bytes: beside a GPU, with the averaging state in memory and on the disk;
+            0 if the CPU trains.
         daily_traffic_bytes: in each direction.
         least_uplink_bytes_per_s: with less, not even one exchange ends in time.
     """
@@ -60,6 +61,7 @@ class PeerNeeds:
     memory_bytes: float
     saving_memory_bytes: float
     main_memory_bytes: float
+    least_main_memory_bytes: float
     download_bytes: float
     disk_bytes: float
     daily_traffic_bytes: float
@@ -113,6 +115,9 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         memory_bytes=MEMORY_MARGIN * max(map(memory.needed_bytes, stages)),
         saving_memory_bytes=MEMORY_MARGIN * max(map(memory.least_bytes, stages)),
         main_memory_bytes=MEMORY_MARGIN * max(map(memory.bytes_beside_gpu, stages)) * has_own_memory(kind.device),
+        least_main_memory_bytes=MEMORY_MARGIN
+        * max(map(memory.least_bytes_beside_gpu, stages))
+        * has_own_memory(kind.device),
         download_bytes=first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
         daily_traffic_bytes=traffic.total_bytes + activations,

@@ -2,9 +2,10 @@
 
 Each checkpoint is one file in the safetensors format, `<number>-<SHA-256>.checkpoint`. The number is its *generation*.
 The file gets this name when all its content is on the disk, so the hash in the name shows whether it was damaged later.
-Loading uses the newest undamaged file. Saving keeps the new file and the newest older one, and removes all others.
+Loading uses the newest undamaged file. Saving first removes all files but the newest one, so there are at most two.
 """
 
+import contextlib
 import errno
 import hashlib
 import json
@@ -85,19 +86,18 @@ def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[s
 
 
 def _make_room(folder: Path, num_bytes: int, *, generation: int) -> None:
-    """If space is short, remove old checkpoints before the save instead of after it. The previous one always stays.
+    """Remove all older checkpoints except the previous one.
 
     Raises:
-        OSError: even that would not be enough. Then nothing is removed, and the save does not fill the disk.
+        OSError: that would not make enough room. Then nothing is removed, and the save does not fill the disk.
     """
-    free_bytes = shutil.disk_usage(folder).free
-    if not 0 < free_bytes < num_bytes:  # some drives always say 0
-        return
+    free_bytes = shutil.disk_usage(folder).free  # some drives always say 0
     spare = [path for path in _checkpoints(folder) if int(path.name[:8]) < generation][1:]
-    if free_bytes + sum(path.stat().st_size for path in spare) < num_bytes:
+    if free_bytes and free_bytes + sum(path.stat().st_size for path in spare) < num_bytes:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     for path in spare:
-        path.unlink()
+        with contextlib.suppress(OSError):  # `_remove_others` reports it
+            path.unlink()
 
 
 def load_newest(folder: Path) -> LoadedCheckpoint | None:

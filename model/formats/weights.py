@@ -39,20 +39,31 @@ def encode_chunks(tensors: Mapping[str, Tensor], *, metadata: Mapping[str, str] 
         tensors: by name, on any device; they must not change until the iterator ends.
         metadata: the header's `__metadata__`.
     """
+    ordered = {name: tensors[name] for name in sorted(tensors)}
+    yield encode_header(ordered, metadata=metadata)
+    for tensor in ordered.values():
+        yield from tensor_chunks(tensor)
+
+
+def encode_header(tensors: Mapping[str, Tensor], *, metadata: Mapping[str, str] | None = None) -> bytes:
+    """The beginning of a file that has the values of these tensors, in this order."""
     header: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
     offset = 0
-    for name in sorted(tensors):
-        tensor = tensors[name]
+    for name, tensor in tensors.items():
         end = offset + tensor.numel() * tensor.element_size()
         header[name] = {"dtype": _NAMES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=True).encode()
     text += b" " * (-len(text) % 8)  # values start at a multiple of eight, as readers that map the file expect
-    yield len(text).to_bytes(8, "little") + text
-    for name in sorted(tensors):
-        raw = tensors[name].detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
-        for start in range(0, raw.size, _CHUNK_BYTES):
-            yield raw[start : start + _CHUNK_BYTES].data
+    return len(text).to_bytes(8, "little") + text
+
+
+def tensor_chunks(tensor: Tensor) -> Iterator[Buffer]:
+    """The bytes of a tensor in pieces of at most 4 MiB. Only one piece at a time is copied from a GPU."""
+    values = tensor.detach().contiguous().view(-1)
+    step = _CHUNK_BYTES // tensor.element_size()
+    for start in range(0, len(values), step):
+        yield values[start : start + step].cpu().view(torch.uint8).numpy().data
 
 
 def encode_weights(weights: Mapping[str, Tensor], *, metadata: Mapping[str, str] | None = None) -> bytes:

@@ -77,14 +77,17 @@ class DeviceBackend:
 
     @contextlib.contextmanager
     def using(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
-        """On a GPU the weights are copied into the model, and its own weights are
-        kept in main memory. A CPU needs no copies."""
-        own = {name: parameter.data.cpu() for name, parameter in trained_parameters(self.model).items()}
-        try:
-            self._put(weights)
+        """On a CPU, the parameters become views of `weights`. A GPU has no room for a second copy of the model, so
+        `weights` take the place of the gradient."""
+        parameters = trained_parameters(self.model)
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._point_at, self.flat.views(self.flat.theta))
+            if self.flat.theta.is_cpu:
+                self._point_at(weights)
+            else:
+                views = self.flat.views(stack.enter_context(self.gradients.lending_vector()))
+                self._point_at({name: views[name].copy_(weights[name]) for name in parameters})
             yield
-        finally:
-            self._put(own)
 
     def read_weights(self, span: slice) -> None:
         """The model's parameters are views of θ, so there is nothing to copy."""
@@ -92,9 +95,6 @@ class DeviceBackend:
     def write_weights(self, span: slice) -> None:
         """See `read_weights`."""
 
-    def _put(self, weights: Mapping[str, Tensor]) -> None:
+    def _point_at(self, weights: Mapping[str, Tensor]) -> None:
         for name, parameter in trained_parameters(self.model).items():
-            if parameter.is_cpu:
-                parameter.data = weights[name]
-            else:
-                parameter.data.copy_(weights[name])
+            parameter.data = weights[name]

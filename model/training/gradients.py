@@ -7,12 +7,13 @@ A GPU gets all sequences at once, and the loss is read only at the end, so that 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple
 
 import torch
@@ -36,6 +37,7 @@ lasts a minute. If a part would take a single thread longer than this, all threa
 GROW_S = 3600.0
 """This long after memory has run out, the micro-batch size is doubled again. Another program may have used the memory, such as a
 game."""
+_PIECE_VALUES = 1 << 24
 
 
 class _BatchPart(NamedTuple):
@@ -108,6 +110,22 @@ class Gradients:
                     raise
                 problem = one_line(error)
             self._use_less_memory(problem)  # not above, where the error still keeps the tensors alive
+
+    @contextlib.contextmanager
+    def lending_vector(self) -> Iterator[Tensor]:
+        """`vector` may be overwritten inside the block, also while a step has paused.
+
+        Its values are kept in main memory, in bf16. That rounding is much smaller than the noise of a gradient.
+        """
+        pieces = torch.split(self.vector, _PIECE_VALUES)  # converting all at once would need memory for another copy
+        saved = torch.split(torch.empty(len(self.vector), dtype=torch.bfloat16), _PIECE_VALUES)
+        for piece, copy in zip(pieces, saved, strict=True):
+            copy.copy_(piece)
+        try:
+            yield self.vector
+        finally:
+            for piece, copy in zip(pieces, saved, strict=True):
+                piece.copy_(copy)
 
     def _try(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
         self.vector.zero_()

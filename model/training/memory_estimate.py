@@ -43,12 +43,15 @@ _COMPRESSION_BYTES = 150 << 20
 """The memory for compressing a matrix to 4 bits."""
 _OPTIMIZER_BYTES = 20
 """Bytes per value of the batch or piece that the optimizer is working on."""
-_BASE_BYTES, _MOMENTUM_BYTES, _PAYLOAD_BYTES = 4, 2, 0.5
-"""Bytes of main memory per parameter that averaging needs: for the weights after the last round, for the outer momentum,
-and, for a slice that is being exchanged, for the payload of each peer that takes part, including our own."""
+AVERAGING_STATE_BYTES = 4 + 2
+"""Bytes of main memory per trained parameter, for the weights after the last round and for the outer momentum."""
+_PAYLOAD_BYTES = 0.5
+"""Bytes per parameter of a slice that is being exchanged, for each peer that takes part, including this one."""
 _COPY_BYTES = 4
-"""While a snapshot is published or checked, there is a copy of the weights in main memory. If training uses a GPU,
-there is also a copy of our own."""
+"""Bytes per parameter for a copy in main memory. A CPU makes one of all weights to check a rounded snapshot. With a GPU, the
+model is built in main memory, and a loss check makes two copies of a slice."""
+_SAVED_GRADIENT_BYTES = 2
+"""While a GPU measures the loss of other weights, its gradient is in main memory (`DeviceBackend.using`)."""
 _LOGIT_BYTES = {4: 4, 2: 6}
 """Bytes per logit of a chunk, in 32 and in 16 bits. The softmax always needs 32."""
 _SHARE_IN_16_BITS = 0.75
@@ -102,7 +105,7 @@ class MemoryEstimate:
         total = self._model_bytes(part, savings)
         if not on_gpu:
             uses_library = savings.quantized_state or savings.small_weights
-            total += num_trained * self._averaging_bytes + uses_library * _BITSANDBYTES_BYTES
+            total += num_trained * (AVERAGING_STATE_BYTES + self._payload_bytes) + uses_library * _BITSANDBYTES_BYTES
         if stage is None:
             step = self._step_bytes(part, micro_batch_size, savings)
             copy = 0 if on_gpu else _COPY_BYTES * num_trained
@@ -208,15 +211,31 @@ class MemoryEstimate:
         return self.num_threads if is_cpu(self.device) else 1
 
     @property
-    def _averaging_bytes(self) -> float:
+    def _payload_bytes(self) -> float:
         """Bytes of main memory per trained parameter."""
         manifest = self.manifest
-        exchanged_share = manifest.exchange_rounds / manifest.num_slices
-        return _BASE_BYTES + _MOMENTUM_BYTES + exchanged_share * _PAYLOAD_BYTES * (1 + manifest.num_partners)
+        return manifest.exchange_rounds / manifest.num_slices * _PAYLOAD_BYTES * (1 + manifest.num_partners)
 
     def bytes_beside_gpu(self, stage: int | None) -> float:
-        """The main memory that is needed if a GPU trains."""
-        return _num_trained(model_shapes(self.manifest, stage)) * (self._averaging_bytes + 2 * _COPY_BYTES)
+        """The main memory that is needed if a GPU trains, and the averaging state is not on the disk."""
+        return _num_trained(model_shapes(self.manifest, stage)) * (AVERAGING_STATE_BYTES + self._short_lived_bytes)
+
+    def least_bytes_beside_gpu(self, stage: int | None) -> float:
+        """Like `bytes_beside_gpu`, but a full model has its averaging state on the disk."""
+        if stage is not None:
+            return self.bytes_beside_gpu(stage)
+        return _num_trained(model_shapes(self.manifest, None)) * max(self._short_lived_bytes, _COPY_BYTES)
+
+    @property
+    def _short_lived_bytes(self) -> float:
+        """Bytes of main memory per trained parameter that are needed beside a GPU, without the averaging state."""
+        return self._payload_bytes + 2 * _COPY_BYTES / self.manifest.num_slices + _SAVED_GRADIENT_BYTES
+
+    def missing_main_memory_bytes(self) -> float:
+        """How much more main memory a GPU needs to train the full model without its averaging state on the disk."""
+        if not has_own_memory(self.device):
+            return 0.0
+        return max(0.0, MEMORY_MARGIN * self.bytes_beside_gpu(None) - self.free_bytes)
 
     def possible_savings(self, stage: int | None) -> list[Savings]:
         """All combinations, the cheapest first. Only a full model in bf16 can have 16-bit weights, and only on a GPU.
@@ -255,7 +274,7 @@ class MemoryEstimate:
         if has_own_memory(self.device):
             kinds = [
                 Shortage(least, free_on(self.device, self.free_bytes), "memory on the GPU"),
-                Shortage(MEMORY_MARGIN * self.bytes_beside_gpu(stage), self.free_bytes, "main memory"),
+                Shortage(MEMORY_MARGIN * self.least_bytes_beside_gpu(stage), self.free_bytes, "main memory"),
             ]
         return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
 

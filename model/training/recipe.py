@@ -23,6 +23,7 @@ class Recipe:
             memory runs out.
         savings: what is given up to need less memory.
         keeps_ema: see `TrainingState`.
+        averages_on_disk: whether the averaging state is in a file, because there is too little main memory beside the GPU.
         noise: strength of the noise that protects the text (model/training/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, so a cluster cannot add it.
         is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
@@ -34,6 +35,7 @@ class Recipe:
     micro_batch_size: int | None = None
     savings: Savings = NO_SAVINGS
     keeps_ema: bool = False
+    averages_on_disk: bool = False
     noise: float = 0.0
     is_sharded: bool = False
     compiles_layers: bool = False

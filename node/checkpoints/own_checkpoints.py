@@ -2,9 +2,11 @@
 
 Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
 memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
-once an hour. If a full checkpoint per hour would exceed a budget, it saves *weights-only* ones. It also
-does so for an hour after a full one has failed, since a weights-only one may still fit. When a peer pauses or leaves, it
-tries a full one, and saves a weights-only one if that fails.
+once an hour.
+
+Checkpoints of a large model are *weights-only*: they lack the optimizer's state and the outer momentum, which a peer regains
+within a few dozen steps. A smaller model also gets such checkpoints for a while if a full one was too slow or has failed. When
+its peer pauses or leaves, it tries a full one first.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import time
 from pathlib import Path
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
+from node.data.disk_estimate import MAX_FULL_CHECKPOINT_WEIGHTS
 from node.events.disk import CheckpointFailed, CheckpointSaved
 from node.events.log import EventLog
 from node.rounds.training_state import TrainingState
@@ -29,8 +32,6 @@ BYTES_PER_S = 3e6
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
 MAX_WEIGHTS_ONLY_S = 86_400.0
 """After a slow full save, the next one is tried within this time. The disk may only have been busy."""
-FULL_BYTES_PER_WEIGHT = 18
-"""The usual size of a full checkpoint. It is assumed until one has been saved."""
 
 
 class Checkpoints:
@@ -51,8 +52,6 @@ class Checkpoints:
         """Loop time at which a checkpoint is saved even within a round."""
         self._num_saved_changes = -1
         """`TrainingState.num_changes` of the newest checkpoint."""
-        self._full_bytes: int | None = None
-        """The size of the last full checkpoint; None until one has been saved."""
         self._weights_only_until_s = float("-inf")
         """Loop time until which checkpoints are weights-only, because a full one has failed or was slow."""
 
@@ -95,7 +94,7 @@ class Checkpoints:
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
         """Save the learner's state, unless the last save was too short a time ago.
 
-        A `final` save is never skipped. It is full, or weights-only if that fails.
+        A `final` save is never skipped. It is full if the model is small enough, and weights-only if that fails.
 
         Returns:
             False if saving failed.
@@ -103,15 +102,14 @@ class Checkpoints:
         loop, folder = asyncio.get_running_loop(), self._folder
         if folder is None or (loop.time() < self._next_at_s and not final):
             return True
-        if final:
-            with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
-                if await self._write(state, folder, is_full=True):
-                    return True
-            # The same weights alone must not replace a checkpoint that may have the optimizer's state too.
-            return self._num_saved_changes == state.num_changes or await self._write(state, folder, is_full=False)
-        full_bytes = self._full_bytes or FULL_BYTES_PER_WEIGHT * len(state.flat.theta)
-        is_small_enough = full_bytes / BYTES_PER_S <= MAX_UNSAVED_S
-        return await self._write(state, folder, is_full=is_small_enough and loop.time() >= self._weights_only_until_s)
+        is_small = len(state.flat.theta) <= MAX_FULL_CHECKPOINT_WEIGHTS
+        if not final:
+            return await self._write(state, folder, is_full=is_small and loop.time() >= self._weights_only_until_s)
+        with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
+            if is_small and await self._write(state, folder, is_full=True):
+                return True
+        # The same weights alone must not replace a checkpoint that may have the optimizer's state too.
+        return self._num_saved_changes == state.num_changes or await self._write(state, folder, is_full=False)
 
     async def _write(self, state: TrainingState, folder: Path, *, is_full: bool) -> bool:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
@@ -139,7 +137,6 @@ class Checkpoints:
             self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
             self._overdue_at_s = loop.time() + overdue_in_s
         if is_full:
-            self._full_bytes = num_bytes
             self._weights_only_until_s = loop.time() + min(pause_s, MAX_WEIGHTS_ONLY_S)
         self._events.emit(CheckpointSaved(seconds=round(seconds, 3)))
         return True

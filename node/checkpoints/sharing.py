@@ -50,7 +50,8 @@ class Sharing:
         # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
         self._snapshots.withdraw(lambda ref: ref.round > round + 1)
         if self._is_due(round) and self._order(round)[0] == self._peer:
-            await self._snapshots.publish(round)
+            # The peers of the stage before need exact weights for their backup, also after this peer has left.
+            await self._snapshots.publish(round, may_round=self._run.stage is None)
 
     async def keep_copies(self) -> None:
         """Download and check the newest snapshot of another peer, if this peer is chosen to store a copy."""
@@ -64,7 +65,8 @@ class Sharing:
             if not is_new or self._peer not in keepers or not (is_approved or self._is_due(ref.round)):
                 continue
             donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
-            if donors and await snapshots.download(ref, donors, max_loss=functools.partial(self._max_loss, ref.round)):
+            max_loss = functools.partial(self._max_loss, ref.round)
+            if donors and await snapshots.download(ref, donors, max_loss=max_loss, may_round=True):
                 snapshots.hold(ref)
                 self._events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
                 return

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import json
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from model.formats.weights import Buffer
 from protocol.blobs.store import BlobStore, parse_blob_id
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
@@ -31,6 +33,7 @@ class SnapshotStore:
         self.blobs = store
         self._file = None if folder is None else folder / name
         self._roots: set[str] = set()
+        self._writing = threading.Lock()
         if self._file is not None:
             with contextlib.suppress(OSError):
                 self._roots = load_state(self._file, _parse, consequence="some old snapshots stay on the disk") or set()
@@ -39,6 +42,12 @@ class SnapshotStore:
         """Add a snapshot to the list."""
         self._roots.add(root)
         self._write()
+
+    def put(self, pieces: Iterable[Buffer]) -> BlobId:
+        """Store and list a snapshot that this node has made. Any thread may call this. Raises like `BlobStore.put`."""
+        root = self.blobs.put_pieces(pieces)
+        self.add(root)
+        return root
 
     def remove(self, root: str) -> None:
         """Delete a listed snapshot, even if it is only partly downloaded."""
@@ -62,7 +71,7 @@ class SnapshotStore:
 
     def _write(self) -> None:
         if self._file is not None:
-            with contextlib.suppress(OSError):  # without the list, old snapshots stay on the disk
+            with self._writing, contextlib.suppress(OSError):  # without the list, old snapshots stay on the disk
                 write_state(self._file, json.dumps(sorted(self._roots)).encode(), is_cache=True)
 
 

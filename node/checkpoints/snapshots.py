@@ -7,21 +7,27 @@ records of the peers that hold it. These files use this class:
     joining.py                 gives a new peer the current weights
     catching_up.py             repairs a peer that has diverged or slept
     node/peer/final_model.py   gives all peers the same weights at the end of a run
+
+A new peer's weights need not be more exact than its distance to its partners. So most snapshots also have a *rounded* copy
+in 8 bits, and peers download only that. The exact weights go to the bootstrap node, to a peer that has no partners, and to
+all peers at the end.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from torch import Tensor
 
+from model.formats.rounded_weights import RoundedWeights, encode_rounded
+from model.formats.weights import decode_weights, encode_chunks
 from node.checkpoints.offers import Offers
 from node.checkpoints.snapshot_store import SnapshotStore
 from node.events.weights import SnapshotAdopted, SnapshotFailed, SnapshotPublished, SnapshotRefused, SnapshotUnavailable
 from node.rounds.learner import Learner
 from node.swarm.announcement import Announcement
 from node.swarm.service import Service
-from protocol.blobs.transfer import Donors, fetch_blob
+from protocol.blobs.transfer import BlobUnavailableError, Donors, fetch_blob
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId
 from protocol.run.records import SnapshotRef
@@ -42,7 +48,7 @@ class Downloaded:
     """A snapshot that has passed the check. `loss` is its held-out loss; None for a pipeline stage."""
 
     ref: SnapshotRef
-    weights: dict[str, Tensor]
+    weights: Mapping[str, Tensor]
     loss: float | None
 
 
@@ -66,28 +72,48 @@ class Snapshots:
         self.last_loss: float | None = None
         """Held-out loss of the last snapshot that was checked, whether it passed or not."""
         self._store = SnapshotStore(self._service.store, service.resources.folder)
+        self._is_writing = False
 
-    async def publish(self, round: int) -> None:
-        """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning."""
+    async def publish(self, round: int, *, may_round: bool = False) -> None:
+        """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning.
+
+        Args:
+            may_round: whether to add a rounded copy, if that is exact enough.
+        """
+        self._is_writing = True
         try:
-            data = await self.learner.compute.run(self.state.snapshot)
-            root = await asyncio.to_thread(self._store.blobs.put, data)
+            ref = await self.learner.compute.run(self._write, round, may_round=may_round)
         except UserError as error:
             self._service.events.emit(SnapshotFailed(round=round, reason=str(error)))
             return
-        self._store.add(root)
-        self.hold(SnapshotRef(round=round, root=root))
-        self._service.events.emit(SnapshotPublished(round=round, root=root[:12]))
+        finally:
+            self._is_writing = False
+        self.hold(ref)
+        self._service.events.emit(SnapshotPublished(round=round, root=ref.root[:12]))
+
+    def _write(self, round: int, *, may_round: bool) -> SnapshotRef:
+        """This runs on the compute thread, so the weights do not change meanwhile and need no copy."""
+        weights = self.state.flat.views(self.state.result)
+        root = self._store.put(encode_chunks(weights))
+        rounded = self._store.put(encode_rounded(weights)) if may_round and self.state.tolerates_rounding() else None
+        return SnapshotRef(round=round, root=root, rounded=rounded)
 
     async def download(
-        self, ref: SnapshotRef, donors: Donors, *, max_loss: Callable[[], float], on_failure: OnFailure | None = None
+        self,
+        ref: SnapshotRef,
+        donors: Donors,
+        *,
+        max_loss: Callable[[], float],
+        may_round: bool = False,
+        on_failure: OnFailure | None = None,
     ) -> Downloaded | None:
         """Download and check a snapshot; None if it is not available now, or is refused.
 
         Args:
             max_loss: gives the limit for the held-out loss. It is called after the download, which can take many rounds.
+            may_round: whether to prefer its rounded copy.
         """
-        weights = await self._fetch(ref, donors, on_failure)
+        weights = await self._fetch(ref, donors, may_round=may_round, on_failure=on_failure)
         if weights is None:
             return None
         limit = max_loss()
@@ -129,6 +155,7 @@ class Snapshots:
                 untried[0],
                 self.offers.holders(untried[0]),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
+                may_round=bool(self.offers.view.trainers),
                 on_failure=on_failure,
             )
             if found is None:
@@ -155,8 +182,8 @@ class Snapshots:
         approved = self.offers.approved
         if approved is not None and approved in held[:-NUM_KEPT] and not self.offers.run.member.is_trusted:
             kept[0] = approved  # no peer may adopt our own snapshots, so this one is worth more
-        for old in set(held) - set(kept):
-            self._store.remove(old.root)
+        for old in _blobs(held) - _blobs(kept):
+            self._store.remove(old)
         self._offer(kept)
 
     def withdraw(self, is_unwanted: Callable[[SnapshotRef], bool]) -> None:
@@ -165,11 +192,12 @@ class Snapshots:
 
     def delete_replaced(self) -> None:
         """Delete snapshots, also partly downloaded ones, that neither this peer nor another one offers."""
-        self._store.remove_others(ref.root for ref in [*self.held, *self.offers.snapshots])
+        if not self._is_writing:
+            self._store.remove_others(_blobs([*self.held, *self.offers.snapshots]))
 
     def delete_unheld(self) -> None:
         """Delete all snapshots that this peer does not offer, such as those of an earlier session."""
-        self._store.remove_others(ref.root for ref in self.held)
+        self._store.remove_others(_blobs(self.held))
 
     def delete_all(self) -> None:
         """Delete all snapshots, because this peer leaves or moves to another stage. Its last record still lists them, so
@@ -180,28 +208,50 @@ class Snapshots:
         self.held = refs
         self._announcement.snapshots = tuple(refs)
 
-    async def _fetch(self, ref: SnapshotRef, donors: Donors, on_failure: OnFailure | None) -> dict[str, Tensor] | None:
+    async def _fetch(
+        self, ref: SnapshotRef, donors: Donors, *, may_round: bool, on_failure: OnFailure | None
+    ) -> Mapping[str, Tensor] | None:
         """Download and decode a snapshot; None if it is not available now or not valid."""
-        service, blob = self._service, BlobId(ref.root)
-        if not service.store.has(blob):
-            self._store.add(blob)
+        service = self._service
         try:
-            limit = self.offers.run.manifest.max_snapshot_bytes
-            await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=limit)
-            data = await asyncio.to_thread(service.store.read, blob)
+            data = await self._fetch_rounded(ref, donors) if may_round else None
+            decode = decode_weights if data is None else RoundedWeights
+            if data is None:
+                data = await self._fetch_blob(BlobId(ref.root), donors)
         except LlmNodeError as error:
             if on_failure is not None:
                 on_failure(error)
-            self._service.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
+            service.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
             return None
         try:
-            return await self.learner.compute.run(self.state.read_snapshot, data)
+            return await self.learner.compute.run(decode, data, self.state.flat.shapes)
         except CheckpointError as error:
             self.refuse(ref, str(error))
             return None
 
+    async def _fetch_rounded(self, ref: SnapshotRef, donors: Donors) -> memoryview | None:
+        """None if no donor has a rounded copy. The bootstrap node has one only of its newest checkpoint."""
+        try:
+            return None if ref.rounded is None else await self._fetch_blob(BlobId(ref.rounded), donors)
+        except BlobUnavailableError as error:
+            if error.has_progress:
+                raise
+            return None
+
+    async def _fetch_blob(self, blob: BlobId, donors: Donors) -> memoryview:
+        service, limit = self._service, self.offers.run.manifest.max_snapshot_bytes
+        if not service.store.has(blob):
+            self._store.add(blob)
+        await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=limit)
+        return await asyncio.to_thread(service.store.mapped, blob)
+
     def refuse(self, ref: SnapshotRef, reason: str) -> None:
         """Delete a downloaded snapshot, and never try it again."""
         self.refused.add(ref.root)
-        self._store.remove(ref.root)
+        for blob in ref.blobs:
+            self._store.remove(blob)
         self._service.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=reason))
+
+
+def _blobs(refs: list[SnapshotRef]) -> set[str]:
+    return {blob for ref in refs for blob in ref.blobs}

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from model.data.shards import token_dtype
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
+from model.formats import rounded_weights
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
+from model.training.memory_estimate import AVERAGING_STATE_BYTES
 from node.data.batches import MAX_SHARD_BYTES
 from node.data.hub_files import is_twice_as_large_on_hub
 from node.data.hub_wrapped import max_scratch_bytes
@@ -25,13 +27,15 @@ from protocol.run.manifest import Manifest
 
 _TOKENIZER_BYTES_PER_TOKEN = 75
 """The usual size of a `tokenizer.json`, per token of the vocabulary."""
-_AVERAGING_BYTES = 4 + 4 + 2
-"""Bytes per trained parameter in every checkpoint: the weights, those after the last round, and the outer momentum."""
-_MAX_CHECKPOINT_BYTES = _AVERAGING_BYTES + 8 + 4 + 0.1
-"""With the state of AdamW, the EMA of the weights, and the values that exist once per block or tensor."""
+MAX_FULL_CHECKPOINT_WEIGHTS = 600_000_000
+"""A peer that trains more weights saves only these (node/checkpoints/own_checkpoints.py). A full checkpoint per hour would
+exceed its budget for writing."""
+_EMA_BYTES = 4
+_OTHER_STATE_BYTES = 0.1
+"""Per trained parameter, the values of a checkpoint that exist once per block or tensor."""
 _NUM_CHECKPOINTS = 2
-_MAX_SNAPSHOTS = 4
-"""Two that the peer offers, one that it downloads, and one that it has replaced or keeps for another stage."""
+_MAX_SNAPSHOTS = 3
+"""Two that the peer offers, and one that it downloads or publishes. A peer of a split model also keeps one for another stage."""
 _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
 """The event log and the previous one, and the history of the status page."""
 
@@ -53,7 +57,10 @@ def _first_bytes(manifest: Manifest, *, published_factor: int = 1) -> float:
     published = 2 * model.num_parameters if manifest.initial_state.files else 0
     if manifest.transformers:
         published = manifest.transformers.stored_bytes
-    return data + (published_factor * published + 4 * manifest.num_trained) / manifest.pipeline.stages
+    # A fine-tune of all weights changes them too little for a rounded snapshot.
+    is_rounded = manifest.pipeline.stages == 1 and (manifest.inner.lora_rank or not manifest.initial_state.files)
+    snapshot = (rounded_weights.BYTES_PER_WEIGHT if is_rounded else 4) * manifest.num_trained
+    return data + (published_factor * published + snapshot) / manifest.pipeline.stages
 
 
 def max_disk_bytes(manifest: Manifest) -> float:
@@ -69,9 +76,27 @@ def max_disk_bytes(manifest: Manifest) -> float:
         published = (
             manifest.transformers.stored_bytes + len(files) * FILE_HEADER_BYTES + math.ceil(max_scratch_bytes(manifest))
         )
-    # A new checkpoint is written before the oldest one is deleted.
-    checkpoints = (_NUM_CHECKPOINTS + 1) * _MAX_CHECKPOINT_BYTES * manifest.num_trained
-    return data + published + _MAX_SNAPSHOTS * manifest.max_snapshot_bytes + checkpoints + _OTHER_FILES_BYTES
+    return data + published + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
+
+
+def _max_weights_bytes(manifest: Manifest) -> float:
+    """Checkpoints, snapshots, and the averaging state if there is too little main memory for it."""
+    per_checkpoint = (
+        _checkpoint_bytes(manifest, optimizer_bytes=8) + _OTHER_STATE_BYTES + (0 if manifest.has_end else _EMA_BYTES)
+    )
+    checkpoints = _NUM_CHECKPOINTS * per_checkpoint * manifest.num_trained
+    if manifest.pipeline.stages > 1:
+        return checkpoints + (_MAX_SNAPSHOTS + 1) * manifest.max_snapshot_bytes
+    snapshot = manifest.max_snapshot_bytes * (1 + rounded_weights.BYTES_PER_WEIGHT / 4)
+    averaging = 0 if manifest.custom else AVERAGING_STATE_BYTES * manifest.num_trained
+    return checkpoints + _MAX_SNAPSHOTS * snapshot + averaging
+
+
+def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> int:
+    """Per trained parameter, without the EMA."""
+    if manifest.pipeline.stages == 1 and manifest.num_trained > MAX_FULL_CHECKPOINT_WEIGHTS:
+        return 4
+    return 4 + AVERAGING_STATE_BYTES + (0 if manifest.custom else optimizer_bytes)
 
 
 def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
@@ -81,7 +106,9 @@ def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
     if not manifest.custom:
         downloads += stored_shards_bytes(manifest) - _first_shard_bytes(manifest)
         optimizer_bytes = 8 if manifest.inner.optimizer == "adamw" else 4
-    checkpoint = (_AVERAGING_BYTES + optimizer_bytes) * manifest.num_trained / manifest.pipeline.stages
+    checkpoint = (
+        _checkpoint_bytes(manifest, optimizer_bytes=optimizer_bytes) * manifest.num_trained / manifest.pipeline.stages
+    )
     return max(0.0, downloads - stored_bytes) + _NUM_CHECKPOINTS * checkpoint
 
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from node.events.event import NodeEvent
-from node.units import size
+from node.units import gibibytes, size
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,3 +91,20 @@ class OldRunRemoved(NodeEvent):
 
     def sentence(self) -> str:
         return f"Removed the files of the old run {self.name} ({self.run[:8]}…), which frees {size(self.freed_bytes)}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragingOnDisk(NodeEvent):
+    """Main memory is too small for the averaging state, so it is kept in a file."""
+
+    NAME = "averaging_on_disk"
+    LEVEL = "warning"
+
+    written_bytes_per_day: int
+    missing_bytes: int
+
+    def sentence(self) -> str:
+        return (
+            f"Main memory is short, so the averaging state is kept on the disk. That writes about "
+            f"{size(self.written_bytes_per_day)} a day; {gibibytes(self.missing_bytes)} more free memory would avoid it"
+        )

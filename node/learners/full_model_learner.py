@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from averaging.rule.replica import Zeros, zeros_in_memory
 from model.data.batches import Windows
 from model.evaluate import LossSum
 from model.training.trainer import FullModelTrainer, StepStats
@@ -28,12 +29,22 @@ about a tenth of a round."""
 
 
 class FullModelLearner(Learner):
-    """Lets `trainer` take its steps on the batches of `source`."""
+    """Lets `trainer` take its steps on the batches of `source`. See `Replica` for `zeros`."""
 
-    def __init__(self, trainer: FullModelTrainer, *, source: BatchSource, compute: Compute, run: RunState) -> None:
+    def __init__(
+        self,
+        trainer: FullModelTrainer,
+        *,
+        source: BatchSource,
+        compute: Compute,
+        run: RunState,
+        zeros: Zeros = zeros_in_memory,
+    ) -> None:
         self.trainer = trainer
         self.recipe = trainer.backend.recipe
-        super().__init__(trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema)
+        super().__init__(
+            trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema, zeros=zeros
+        )
         self._source = source
         self._run = run
         self.text: Windows | None = None

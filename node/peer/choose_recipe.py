@@ -53,6 +53,7 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
         micro_batch_size=_micro_batch_size(options, estimate, stage=stage, savings=savings),
         savings=savings,
         keeps_ema=estimate.ema_bytes() > 0,
+        averages_on_disk=stage is None and estimate.missing_main_memory_bytes() > 0,
         noise=options.noise,
         is_sharded=isinstance(estimate, ClusterEstimate) and estimate.is_sharded,
         compiles_layers=compiles_layers,

@@ -1,13 +1,17 @@
 """A peer that trains a language model: its data, its memory, and the choice between a device, a cluster and a stage."""
 
 import asyncio
+import functools
 import math
 
+from averaging.rule.replica import Zeros, zeros_in_memory
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
+from model.hardware.mapped_memory import zeros_on_disk
 from model.training.backend import Backend
 from model.training.device_backend import DeviceBackend
 from model.training.initial_model import initial_model
+from model.training.memory_estimate import AVERAGING_STATE_BYTES
 from model.training.privacy import epsilon
 from model.training.recipe import Recipe
 from model.training.savings import NO_SAVINGS
@@ -17,6 +21,7 @@ from node.audits.prover import Prover
 from node.data.batches import BatchSource, open_source
 from node.data.initial_files import fetch_initial_files
 from node.events.data import WaitingForData
+from node.events.disk import AveragingOnDisk
 from node.events.rounds import CheckingGpu
 from node.learners.cluster.cluster_backend import ClusterBackend
 from node.learners.full_model_learner import FullModelLearner
@@ -32,6 +37,7 @@ from node.peer.options import PeerOptions
 from node.peer.stage_duties import stage_callbacks
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
+from node.runtime.compute import release_freed_memory
 from node.swarm.service import HeartbeatCallback
 from node.swarm.session import Session
 from protocol.errors import TransportError
@@ -110,11 +116,14 @@ class DecoderWorkload(Workload):
             backend = ClusterBackend(manifest, cluster=cluster, store=store, recipe=recipe)
         else:
             backend = DeviceBackend(manifest, store=store, recipe=recipe)
+        if not is_cpu(recipe.device):
+            release_freed_memory()  # the model was built in main memory
         learner = FullModelLearner(
             FullModelTrainer(manifest, backend, heldout=heldout),
             source=source,
             compute=session.compute,
             run=session.run,
+            zeros=self._zeros(recipe),
         )
         if not (session.run.member.is_trusted or manifest.why_no_audits):
             learner.prover = Prover(
@@ -125,6 +134,20 @@ class DecoderWorkload(Workload):
                 compute=session.compute,
             )
         return learner
+
+    def _zeros(self, recipe: Recipe) -> Zeros:
+        if not recipe.averages_on_disk:
+            return zeros_in_memory
+        session = self._session
+        rounds_per_day = 86_400 / session.run.round_s
+        slice_bytes = AVERAGING_STATE_BYTES * session.manifest.num_trained / session.manifest.num_slices
+        session.events.emit(
+            AveragingOnDisk(
+                written_bytes_per_day=round(slice_bytes * rounds_per_day),
+                missing_bytes=round(self._memory.estimate.missing_main_memory_bytes()),
+            )
+        )
+        return functools.partial(zeros_on_disk, folder=session.service.store.root)
 
     def heartbeat_callbacks(self) -> list[HeartbeatCallback]:
         learner = self._learner

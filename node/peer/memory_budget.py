@@ -42,7 +42,7 @@ def fits_when_idle(estimate: MemoryEstimate) -> bool:
             return True
         return (
             has_own_memory(estimate.device)
-            and MEMORY_MARGIN * estimate.bytes_beside_gpu(stage) <= estimate.free_bytes
+            and MEMORY_MARGIN * estimate.least_bytes_beside_gpu(stage) <= estimate.free_bytes
             and shortage.needed_bytes <= _MOST_FREE_SHARE * total_bytes(estimate.device)
         )
 

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from averaging.rule.replica import Zeros, zeros_in_memory
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
 from node.events.event import NodeEvent
@@ -48,17 +49,25 @@ class Learner(ABC):
     """Trains a model whose shared weights are `flat`. Only `step` and `evaluate` must be defined.
 
     Args:
-        keeps_ema: see `TrainingState`.
+        keeps_ema, zeros: see `TrainingState`.
     """
 
     serves_others = False
     """Whether other peers wait for this learner's steps. Then it goes on until `finish_step`, even if a pause is due."""
 
-    def __init__(self, manifest: Manifest, flat: FlatWeights, *, compute: Compute, keeps_ema: bool = False) -> None:
+    def __init__(
+        self,
+        manifest: Manifest,
+        flat: FlatWeights,
+        *,
+        compute: Compute,
+        keeps_ema: bool = False,
+        zeros: Zeros = zeros_in_memory,
+    ) -> None:
         self.manifest = manifest
         self.flat = flat
         self.compute = compute
-        self.state = TrainingState(self, flat, num_slices=manifest.num_slices, keeps_ema=keeps_ema)
+        self.state = TrainingState(self, flat, num_slices=manifest.num_slices, keeps_ema=keeps_ema, zeros=zeros)
 
     # ---- training
 

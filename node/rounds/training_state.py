@@ -21,9 +21,9 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.steady_harm import secret_of
-from averaging.rule.replica import Replica
+from averaging.rule.replica import Replica, Zeros, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
-from model.formats.weights import decode_weights, encode_weights
+from model.formats.rounded_weights import rounding_error
 from model.training.flat_parameters import FlatWeights
 from model.training.learning_rate import RateFactors
 from node.rounds.divergence import LossHistory
@@ -52,6 +52,7 @@ class TrainingState:
     Args:
         keeps_ema: whether to keep an EMA of the weights, for users and new peers. In a run without end the learning
             rate never decays, so the weights of a single round are noisy, and their EMA has a much lower loss.
+        zeros: see `Replica`.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class TrainingState:
         *,
         num_slices: int,
         keeps_ema: bool,
+        zeros: Zeros = zeros_in_memory,
         config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self.config = config
@@ -71,6 +73,7 @@ class TrainingState:
             num_slices=num_slices,
             num_buffer_values=flat.num_buffer_values,
             loss=self._checked_loss,
+            zeros=zeros,
             config=config,
         )
         self.num_rollbacks = 0
@@ -101,7 +104,7 @@ class TrainingState:
         self.num_changes += 1
         self._learner.read_weights(ALL_WEIGHTS)
         if math.isfinite(float(torch.linalg.vector_norm(self.flat.theta))):
-            self.replica.base.copy_(self.flat.theta)
+            self.replica.copy_to_base()
         else:
             self._undo_training()
 
@@ -226,17 +229,10 @@ class TrainingState:
         """A seed for the data of a loss check: a hash of our exact weights. Partners receive those only rounded."""
         return secret_of(self.replica.base[span])
 
-    def snapshot(self) -> bytes:
-        """`result` as a safetensors file, from which new peers start."""
-        return encode_weights(self.flat.views(self.result))
-
-    def read_snapshot(self, data: bytes) -> dict[str, Tensor]:
-        """Decode a snapshot of this run's model.
-
-        Raises:
-            CheckpointError: names, shapes or types do not fit the model, or values are not finite.
-        """
-        return decode_weights(data, self.flat.shapes)
+    def tolerates_rounding(self) -> bool:
+        """Whether rounding to 8 bits would change each slice by no more than its usual distance to a partner. It would
+        change them more if the learning rate is small, as in most fine-tunes and near the end of a run."""
+        return all(rounding_error(each.base) <= each.usual_distance for each in self.replica.slices)
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:
         """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""
@@ -272,10 +268,13 @@ class TrainingState:
         return tensors | self._learner.state_dict(), self._saved_values() | {"replica": histories}
 
     def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Like `checkpoint`, but the only tensor is θ. A peer continues from it as from another peer's snapshot."""
+        """Like `checkpoint`, but only with θ and the EMA. A peer continues from it as from another peer's snapshot."""
         self._learner.read_weights(ALL_WEIGHTS)
-        theta = self.result if self._has_ended else self.flat.theta  # θ may have only 16 bits
-        return {"theta": theta if theta.sum().isfinite() else self.replica.base}, self._saved_values()
+        theta = self.replica.base if self._has_ended else self.flat.theta  # θ may have only 16 bits
+        tensors = {"theta": theta if theta.sum().isfinite() else self.replica.base}
+        if self._ema is not None:
+            tensors["mean"] = self._ema
+        return tensors, self._saved_values()
 
     def _saved_values(self) -> dict[str, Any]:
         return self._learner.saved_values() | {
@@ -302,6 +301,8 @@ class TrainingState:
             self._restore_tensors(tensors, meta["replica"])
         else:
             self.adopt(self.flat.views(tensors["theta"]), self.round)
+        if self._ema is not None:
+            self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
         self.count_earlier(meta)
         self.round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
@@ -315,6 +316,4 @@ class TrainingState:
         if not self.flat.theta.sum().isfinite():  # a script that raises on NaN would never reach the end of a round
             self.replica.undo_training()
         self._learner.restart()
-        if self._ema is not None:
-            self._ema.copy_(tensors.get("mean", self.replica.base))  # none if that session had too little memory
         self._learner.load_state_dict(tensors)

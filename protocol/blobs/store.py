@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import mmap
 import os
 import re
 import secrets
@@ -222,6 +223,22 @@ class BlobStore:
             self._cache(leaves)
         return leaves.blob
 
+    def put_pieces(self, pieces: Iterable[bytes | bytearray | memoryview]) -> BlobId:
+        """Like `put`, for data that may not fit into memory."""
+        temporary = self.root / f"{secrets.token_hex(8)}.tmp"
+        with _disk_errors("keep a blob", self.root):
+            try:
+                with temporary.open("w+b") as file:
+                    file.writelines(pieces)
+                    file.seek(0)
+                    leaves = LeafList.of_leaves(iter(lambda: file.read(LEAF_BYTES), b""))
+                    os.fsync(file.fileno())
+                rename_durably(temporary, self.path(leaves.blob))
+            finally:
+                temporary.unlink(missing_ok=True)
+        self._cache(leaves)
+        return leaves.blob
+
     def put_if_among(self, data: bytes, wanted: Container[str]) -> bool:
         """Store `data` only if its id is wanted; returns whether it is. Raises like `put`."""
         is_wanted = LeafList.of_leaves(_slices(data)).blob in wanted
@@ -269,6 +286,14 @@ class BlobStore:
         """
         with self.opened(blob) as read:
             return read()
+
+    def mapped(self, blob: BlobId) -> memoryview:
+        """Like `read`, for a blob that may not fit into memory. The system reads its parts when they are used."""
+        with self._reading(blob) as file:
+            leaves = LeafList.of_leaves(iter(lambda: file.read(LEAF_BYTES), b""))
+            if leaves.blob != blob:
+                raise self._damaged(blob)
+            return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if leaves.size_bytes else b"")
 
     @contextmanager
     def opened(self, blob: BlobId) -> Iterator[Callable[[], bytes]]:

@@ -13,7 +13,7 @@ from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
 from protocol.run.records import LedgerState, Round
 from protocol.wire.messages import Hash, Message
 
-AMENDMENTS_VERSION = "1.1.0"
+AMENDMENTS_VERSION = "2.0.0"
 """The first version that obeys amendments."""
 MAX_RATE_CHANGES = 32
 MAX_LENGTH_CHANGES = 16

@@ -43,6 +43,13 @@ class SnapshotRef(Message):
     round: Round
     root: Hash
     """Blob id of the snapshot."""
+    rounded: Hash | None = None
+    """Blob id of its copy in 8 bits, if that is exact enough for a new peer. A node may have only one of the two."""
+
+    @property
+    def blobs(self) -> list[str]:
+        """The ids of both."""
+        return [self.root] if self.rounded is None else [self.root, self.rounded]
 
 
 class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):

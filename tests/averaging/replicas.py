@@ -47,6 +47,7 @@ class OneSlice(Slice):
         super().__init__(
             theta,
             base=theta.to("cpu", torch.float32, copy=True),
+            momentum=torch.zeros(len(theta), dtype=torch.bfloat16),
             loss=loss,
             swarm_size=SwarmSize(),
             num_slices=1,

@@ -9,7 +9,7 @@ import pytest
 
 from bootstrap.controls import Controls
 from bootstrap.serve import ServeOptions, serve
-from model.formats.weights import encode_weights
+from model.formats.weights import encode_chunks
 from model.training.optimizer import set_learning_rate
 from node.events.rounds import RunFinished
 from node.runtime.home import Home, keep_manifest
@@ -192,15 +192,20 @@ async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, 
 
 @pytest.mark.slow
 @virtual
-async def test_a_stage_that_ruins_the_full_model_is_not_approved(split: Run, tmp_path: Path) -> None:
+async def test_a_stage_that_ruins_the_full_model_is_not_approved(
+    split: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     swarm = swarm_of(split, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=1.0)
         await eventually(lambda: len(kept(swarm)) >= 2)
         (learner,) = [peer.learner for peer in swarm.peers.values() if peer.session.announcement.stage == 1]
         assert learner is not None
-        honest = learner.state.result.clone()
-        learner.state.snapshot = lambda: encode_weights(learner.flat.views(30.0 * honest.flip(0)))  # type: ignore[method-assign]
+        ruined = learner.flat.views(30.0 * learner.state.result.flip(0))
+        monkeypatch.setattr(
+            "node.checkpoints.snapshots.encode_chunks",
+            lambda weights: encode_chunks(ruined if weights.keys() == ruined.keys() else weights),
+        )
         await swarm.until("organiser", "not_approved")
         good = kept(swarm)
         await asyncio.sleep(2 * ROUND_S)

@@ -6,8 +6,11 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from protocol.run.manifest import Manifest
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on
@@ -47,6 +50,23 @@ def test_a_peer_on_a_gpu_averages_with_a_peer_on_a_cpu(swarm: RealSwarm, gpu: Gp
         for each in (peer, other):
             each.wait_for_averaging()
         other.interrupt()
+    assert (peer.process.returncode, peer.errors) == (0, "")
+
+
+@on(GpuSpec())
+@pytest.mark.expects_warning("averaging_on_disk")
+def test_a_gpu_with_little_main_memory_keeps_the_averaging_state_in_a_file(gpu: Gpu, tmp_path: Path) -> None:
+    with RealSwarm(tmp_path) as swarm:
+        estimate = MemoryEstimate(Manifest.from_toml((tmp_path / "run.toml").read_text()))
+        enough_bytes = MEMORY_MARGIN * estimate.least_bytes_beside_gpu(None) + 1000
+        with joined(swarm, gpu, f"--memory={enough_bytes / 2**30:.9f}") as peer:
+            assert_trains_on(gpu, peer)
+            assert peer.wait_for("averaging_on_disk")["missing_bytes"] > 0
+            mapped = [each.path for each in psutil.Process(peer.process.pid).memory_maps()]
+            assert sum(path.startswith(str(peer.home)) and "deleted" in path for path in mapped) >= 2
+            other = swarm.join("cpu", *swarm.through(peer), "--device=cpu")
+            for each in (peer, other):
+                each.wait_for_averaging()
     assert (peer.process.returncode, peer.errors) == (0, "")
 
 

@@ -19,7 +19,7 @@ from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import small_config, small_model
-from tests.node.learners.learners import backend_of, batches_of, step
+from tests.node.learners.learners import backend_of, batches_of, step, weights_of
 from tests.node.learners.pipeline.records import peer_id
 from tests.node.learners.pipeline.stages import microbatches, staged_manifest
 from tests.node.peer.test_published_models import run_from
@@ -78,7 +78,7 @@ def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision
         assert loss_of(restored) == pytest.approx(loss_of(source), rel=0.01)
         train(restored, run)
 
-    on_gpu.state.adopt(on_gpu.state.read_snapshot(on_cpu.state.snapshot()), 3)
+    on_gpu.state.adopt(weights_of(on_cpu), 3)
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
     train(on_gpu, run)
     on_gpu.flat.theta[0] = math.nan
@@ -103,6 +103,27 @@ def test_a_trainer_has_the_loss_of_the_cpu_and_frees_its_memory(
     release_freed_memory()
     assert torch.accelerator.max_memory_allocated() > 0
     assert gpu.is_real or torch.accelerator.memory_allocated() == 0  # a real GPU's libraries keep their workspaces
+
+
+@pytest.mark.slow
+@on(GpuSpec())
+@in_own_process
+def test_measuring_other_weights_during_a_step_keeps_the_weights_and_the_gradient(gpu: Gpu, run: Run) -> None:
+    learner, reference = learner_on(gpu.device, run), learner_on(CPU, run)
+    train(reference, run)
+    reference.state.end_round(1)
+    gradients, theta = backend_of(learner).gradients, learner.flat.theta.to("cpu", copy=True)
+    sequences = batches_of(run[0].manifest, run[1]).next(4)
+    gradients.micro_batch_size = gradients._max_micro_batch_size = 1
+    gradients.compute(sequences)
+    undisturbed = gradients.vector.to("cpu", copy=True)
+    num_pauses = 0
+    for _ in gradients.compute_in_parts(sequences, must_pause=lambda: True):
+        assert learner.evaluate(weights_of(reference)) == pytest.approx(reference.evaluate(weights_of(reference)))
+        num_pauses += 1
+        torch.testing.assert_close(learner.flat.theta.cpu(), theta, rtol=0, atol=0)
+    assert num_pauses > 0
+    assert (gradients.vector.cpu() - undisturbed).norm() < 0.01 * undisturbed.norm()
 
 
 @pytest.mark.slow

@@ -42,11 +42,14 @@ class ClusterEstimate(MemoryEstimate):
         return self.num_local_ranks * per_rank + self.bytes_beside_gpu(None)
 
     def bytes_beside_gpu(self, stage: int | None) -> float:
-        """The main memory of rank 0. It holds the whole optimizer state while it saves a checkpoint, and all frozen
-        weights while it loads the model."""
+        """The main memory of rank 0. It has a copy of the weights. It holds the whole optimizer state while it saves a
+        checkpoint, and all frozen weights while it loads the model."""
         model = model_shapes(self.manifest, None)
         state = state_bytes(model, self.manifest.inner.optimizer)
-        return super().bytes_beside_gpu(None) + state + self._frozen_bytes(model)
+        return super().bytes_beside_gpu(None) + 4 * self.manifest.num_trained + state + self._frozen_bytes(model)
+
+    def least_bytes_beside_gpu(self, stage: int | None) -> float:
+        return self.bytes_beside_gpu(None)
 
     def possible_savings(self, stage: int | None) -> list[Savings]:
         return [each for each in super().possible_savings(stage) if not each.small_weights]

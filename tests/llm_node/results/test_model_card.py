@@ -14,6 +14,7 @@ from protocol.helpers.state_files import write_state
 from protocol.run.control import Approved
 from protocol.run.records import SnapshotRef
 from tests.node.homes import left_home
+from tests.node.learners.learners import snapshot_of
 from tests.node.runs import Run
 from tests.node.status.samples import judged, public
 from tests.protocol.samples import identity, record
@@ -35,7 +36,7 @@ def test_the_organisers_card_separates_its_measurement_from_claims(
 ) -> None:
     home = left_home(tmp_path, run, learner, num_checkpoints=0)
     (folder,) = home.runs()
-    approved = Approved(parts=[SnapshotRef(round=4, root=blobs_of(folder).put(learner.state.snapshot()))], loss=2.5)
+    approved = Approved(parts=[SnapshotRef(round=4, root=blobs_of(folder).put(snapshot_of(learner)))], loss=2.5)
     write_approved(
         folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
     )

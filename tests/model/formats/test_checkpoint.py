@@ -63,7 +63,7 @@ def test_if_the_disk_is_full_the_previous_checkpoint_stays(tmp_path: Path) -> No
     with largest_file(300), pytest.raises(CheckpointError, match=r"File too large.*untouched"):
         save(tmp_path, 3)
     assert loaded(tmp_path).generation == 2
-    assert generations(tmp_path) == [1, 2], "the next save needs the space of an unfinished checkpoint"
+    assert generations(tmp_path) == [2], "the next save needs the space of an unfinished checkpoint"
 
 
 def test_saving_goes_on_if_the_disk_has_room_for_only_two_checkpoints(

@@ -9,14 +9,14 @@ import torch
 
 from model.architectures.layers.precision import Precision
 from model.training.savings import Savings
-from tests.node.learners.learners import backend_of, batches_of, learner_of, step
+from tests.node.learners.learners import backend_of, batches_of, learner_of, step, weights_of
 from tests.node.runs import tiny_run
 
 
 def test_measuring_the_loss_of_other_weights_does_not_change_ours(tmp_path: Path) -> None:
     signed, store = tiny_run(tmp_path)
     learner, batches = learner_of(signed.manifest, store), batches_of(signed.manifest, store)
-    fresh = learner.state.read_snapshot(learner.state.snapshot())
+    fresh = weights_of(learner)
     untrained = learner.evaluate()
     for _ in range(10):
         step(learner, batches)
@@ -39,9 +39,7 @@ def test_a_peer_with_little_memory_learns(tmp_path: Path, dtype: torch.dtype) ->
         step(learner, batches)
     learner.state.end_round(1)
     assert learner.evaluate() < untrained - 0.3
-    assert learner.evaluate() == pytest.approx(
-        learner.evaluate(learner.state.read_snapshot(learner.state.snapshot())), abs=1e-3
-    )
+    assert learner.evaluate() == pytest.approx(learner.evaluate(weights_of(learner)), abs=1e-3)
     assert learner.state.checkpoint()[0]["optimizer.0.exp_avg"].dtype == torch.uint8
 
 
@@ -50,7 +48,7 @@ def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(tmp_path: Path)
     learner = learner_of(signed.manifest, store, micro_batch_size=1)
     parts = learner.train(batches_of(signed.manifest, store).next(2), must_pause=lambda: True)
     assert next(parts) is None
-    learner.state.adopt(learner.state.read_snapshot(learner.state.snapshot()), 1)
+    learner.state.adopt(weights_of(learner), 1)
     weights = learner.flat.theta.clone()
     stats = next(parts)
     assert stats is not None

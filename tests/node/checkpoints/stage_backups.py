@@ -15,7 +15,7 @@ from protocol.run.control import Approved, Control
 from protocol.run.records import PeerRecord, SnapshotRef
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from tests.node.learners.learners import stage_learner
+from tests.node.learners.learners import snapshot_of, stage_learner
 from tests.node.learners.pipeline.records import FixedView, identity, peer_id, record
 from tests.node.learners.pipeline.stages import staged_manifest
 from tests.node.virtual_swarm import recording
@@ -34,7 +34,7 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
     learner = stage_learner(MANIFEST, stage=stage)
     if value is not None:
         learner.state.replica.base.fill_(value)
-    data = data or learner.state.snapshot()
+    data = data or snapshot_of(learner)
     ref = SnapshotRef(round=round, root=store.put(data))
     return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
 

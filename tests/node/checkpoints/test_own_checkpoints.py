@@ -32,7 +32,6 @@ async def test_a_state_is_saved_rarely_to_spare_the_disk_and_always_when_leaving
     learner, (events, recorded) = learner_of(signed.manifest, store), recording()
     num_bytes = sum(tensor.nbytes for tensor in learner.state.checkpoint()[0].values())
     monkeypatch.setattr("node.checkpoints.own_checkpoints.BYTES_PER_S", num_bytes / 3590)
-    monkeypatch.setattr("node.checkpoints.own_checkpoints.FULL_BYTES_PER_WEIGHT", 1)
     checkpoints = Checkpoints(tmp_path / "saved", compute=VirtualCompute(seconds_per_call=0.0), events=events)
     for wait_s, final, num_saved in ((0, False, 1), (3500, False, 1), (0, True, 2), (3500, False, 2), (200, False, 3)):
         await asyncio.sleep(wait_s)
@@ -42,10 +41,11 @@ async def test_a_state_is_saved_rarely_to_spare_the_disk_and_always_when_leaving
 
 def as_large_as_8b(monkeypatch: pytest.MonkeyPatch, num_weights: int) -> None:
     monkeypatch.setattr("node.checkpoints.own_checkpoints.BYTES_PER_S", BYTES_PER_S * num_weights / 8e9)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.MAX_FULL_CHECKPOINT_WEIGHTS", 0)
 
 
 @virtual
-async def test_a_large_model_saves_its_weights_every_hour_and_everything_when_leaving(
+async def test_a_large_model_saves_only_its_weights_and_their_ema_every_hour_and_when_leaving(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest, store = run[0].manifest, run[1]
@@ -70,8 +70,14 @@ async def test_a_large_model_saves_its_weights_every_hour_and_everything_when_le
     )
     step(resumed, batches_of(manifest, store))
     await checkpoints.save(resumed.state, final=True)
-    assert (full := load_newest(tmp_path)) is not None
-    assert "optimizer.0.exp_avg" in full.tensors
+    last = load_newest(tmp_path)
+    assert last is not None
+    assert {*last.tensors} == {"theta", "mean"}
+    again = learner_of(manifest, store, keeps_ema=True)
+    await checkpoints.restore(again.state, last)
+    assert torch.equal(again.flat.theta, resumed.flat.theta)
+    assert torch.equal(again.state.result, resumed.state.result)
+    assert not torch.equal(again.state.result, again.flat.theta)
 
 
 @virtual

@@ -80,7 +80,7 @@ async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
         raise UserError("cannot keep a blob: No space left on device; free space there")
 
     async with among(run, learner, tmp_path, 1) as scene:
-        monkeypatch.setattr(scene.nodes[0].store, "put", refuse)
+        monkeypatch.setattr(scene.nodes[0].store, "put_pieces", refuse)
         await scene.sharing.after_round(1)
         assert scene.named("snapshot_failed")
         assert scene.snapshots.held == []

@@ -7,9 +7,11 @@ from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
+from torch import Tensor
 
 from model.data.batches import Windows
 from model.data.shards import ShardIndex, Tokens, decode_tokens
+from model.formats.weights import encode_weights
 from model.training.device_backend import DeviceBackend
 from model.training.initial_model import initial_model
 from model.training.recipe import PLAIN_RECIPE, Recipe
@@ -18,6 +20,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.learners.pipeline.codec import ActivationCodec
 from node.learners.pipeline.stage_learner import StageLearner
 from node.learners.pipeline.stage_trainer import StageTrainer
+from node.rounds.learner import Learner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
@@ -80,3 +83,12 @@ def step(learner: FullModelLearner, batches: Windows) -> StepStats:
     *_, stats = learner.train(batches.draw_secretly(size) if learner.recipe.noise else batches.next(size))
     assert stats is not None
     return stats
+
+
+def weights_of(learner: Learner) -> dict[str, Tensor]:
+    """A copy of the weights that a snapshot of this learner has."""
+    return learner.flat.views(learner.state.result.clone())
+
+
+def snapshot_of(learner: Learner) -> bytes:
+    return encode_weights(weights_of(learner))

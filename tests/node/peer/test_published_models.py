@@ -32,7 +32,7 @@ from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
 from tests.node.checkpoints.stage_backups import approve
-from tests.node.learners.learners import device_learner, stage_learner
+from tests.node.learners.learners import device_learner, snapshot_of, stage_learner
 from tests.node.runs import TINY, Run, write_corpus
 from tests.protocol.samples import ORGANISER
 
@@ -233,7 +233,7 @@ def test_frozen_weights_have_4_bits_to_save_memory_and_8_in_int8(
 def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:
     signed, store = run_from(tmp_path, inner__lora_rank=256)
     learner = device_learner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
-    assert len(learner.state.snapshot()) < signed.manifest.max_snapshot_bytes
+    assert len(snapshot_of(learner)) < signed.manifest.max_snapshot_bytes
 
 
 def test_from_scratch_takes_only_shape_and_tokenizer(tmp_path: Path) -> None:
@@ -273,7 +273,7 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
         tensors, meta = learner.state.checkpoint()
         save_checkpoint(folder / "checkpoints", tensors, meta, generation=1)
     else:
-        states = [stage_learner(signed.manifest, stage=stage, store=store).state.snapshot() for stage in range(stages)]
+        states = [snapshot_of(stage_learner(signed.manifest, stage=stage, store=store)) for stage in range(stages)]
         approve(folder, [SnapshotRef(round=1, root=store.put(data)) for data in states])
     store.root.rename(folder / "blobs")
     trained = load_trained(home, None)

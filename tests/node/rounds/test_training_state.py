@@ -9,7 +9,7 @@ import torch
 
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.learners.full_model_learner import FullModelLearner
-from tests.node.learners.learners import backend_of, batches_of, learner_of, step
+from tests.node.learners.learners import backend_of, batches_of, learner_of, step, weights_of
 from tests.node.runs import in_slices, tiny_run
 
 
@@ -49,7 +49,7 @@ def test_users_and_new_peers_get_the_ema_of_the_weights(tmp_path: Path) -> None:
         assert torch.equal(learner.state.result, expected)
     other.state.restore(*learner.state.checkpoint())
     assert torch.equal(other.state.result, learner.state.result)
-    other.state.adopt(learner.state.read_snapshot(learner.state.snapshot()), 801)
+    other.state.adopt(weights_of(learner), 801)
     assert torch.equal(other.state.replica.base, learner.state.result)
 
 
@@ -96,7 +96,7 @@ def test_adopting_a_snapshot_replaces_the_weights_and_resets_the_optimizer_and_t
     for _ in range(3):
         step(other, batches)
     assert other.trainer.optimizer.state
-    other.state.adopt(other.state.read_snapshot(donor.state.snapshot()), 7)
+    other.state.adopt(weights_of(donor), 7)
     assert torch.equal(other.flat.theta, donor.state.replica.base)
     assert other.state.round == 7
     assert not other.trainer.optimizer.state

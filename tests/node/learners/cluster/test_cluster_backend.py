@@ -18,7 +18,7 @@ from node.learners.cluster.rank_model import RankModel
 from node.learners.cluster.sharded_model import ShardedModel
 from tests.model.architectures.wrapped.families import FAMILIES, publish, run_of, trials_in_this_process
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, train
-from tests.node.learners.learners import batches_of
+from tests.node.learners.learners import batches_of, weights_of
 from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run, in_slices, tiny_run, write_conversations
 from tests.protocol.samples import identity
@@ -205,7 +205,7 @@ def test_a_step_is_dropped_if_the_weights_are_replaced_during_it(two: Cluster, r
         batches_of(run[0].manifest, run[1]).next(together.trainer.batch_size.sequences), must_pause=lambda: True
     )
     assert next(parts) is None
-    together.state.adopt(together.state.read_snapshot(alone.state.snapshot()), 0)
+    together.state.adopt(weights_of(alone), 0)
     assert [stats and stats.tokens for stats in parts][-1] == 0
     for learner in (alone, together):
         train(learner, run, range(2))
