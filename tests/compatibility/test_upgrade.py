@@ -19,7 +19,7 @@ from tests.net.swarm import LISTEN, RUN_SETTINGS, RealSwarm, init_arguments, sta
 pytestmark = [pytest.mark.very_slow, pytest.mark.net]
 
 Program = Callable[[], None]
-LATER = "1.999.0"
+LATER = "2.999.0"
 NOTE = "x" * 3000
 NEW_FIELDS = {
     "protocol/run/manifest.py": ("class SyncSpec(", "colour: str = 'grey'"),
