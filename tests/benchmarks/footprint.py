@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.footprint [--json] [--presets 100m 300m]
 
-A peer on the CPU joins a run in which another one trains. When they have averaged, both leave. The peer is started again
+A peer on the CPU joins a run in which another one trains. After a step and a round, both leave. The peer is started again
 twice, and at last trains until it has published two snapshots. So it has all its files.
 
 To take only minutes on two cores, the run has AdamW, short rounds and batches of 64 tokens. So activations need almost no
@@ -83,7 +83,8 @@ def measure(swarm: RealSwarm) -> dict[str, Any]:
     with watching(peer, peaks):
         peer.wait_for("training")
         download_bytes = sum(map(folder_bytes, peer.home.glob("runs/*/blobs")))
-        peer.wait_for_averaging()
+        peer.wait_for("step")
+        peer.wait_for("exchange")
         first.interrupt()
     for num_snapshots in (0, 2):
         with watching(peer := swarm.join("measured", *options), peaks):
