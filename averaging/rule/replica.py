@@ -37,12 +37,12 @@ def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
     return [slice(begin, end) for begin, end in itertools.pairwise(ends)]
 
 
-Zeros = Callable[[int, torch.dtype], Tensor]
+Allocator = Callable[[int, torch.dtype], Tensor]
 """Makes a vector of this many zeros for the CPU."""
 
 
 def zeros_in_memory(num_values: int, dtype: torch.dtype) -> Tensor:
-    """The usual `Zeros`."""
+    """The usual `Allocator`."""
     return in_huge_pages(torch.empty(num_values, dtype=dtype)).zero_()
 
 
@@ -63,7 +63,7 @@ class Replica:
         num_slices: int = 1,
         num_buffer_values: int = 0,
         loss: Callable[[slice, Tensor], float | None] = lambda span, values: None,
-        zeros: Zeros = zeros_in_memory,
+        zeros: Allocator = zeros_in_memory,
         config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self._rule = config.rule

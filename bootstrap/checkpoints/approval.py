@@ -23,7 +23,7 @@ from pathlib import Path
 
 from bootstrap.checkpoints.model_check import full_model_loss
 from model.data.shards import Tokens
-from model.formats.rounded_weights import encode_rounded
+from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
 from node.checkpoints.offers import final_patience_s, vouched_snapshots
@@ -299,7 +299,7 @@ class Approval:
         if not self._may_approve(source):
             self._keep_for_audits(Approved(parts=parts, loss=loss))
             return
-        parts = [await asyncio.to_thread(self._with_own_rounding, part) for part in parts]
+        parts = [await asyncio.to_thread(self._with_own_quantized_copy, part) for part in parts]
         checkpoint = KeptCheckpoint(
             approved=Approved(parts=parts, loss=loss, ledger=self._ledger_of(source)),
             approved_at_s=service.resources.unix_time(),
@@ -312,14 +312,14 @@ class Approval:
             is_custom = self._manifest.custom is not None
             service.events.emit(CheckpointApproved(round=checkpoint.approved.round, loss=loss, is_custom=is_custom))
 
-    def _with_own_rounding(self, ref: SnapshotRef) -> SnapshotRef:
-        """Make the rounded copy from the checked weights. The publisher's copy has the same id, unless it has other weights."""
-        rounded = None
-        if ref.rounded is not None:
+    def _with_own_quantized_copy(self, ref: SnapshotRef) -> SnapshotRef:
+        """Make the quantized copy from the checked weights. The publisher's copy has the same id, unless it has other weights."""
+        quantized = None
+        if ref.quantized is not None and self._manifest.pipeline.stages == 1 and not self._is_final(ref):
             with contextlib.suppress(UserError):  # the disk is full, so new peers get the exact weights
                 stored = decode_tensors(self._service.store.mapped(BlobId(ref.root)))
-                rounded = self._blobs.put(encode_rounded(stored))
-        return ref.model_copy(update={"rounded": rounded})
+                quantized = self._blobs.put(encode_quantized(stored))
+        return ref.model_copy(update={"quantized": quantized})
 
     def _keep_for_audits(self, checked: Approved) -> None:
         """Only a lower loss replaces the last one, so that an attacker cannot spoil the audits."""
@@ -414,7 +414,9 @@ class Approval:
         offered = [ref for record in self._service.directory.trusted_trainers.values() for ref in record.snapshots]
         partial = [ref for ref in offered if not self._service.store.has(BlobId(ref.root))]
         approved = self._membership.control.approved
-        newest = [blob for part in (approved.parts if approved else []) for blob in part.blobs]  # with its rounded copy
+        newest = [
+            blob for part in (approved.parts if approved else []) for blob in part.blobs
+        ]  # with its quantized copy
         self._blobs.remove_others([*newest, *(ref.root for ref in [*refs, *partial])])
 
 

@@ -85,7 +85,7 @@ class DeviceBackend:
             if self.flat.theta.is_cpu:
                 self._point_at(weights)
             else:
-                views = self.flat.views(stack.enter_context(self.gradients.lending_vector()))
+                views = self.flat.views(stack.enter_context(self.gradients.vector_as_scratch()))
                 self._point_at({name: views[name].copy_(weights[name]) for name in parameters})
             yield
 

@@ -112,7 +112,7 @@ class Gradients:
             self._use_less_memory(problem)  # not above, where the error still keeps the tensors alive
 
     @contextlib.contextmanager
-    def lending_vector(self) -> Iterator[Tensor]:
+    def vector_as_scratch(self) -> Iterator[Tensor]:
         """`vector` may be overwritten inside the block, also while a step has paused.
 
         Its values are kept in main memory, in bf16. That rounding is much smaller than the noise of a gradient.

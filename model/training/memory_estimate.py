@@ -48,7 +48,7 @@ AVERAGING_STATE_BYTES = 4 + 2
 _PAYLOAD_BYTES = 0.5
 """Bytes per parameter of a slice that is being exchanged, for each peer that takes part, including this one."""
 _COPY_BYTES = 4
-"""Bytes per parameter for a copy in main memory. A CPU makes one of all weights to check a rounded snapshot. With a GPU, the
+"""Bytes per parameter for a copy in main memory. A CPU makes one of all weights to check a quantized snapshot. With a GPU, the
 model is built in main memory, and a loss check makes two copies of a slice."""
 _SAVED_GRADIENT_BYTES = 2
 """While a GPU measures the loss of other weights, its gradient is in main memory (`DeviceBackend.using`)."""

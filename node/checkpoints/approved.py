@@ -66,7 +66,9 @@ def read_approved(folder: Path) -> list[KeptCheckpoint]:
 
 def write_approved(folder: Path, checkpoints: Sequence[KeptCheckpoint]) -> None:
     """Replace the list. Raises OSError if that fails."""
-    write_state(folder / _FILE, _LIST.dump_json(list(checkpoints), indent=1))
+    # Only the checkpoint in the control record has a quantized copy. After a rollback, all peers get exact weights.
+    copies = {"__all__": {"approved": {"parts": {"__all__": {"quantized"}}}}}
+    write_state(folder / _FILE, _LIST.dump_json(list(checkpoints), indent=1, exclude=copies))
 
 
 def current(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:

@@ -51,7 +51,7 @@ class Sharing:
         self._snapshots.withdraw(lambda ref: ref.round > round + 1)
         if self._is_due(round) and self._order(round)[0] == self._peer:
             # The peers of the stage before need exact weights for their backup, also after this peer has left.
-            await self._snapshots.publish(round, may_round=self._run.stage is None)
+            await self._snapshots.publish(round, may_quantize=self._run.stage is None)
 
     async def keep_copies(self) -> None:
         """Download and check the newest snapshot of another peer, if this peer is chosen to store a copy."""
@@ -66,7 +66,7 @@ class Sharing:
                 continue
             donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
             max_loss = functools.partial(self._max_loss, ref.round)
-            if donors and await snapshots.download(ref, donors, max_loss=max_loss, may_round=True):
+            if donors and await snapshots.download(ref, donors, max_loss=max_loss, may_quantize=True):
                 snapshots.hold(ref)
                 self._events.emit(SnapshotKept(round=ref.round, root=ref.root[:12]))
                 return

@@ -8,18 +8,20 @@ records of the peers that hold it. These files use this class:
     catching_up.py             repairs a peer that has diverged or slept
     node/peer/final_model.py   gives all peers the same weights at the end of a run
 
-A new peer's weights need not be more exact than its distance to its partners. So most snapshots also have a *rounded* copy
+A new peer's weights need not be more exact than its distance to its partners. So most snapshots also have a *quantized* copy
 in 8 bits, and peers download only that. The exact weights go to the bootstrap node, to a peer that has no partners, and to
 all peers at the end.
 """
 
 import asyncio
+import contextlib
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from torch import Tensor
 
-from model.formats.rounded_weights import RoundedWeights, encode_rounded
+from model.formats.quantized_weights import QuantizedWeights, encode_quantized, file_bytes
 from model.formats.weights import decode_weights, encode_chunks
 from node.checkpoints.offers import Offers
 from node.checkpoints.snapshot_store import SnapshotStore
@@ -41,6 +43,10 @@ MAX_DISTANCE = 0.5
 
 OnFailure = Callable[[LlmNodeError], None]
 """Called with the error of a failed download. It may raise the error to stop further attempts."""
+
+
+class _UnusableError(Exception):
+    """Downloaded weights have failed their check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,21 +74,21 @@ class Snapshots:
         self.held: list[SnapshotRef] = []
         """Snapshots that this peer stores and lists in its record, newest last."""
         self.refused: set[str] = set()
-        """Roots of snapshots that were invalid or too bad."""
+        """Ids of snapshots and quantized copies that were invalid or too bad."""
         self.last_loss: float | None = None
         """Held-out loss of the last snapshot that was checked, whether it passed or not."""
         self._store = SnapshotStore(self._service.store, service.resources.folder)
         self._is_writing = False
 
-    async def publish(self, round: int, *, may_round: bool = False) -> None:
+    async def publish(self, round: int, *, may_quantize: bool = False) -> None:
         """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning.
 
         Args:
-            may_round: whether to add a rounded copy, if that is exact enough.
+            may_quantize: whether to add a quantized copy, if that is exact enough.
         """
         self._is_writing = True
         try:
-            ref = await self.learner.compute.run(self._write, round, may_round=may_round)
+            ref = await self.learner.compute.run(self._write, round, may_quantize=may_quantize)
         except UserError as error:
             self._service.events.emit(SnapshotFailed(round=round, reason=str(error)))
             return
@@ -91,12 +97,15 @@ class Snapshots:
         self.hold(ref)
         self._service.events.emit(SnapshotPublished(round=round, root=ref.root[:12]))
 
-    def _write(self, round: int, *, may_round: bool) -> SnapshotRef:
+    def _write(self, round: int, *, may_quantize: bool) -> SnapshotRef:
         """This runs on the compute thread, so the weights do not change meanwhile and need no copy."""
         weights = self.state.flat.views(self.state.result)
         root = self._store.put(encode_chunks(weights))
-        rounded = self._store.put(encode_rounded(weights)) if may_round and self.state.tolerates_rounding() else None
-        return SnapshotRef(round=round, root=root, rounded=rounded)
+        quantized = None
+        if may_quantize and self.state.tolerates_quantization():
+            with contextlib.suppress(UserError):  # the disk has room only for the exact weights
+                quantized = self._store.put(encode_quantized(weights))
+        return SnapshotRef(round=round, root=root, quantized=quantized)
 
     async def download(
         self,
@@ -104,32 +113,71 @@ class Snapshots:
         donors: Donors,
         *,
         max_loss: Callable[[], float],
-        may_round: bool = False,
+        may_quantize: bool = False,
         on_failure: OnFailure | None = None,
     ) -> Downloaded | None:
         """Download and check a snapshot; None if it is not available now, or is refused.
 
         Args:
             max_loss: gives the limit for the held-out loss. It is called after the download, which can take many rounds.
-            may_round: whether to prefer its rounded copy.
+            may_quantize: whether to prefer its quantized copy.
         """
-        weights = await self._fetch(ref, donors, may_round=may_round, on_failure=on_failure)
-        if weights is None:
-            return None
-        limit = max_loss()
+        # A publisher can craft weights that are good, but that quantization ruins. Then the exact ones are still used.
+        has_copy = may_quantize and ref.quantized is not None and ref.quantized not in self.refused
+        for blob in map(BlobId, reversed(ref.blobs) if has_copy else [ref.root]):
+            try:
+                data = await self._fetch(blob, donors, is_exact=blob == ref.root)
+            except LlmNodeError as error:
+                if blob != ref.root and isinstance(error, BlobUnavailableError) and not error.has_progress:
+                    continue  # the donors have only the exact weights
+                if on_failure is not None:
+                    on_failure(error)
+                self._service.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
+                return None
+            try:
+                return await self._check(ref, data, is_exact=blob == ref.root, max_loss=max_loss())
+            except _UnusableError as error:
+                if blob == ref.root:
+                    self.refuse(ref, str(error))
+                else:
+                    self.refused.add(blob)
+                    self._delete([blob])
+        return None
+
+    async def _fetch(self, blob: BlobId, donors: Donors, *, is_exact: bool) -> memoryview:
+        service = self._service
+        max_bytes = self.offers.run.manifest.max_snapshot_bytes if is_exact else file_bytes(self.state.flat.shapes)
+        if not service.store.has(blob):
+            self._store.add(blob)
+        await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=max_bytes)
+        return await asyncio.to_thread(service.store.mapped, blob)
+
+    async def _check(self, ref: SnapshotRef, data: memoryview, *, is_exact: bool, max_loss: float) -> Downloaded:
+        """Raises _UnusableError if the weights are not valid, or too bad."""
+        shapes = self.state.flat.shapes
+        try:
+            weights = await self.learner.compute.run(decode_weights if is_exact else QuantizedWeights, data, shapes)
+        except CheckpointError as error:
+            raise _UnusableError(str(error)) from None
+        limit = max_loss if is_exact else min(max_loss, self._approved_loss(ref) + ADOPTION_MARGIN)
         loss = self.last_loss = await self.learner.compute.run(self.learner.evaluate, weights)
-        if loss is not None:
-            problem = "" if loss < limit else f"their held-out loss of {loss:.2f} is too high"
-        else:
-            distance = await self.learner.compute.run(self.state.distance, weights)
-            is_final = self.offers.run.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
-            can_compare = self.state.is_shared and not self.state.replica.has_diverged and not is_final
-            is_near = distance <= MAX_DISTANCE or not can_compare
-            problem = "" if is_near else "they are too far from the weights of this peer"
-        if problem:
-            self.refuse(ref, problem)
-            return None
+        if loss is None:
+            await self._check_distance(ref, weights)
+        elif not loss < limit:
+            raise _UnusableError(f"their held-out loss of {loss:.2f} is too high")
         return Downloaded(ref, weights, loss)
+
+    def _approved_loss(self, ref: SnapshotRef) -> float:
+        """The loss that the bootstrap node has measured for these exact weights; infinite if it has not."""
+        approved = self.offers.run.control.approved
+        return math.inf if approved is None or approved.loss is None or ref not in approved.parts else approved.loss
+
+    async def _check_distance(self, ref: SnapshotRef, weights: Mapping[str, Tensor]) -> None:
+        distance = await self.learner.compute.run(self.state.distance, weights)
+        is_final = self.offers.run.has_ended and ref == self.offers.approved  # it may be a much earlier checkpoint
+        can_compare = self.state.is_shared and not self.state.replica.has_diverged and not is_final
+        if can_compare and not distance <= MAX_DISTANCE:
+            raise _UnusableError("they are too far from the weights of this peer")
 
     async def download_best(
         self, *, newer_than: int = -1, better_than: float | None = None, on_failure: OnFailure | None = None
@@ -155,7 +203,7 @@ class Snapshots:
                 untried[0],
                 self.offers.holders(untried[0]),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
-                may_round=bool(self.offers.view.trainers),
+                may_quantize=bool(self.offers.view.trainers),
                 on_failure=on_failure,
             )
             if found is None:
@@ -208,49 +256,16 @@ class Snapshots:
         self.held = refs
         self._announcement.snapshots = tuple(refs)
 
-    async def _fetch(
-        self, ref: SnapshotRef, donors: Donors, *, may_round: bool, on_failure: OnFailure | None
-    ) -> Mapping[str, Tensor] | None:
-        """Download and decode a snapshot; None if it is not available now or not valid."""
-        service = self._service
-        try:
-            data = await self._fetch_rounded(ref, donors) if may_round else None
-            decode = decode_weights if data is None else RoundedWeights
-            if data is None:
-                data = await self._fetch_blob(BlobId(ref.root), donors)
-        except LlmNodeError as error:
-            if on_failure is not None:
-                on_failure(error)
-            service.events.emit(SnapshotUnavailable(round=ref.round, root=ref.root[:12], reason=str(error)))
-            return None
-        try:
-            return await self.learner.compute.run(decode, data, self.state.flat.shapes)
-        except CheckpointError as error:
-            self.refuse(ref, str(error))
-            return None
-
-    async def _fetch_rounded(self, ref: SnapshotRef, donors: Donors) -> memoryview | None:
-        """None if no donor has a rounded copy. The bootstrap node has one only of its newest checkpoint."""
-        try:
-            return None if ref.rounded is None else await self._fetch_blob(BlobId(ref.rounded), donors)
-        except BlobUnavailableError as error:
-            if error.has_progress:
-                raise
-            return None
-
-    async def _fetch_blob(self, blob: BlobId, donors: Donors) -> memoryview:
-        service, limit = self._service, self.offers.run.manifest.max_snapshot_bytes
-        if not service.store.has(blob):
-            self._store.add(blob)
-        await fetch_blob(blob, transport=service.transport, store=service.store, donors=donors, max_bytes=limit)
-        return await asyncio.to_thread(service.store.mapped, blob)
-
     def refuse(self, ref: SnapshotRef, reason: str) -> None:
         """Delete a downloaded snapshot, and never try it again."""
         self.refused.add(ref.root)
-        for blob in ref.blobs:
-            self._store.remove(blob)
+        self._delete(ref.blobs)
         self._service.events.emit(SnapshotRefused(round=ref.round, root=ref.root[:12], reason=reason))
+
+    def _delete(self, blobs: list[str]) -> None:
+        """Another peer has named these blobs, so they may be ones that this peer offers."""
+        for blob in set(blobs) - _blobs(self.held):
+            self._store.remove(blob)
 
 
 def _blobs(refs: list[SnapshotRef]) -> set[str]:

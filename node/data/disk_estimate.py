@@ -10,7 +10,7 @@ from pathlib import Path
 
 from model.data.shards import token_dtype
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
-from model.formats import rounded_weights
+from model.formats import quantized_weights
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.training.memory_estimate import AVERAGING_STATE_BYTES
 from node.data.batches import MAX_SHARD_BYTES
@@ -57,9 +57,9 @@ def _first_bytes(manifest: Manifest, *, published_factor: int = 1) -> float:
     published = 2 * model.num_parameters if manifest.initial_state.files else 0
     if manifest.transformers:
         published = manifest.transformers.stored_bytes
-    # A fine-tune of all weights changes them too little for a rounded snapshot.
-    is_rounded = manifest.pipeline.stages == 1 and (manifest.inner.lora_rank or not manifest.initial_state.files)
-    snapshot = (rounded_weights.BYTES_PER_WEIGHT if is_rounded else 4) * manifest.num_trained
+    # A fine-tune of all weights changes them too little for a quantized snapshot.
+    is_quantized = manifest.pipeline.stages == 1 and (manifest.inner.lora_rank or not manifest.initial_state.files)
+    snapshot = (quantized_weights.BYTES_PER_WEIGHT if is_quantized else 4) * manifest.num_trained
     return data + (published_factor * published + snapshot) / manifest.pipeline.stages
 
 
@@ -87,9 +87,10 @@ def _max_weights_bytes(manifest: Manifest) -> float:
     checkpoints = _NUM_CHECKPOINTS * per_checkpoint * manifest.num_trained
     if manifest.pipeline.stages > 1:
         return checkpoints + (_MAX_SNAPSHOTS + 1) * manifest.max_snapshot_bytes
-    snapshot = manifest.max_snapshot_bytes * (1 + rounded_weights.BYTES_PER_WEIGHT / 4)
-    averaging = 0 if manifest.custom else AVERAGING_STATE_BYTES * manifest.num_trained
-    return checkpoints + _MAX_SNAPSHOTS * snapshot + averaging
+    if manifest.custom:  # it may have only tensors that are not quantized
+        return checkpoints + _MAX_SNAPSHOTS * 2 * manifest.max_snapshot_bytes
+    snapshot = manifest.max_snapshot_bytes * (1 + quantized_weights.BYTES_PER_WEIGHT / 4)
+    return checkpoints + _MAX_SNAPSHOTS * snapshot + AVERAGING_STATE_BYTES * manifest.num_trained
 
 
 def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> int:

@@ -105,6 +105,6 @@ class AveragingOnDisk(NodeEvent):
 
     def sentence(self) -> str:
         return (
-            f"Main memory is short, so the averaging state is kept on the disk. That writes about "
+            f"Main memory is short, so the averaging state is kept on the disk. That writes up to "
             f"{size(self.written_bytes_per_day)} a day; {gibibytes(self.missing_bytes)} more free memory would avoid it"
         )

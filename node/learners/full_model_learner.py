@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from averaging.rule.replica import Zeros, zeros_in_memory
+from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.batches import Windows
 from model.evaluate import LossSum
 from model.training.trainer import FullModelTrainer, StepStats
@@ -38,7 +38,7 @@ class FullModelLearner(Learner):
         source: BatchSource,
         compute: Compute,
         run: RunState,
-        zeros: Zeros = zeros_in_memory,
+        zeros: Allocator = zeros_in_memory,
     ) -> None:
         self.trainer = trainer
         self.recipe = trainer.backend.recipe

@@ -4,14 +4,13 @@ import asyncio
 import functools
 import math
 
-from averaging.rule.replica import Zeros, zeros_in_memory
+from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
 from model.hardware.mapped_memory import zeros_on_disk
 from model.training.backend import Backend
 from model.training.device_backend import DeviceBackend
 from model.training.initial_model import initial_model
-from model.training.memory_estimate import AVERAGING_STATE_BYTES
 from model.training.privacy import epsilon
 from model.training.recipe import Recipe
 from model.training.savings import NO_SAVINGS
@@ -43,6 +42,8 @@ from node.swarm.session import Session
 from protocol.errors import TransportError
 
 DATA_TIMEOUT_S = 120.0
+WRITTEN_BYTES = 2 * 4 + 2
+"""Per weight of its slice, a round writes `base` twice and the outer momentum once."""
 
 
 class DecoderWorkload(Workload):
@@ -135,12 +136,12 @@ class DecoderWorkload(Workload):
             )
         return learner
 
-    def _zeros(self, recipe: Recipe) -> Zeros:
+    def _zeros(self, recipe: Recipe) -> Allocator:
         if not recipe.averages_on_disk:
             return zeros_in_memory
         session = self._session
         rounds_per_day = 86_400 / session.run.round_s
-        slice_bytes = AVERAGING_STATE_BYTES * session.manifest.num_trained / session.manifest.num_slices
+        slice_bytes = WRITTEN_BYTES * session.manifest.num_trained / session.manifest.num_slices
         session.events.emit(
             AveragingOnDisk(
                 written_bytes_per_day=round(slice_bytes * rounds_per_day),

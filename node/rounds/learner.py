@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from averaging.rule.replica import Zeros, zeros_in_memory
+from averaging.rule.replica import Allocator, zeros_in_memory
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
 from node.events.event import NodeEvent
@@ -62,7 +62,7 @@ class Learner(ABC):
         *,
         compute: Compute,
         keeps_ema: bool = False,
-        zeros: Zeros = zeros_in_memory,
+        zeros: Allocator = zeros_in_memory,
     ) -> None:
         self.manifest = manifest
         self.flat = flat

@@ -21,9 +21,9 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.steady_harm import secret_of
-from averaging.rule.replica import Replica, Zeros, zeros_in_memory
+from averaging.rule.replica import Allocator, Replica, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
-from model.formats.rounded_weights import rounding_error
+from model.formats.quantized_weights import quantization_error
 from model.training.flat_parameters import FlatWeights
 from model.training.learning_rate import RateFactors
 from node.rounds.divergence import LossHistory
@@ -62,7 +62,7 @@ class TrainingState:
         *,
         num_slices: int,
         keeps_ema: bool,
-        zeros: Zeros = zeros_in_memory,
+        zeros: Allocator = zeros_in_memory,
         config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self.config = config
@@ -229,10 +229,10 @@ class TrainingState:
         """A seed for the data of a loss check: a hash of our exact weights. Partners receive those only rounded."""
         return secret_of(self.replica.base[span])
 
-    def tolerates_rounding(self) -> bool:
+    def tolerates_quantization(self) -> bool:
         """Whether rounding to 8 bits would change each slice by no more than its usual distance to a partner. It would
         change them more if the learning rate is small, as in most fine-tunes and near the end of a run."""
-        return all(rounding_error(each.base) <= each.usual_distance for each in self.replica.slices)
+        return all(quantization_error(each.base) <= each.usual_distance for each in self.replica.slices)
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:
         """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""

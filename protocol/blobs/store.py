@@ -228,10 +228,9 @@ class BlobStore:
         temporary = self.root / f"{secrets.token_hex(8)}.tmp"
         with _disk_errors("keep a blob", self.root):
             try:
-                with temporary.open("w+b") as file:
-                    file.writelines(pieces)
-                    file.seek(0)
-                    leaves = LeafList.of_leaves(iter(lambda: file.read(LEAF_BYTES), b""))
+                with temporary.open("wb") as file:
+                    leaves = LeafList.of_leaves(_written_leaves(pieces, file))
+                    file.flush()
                     os.fsync(file.fileno())
                 rename_durably(temporary, self.path(leaves.blob))
             finally:
@@ -450,6 +449,19 @@ def _disk_errors(action: str, where: Path) -> Iterator[None]:
     except OSError as error:
         reason = error.strerror or type(error).__name__
         raise UserError(f"cannot {action} in {where}: {reason}; free space there or choose another folder") from error
+
+
+def _written_leaves(pieces: Iterable[bytes | bytearray | memoryview], file: BinaryIO) -> Iterator[bytes]:
+    """Write the pieces to `file`, and yield the same bytes as leaves."""
+    waiting = bytearray()
+    for piece in pieces:
+        file.write(piece)
+        waiting += piece
+        while len(waiting) >= LEAF_BYTES:
+            yield bytes(waiting[:LEAF_BYTES])
+            del waiting[:LEAF_BYTES]
+    if waiting:
+        yield bytes(waiting)
 
 
 def _slices(data: bytes | memoryview) -> Iterator[memoryview]:

@@ -43,13 +43,20 @@ class SnapshotRef(Message):
     round: Round
     root: Hash
     """Blob id of the snapshot."""
-    rounded: Hash | None = None
+    quantized: Hash | None = None
     """Blob id of its copy in 8 bits, if that is exact enough for a new peer. A node may have only one of the two."""
+
+    def __eq__(self, other: object) -> bool:
+        """`quantized` does not count, because version 1.0 and the organiser's list of checkpoints leave it out."""
+        return isinstance(other, SnapshotRef) and (self.round, self.root) == (other.round, other.root)
+
+    def __hash__(self) -> int:
+        return hash((self.round, self.root))
 
     @property
     def blobs(self) -> list[str]:
         """The ids of both."""
-        return [self.root] if self.rounded is None else [self.root, self.rounded]
+        return [self.root] if self.quantized is None else [self.root, self.quantized]
 
 
 class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):

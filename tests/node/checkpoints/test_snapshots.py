@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from model.formats.quantized_weights import encode_quantized
+from model.formats.weights import decode_tensors
 from node.checkpoints.snapshots import NUM_KEPT
 from node.learners.full_model_learner import FullModelLearner
 from protocol.errors import UserError
@@ -84,3 +86,32 @@ async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
         await scene.sharing.after_round(1)
         assert scene.named("snapshot_failed")
         assert scene.snapshots.held == []
+
+
+@pytest.mark.parametrize("fault", ["garbage", "bad loss", "missing"])
+@virtual
+async def test_the_exact_weights_are_used_if_their_quantized_copy_is_unusable(
+    run: Run, learner: FullModelLearner, tmp_path: Path, fault: str
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        scene.progress.count_validation(learner.evaluate(), 0)
+        ruined = b"".join(encode_quantized(decode_tensors(scene.weights(30.0))))
+        holder = scene.nodes[1]
+        quantized = "ab" * 32 if fault == "missing" else holder.store.put(ruined if fault == "bad loss" else b"garbage")
+        ref = reference(7, scene.weights(1.01), holder).model_copy(update={"quantized": quantized})
+        await scene.offer({1: [ref]}, round=9)
+        assert scene.snapshots.held == [ref]
+        assert scene.nodes[0].store.blobs() == [ref.root]
+
+
+@virtual
+async def test_refusing_a_snapshot_never_deletes_one_that_this_peer_offers(
+    run: Run, learner: FullModelLearner, tmp_path: Path
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        await scene.snapshots.publish(7)
+        (own,) = scene.snapshots.held
+        scene.snapshots.refuse(
+            reference(9, b"garbage", scene.nodes[1]).model_copy(update={"quantized": own.root}), "bad"
+        )
+        assert scene.nodes[0].store.has(BlobId(own.root))

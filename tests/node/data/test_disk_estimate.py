@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from model.formats.rounded_weights import encode_rounded
+from model.formats.quantized_weights import encode_quantized
 from model.training.memory_estimate import AVERAGING_STATE_BYTES
 from node.data.disk_estimate import check_free_disk, first_download_bytes, max_disk_bytes
 from node.data.shard_supply import MAX_STORED_BYTES
@@ -33,15 +33,15 @@ def test_the_estimates_agree_with_the_files_of_a_real_peer(tmp_path: Path) -> No
     learner = swarm.peers["a"].learner
     assert learner is not None
     snapshot_bytes = len(snapshot_of(learner))
-    rounded_bytes = sum(map(len, encode_rounded(weights_of(learner))))
-    assert first_download_bytes(manifest) == pytest.approx(folder_bytes(run[1].root) + rounded_bytes, rel=0.05)
+    quantized_bytes = sum(map(len, encode_quantized(weights_of(learner))))
+    assert first_download_bytes(manifest) == pytest.approx(folder_bytes(run[1].root) + quantized_bytes, rel=0.05)
     checkpoint_bytes = max(path.stat().st_size for path in (swarm.folder("a") / "checkpoints").iterdir())
     two_layers = changed(run, model__num_layers=2)[0].manifest
     per_parameter = (max_disk_bytes(two_layers) - max_disk_bytes(manifest)) / (
         two_layers.num_trained - manifest.num_trained
     )
     measured = (
-        2 * checkpoint_bytes + 3 * (snapshot_bytes + rounded_bytes)
+        2 * checkpoint_bytes + 3 * (snapshot_bytes + quantized_bytes)
     ) / manifest.num_trained + AVERAGING_STATE_BYTES
     assert measured <= per_parameter < 1.05 * measured
 

@@ -223,3 +223,16 @@ def test_a_symbolic_link_in_place_of_a_partial_blob_is_not_followed(store: BlobS
     with pytest.raises(UserError):
         PartialBlob(store.partial_path(leaves.blob), leaves)
     assert (tmp_path / "target").read_bytes() == b"precious"
+
+
+@pytest.mark.expects_warning("was damaged")
+@pytest.mark.parametrize("sizes", [(), (5,), (LEAF_BYTES,), (3, 2 * LEAF_BYTES, 0, LEAF_BYTES - 3, 1)])
+def test_a_blob_can_be_written_in_pieces_and_read_without_a_copy(tmp_path: Path, sizes: tuple[int, ...]) -> None:
+    pieces = [bytes([number]) * size for number, size in enumerate(sizes)]
+    store = BlobStore(tmp_path / "pieces")
+    blob = store.put_pieces(pieces)
+    assert blob == BlobStore(tmp_path / "whole").put(b"".join(pieces))
+    assert store.mapped(blob) == b"".join(pieces)
+    store.path(blob).write_bytes(b"damaged")
+    with pytest.raises(BlobDamagedError):
+        store.mapped(blob)

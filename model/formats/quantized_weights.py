@@ -19,18 +19,24 @@ BYTES_PER_WEIGHT = 1 + 4 / BLOCK
 _MAX_CODE = 127
 _SCALES = ":scales"
 _PIECE = 1 << 20
-"""Number of values that are rounded at a time. A multiple of BLOCK."""
+"""Number of values that are quantized at a time. A multiple of BLOCK."""
 
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def rounding_error(values: Tensor) -> float:
-    """The expected L2 norm of the error if `values`, fp32 [N], are rounded."""
+def quantization_error(values: Tensor) -> float:
+    """The expected L2 norm of the error if `values`, fp32 [N], are quantized."""
     squares = sum(float(_scales(blocks).double().square().sum()) for blocks in _pieces(values))
     return math.sqrt(squares * BLOCK / 12)
 
 
-def encode_rounded(weights: Mapping[str, Tensor]) -> Iterator[Buffer]:
+def file_bytes(shapes: Shapes) -> int:
+    """The size of the file for a model with these tensors."""
+    layout = _layout(shapes)
+    return len(encode_header(layout)) + sum(tensor.nbytes for tensor in layout.values())
+
+
+def encode_quantized(weights: Mapping[str, Tensor]) -> Iterator[Buffer]:
     """The file in pieces. `weights` are finite tensors in main memory, and must not change until the iterator ends."""
     layout = _layout({name: tuple(weight.shape) for name, weight in weights.items()})
     yield encode_header(layout)
@@ -45,7 +51,7 @@ def encode_rounded(weights: Mapping[str, Tensor]) -> Iterator[Buffer]:
             yield from tensor_chunks(weights[name].float())
 
 
-class RoundedWeights(Mapping[str, Tensor]):
+class QuantizedWeights(Mapping[str, Tensor]):
     """The fp32 weights in a file from an untrusted source. Each is computed when it is read, so they need little memory.
 
     Args:
