@@ -63,6 +63,14 @@ check: .venv/extra-check         ## code style, types, and imports between packa
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
+.venv/docs: .venv/running
+	@$(INSTALL) '.[docs]' || $(SHOW_LOG)
+	@touch $@
+
+.PHONY: docs
+docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
+	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
+
 NAMES ?= attack audits churn compression data epochs finetune gpu_step grpo library limits mirror outcomes partial pipeline precision scale schedule speedup sync training utilisation web
 bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync scale"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done

@@ -115,7 +115,10 @@ def _rotated(x: Tensor) -> Tensor:
 
 @functools.cache
 def _library() -> ctypes.CDLL | None:
-    library = library_named("int8")
+    try:
+        library = library_named("int8")
+    except OSError:  # it needs libgomp, which not every build of torch brings; `doctor` reports that
+        return None
     return library if library is not None and library.is_supported() else None
 
 

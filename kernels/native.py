@@ -1,7 +1,8 @@
 """Loads the C libraries.
 
-The libraries are compiled when the package is installed (see pyproject.toml). Without a C compiler they are missing.
+The libraries are compiled when the package is built (see pyproject.toml). Without a C compiler they are missing.
 The kernels then use slower torch code, and the peer makes no pipeline plans.
+They are loaded with ctypes and do not use Python's API, so the same files work with every version of Python.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 @functools.cache
 def library_named(name: str, folder: Path = Path(__file__).parent) -> ctypes.CDLL | None:
     """The library compiled from `<folder>/<name>.c`; None if it is missing. Its functions run without the GIL."""
-    for suffix in EXTENSION_SUFFIXES:
+    for suffix in reversed(EXTENSION_SUFFIXES):  # .abi3.so first: a clone may still have a file from version 1
         path = folder / f"_{name}{suffix}"
         if path.is_file():
             return ctypes.CDLL(str(path))

@@ -40,7 +40,8 @@ def create_run(
 
     Args:
         path: the manifest file to write. It must not exist.
-        days, samples: the length of the run; at most one of them. Without a length, `llm-node finish` ends it.
+        days: the length of the run. Without a length, `llm-node finish` ends it.
+        samples: the length of the run, instead of `days`.
         unit: what `Swarm.step` counts, in the plural, for the status page.
         has_loss: whether every script gives `Swarm` a `loss`. Without it, only trusted invitation links are possible.
         buffers: the names of further buffers to average.
