@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tomllib
 import venv
 import zipfile
 from pathlib import Path
@@ -20,13 +21,13 @@ from tests.strict.plugin import STARTUP
 
 PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
 EXTENSIONS = {
-    name + sysconfig.get_config_var("EXT_SUFFIX")
-    for name in ("kernels/_outer_step", "kernels/_int8", "node/learners/pipeline/planning/_simulate")
+    f"{name}.abi3.so" for name in ("kernels/_outer_step", "kernels/_int8", "node/learners/pipeline/planning/_simulate")
 }
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 VARIABLES = os.environ | {"PYTHONPATH": STARTUP}  # without the checkout
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
-pytestmark = [pytest.mark.net, pytest.mark.expects_warning("ext-modules.* is still .experimental")]
+pytestmark = [pytest.mark.net, pytest.mark.expects_warning("(ext-modules|distutils).* is still .experimental")]
 
 
 def run(*command: object, folder: Path, **variables: str) -> str:
@@ -81,6 +82,12 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
+def plain_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A wheel that was built without a C compiler."""
+    return build("wheel", copy_of_sources(tmp_path_factory.mktemp("plain")), CC="no-such-compiler")
+
+
+@pytest.fixture(scope="module")
 def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The `bin` of an environment with the wheel and a fake of Hugging Face's package `kernels`."""
     folder = tmp_path_factory.mktemp("environment")
@@ -115,9 +122,29 @@ def test_the_wheel_has_every_file_and_the_extensions_below_one_name(wheel: Path)
 
 
 @pytest.mark.slow
-def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, tmp_path: Path) -> None:
-    plain = build("wheel", copy_of_sources(tmp_path), CC="no-such-compiler")
-    assert files_in(plain) == {name for name in files_in(wheel) if not name.endswith(".so")}
+def test_without_a_c_compiler_only_the_extensions_are_missing(wheel: Path, plain_wheel: Path) -> None:
+    assert files_in(plain_wheel) == {name for name in files_in(wheel) if not name.endswith(".so")}
+
+
+@pytest.mark.slow
+def test_the_wheel_is_tagged_for_every_supported_python(wheel: Path) -> None:
+    oldest = SETTINGS["project"]["requires-python"].removeprefix(">=").replace(".", "")
+    assert wheel.name.split("-")[2:4] == [f"cp{oldest}", "abi3"]
+
+
+@pytest.mark.slow
+def test_the_test_of_a_release_accepts_only_a_wheel_with_the_extensions(
+    programs: Path, plain_wheel: Path, tmp_path: Path
+) -> None:
+    def check(programs: Path) -> subprocess.CompletedProcess[str]:
+        command = SETTINGS["tool"]["cibuildwheel"]["test-command"]
+        variables = VARIABLES | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
+        return subprocess.run(command, shell=True, cwd=tmp_path, env=variables, capture_output=True, text=True)
+
+    assert check(programs).returncode == 0
+    refused = check(install(plain_wheel, tmp_path / "environment"))
+    assert refused.returncode != 0
+    assert "not compiled" in refused.stdout
 
 
 @pytest.mark.slow
