@@ -4,6 +4,7 @@ site_description: Volunteers train one language model together over the internet
 docs_dir: ../docs
 site_dir: ../build/site
 hooks: [mkdocs_hooks.py]
+watch: [../README.md, ../SECURITY.md, ../CHANGELOG.md, ../CONTRIBUTING.md, ../llm_node/api]
 
 nav:
   - Home: README.md
