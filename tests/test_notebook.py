@@ -71,6 +71,7 @@ def test_the_cells_install_an_archive_report_train_and_answer(tmp_path: Path) ->
     variables = {
         "LLM_NODE_HOME": str(tmp_path / "home"),
         "TMPDIR": str(tmp_path),
+        "CC": "no-such-compiler",  # saves time; test_wheel.py tests the extensions
         "PIP_NO_INDEX": "1",
         "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as --no-build-isolation
     }
@@ -81,4 +82,4 @@ def test_the_cells_install_an_archive_report_train_and_answer(tmp_path: Path) ->
     before, after = map(float, re.findall(r"Held-out loss: (\S+) before, (\S+) after", done.stdout)[0])
     assert after < before
     assert (tmp_path / "juniper-model" / "model.safetensors").exists()
-    assert list(tmp_path.glob("llm-node-*/venv/lib/*/site-packages/llm_node/_program/kernels/_outer_step.abi3.so"))
+    assert list(tmp_path.glob("llm-node-*/venv/lib/*/site-packages/llm_node/_program"))
