@@ -230,9 +230,10 @@ class TrainingState:
         return secret_of(self.replica.base[span])
 
     def tolerates_quantization(self) -> bool:
-        """Whether rounding to 8 bits would change each slice by no more than its usual distance to a partner. It would
+        """Whether quantization to 8 bits would change each slice by no more than its usual distance to a partner. It would
         change them more if the learning rate is small, as in most fine-tunes and near the end of a run."""
-        return all(quantization_error(each.base) <= each.usual_distance for each in self.replica.slices)
+        known = [each for each in self.replica.slices if each.usual_distance]  # a new peer has not packed all slices yet
+        return bool(known) and all(quantization_error(each.base) <= each.usual_distance for each in known)
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:
         """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""

@@ -2,8 +2,8 @@
 
     python -m tests.benchmarks.footprint [--json] [--presets 100m 300m]
 
-A peer on the CPU joins a run in which another one trains. After a step and a round, both leave. The peer is started again
-twice, and at last trains until it has published two snapshots. So it has all its files.
+A peer on the CPU joins a run in which another one trains. Then the other one is killed. The peer leaves after its first
+checkpoint, is started again, and trains until it has published two snapshots. So it has all its files.
 
 To take only minutes on two cores, the run has AdamW, short rounds and batches of 64 tokens. So activations need almost no
 memory. Memory that is only a file's cache is not counted. Linux only.
@@ -28,6 +28,7 @@ from tests.net.process import NodeProcess
 from tests.net.swarm import RealSwarm
 
 SETTINGS = {
+    "model.vocab_size": 32000,  # that of both presets; the text is too short for it
     "inner.optimizer": "adamw",
     "inner.warmup_steps": 1,
     "inner.sequence_tokens": 64,
@@ -36,7 +37,7 @@ SETTINGS = {
     "sync.round_s": 15.0,
     "sync.uplink_mbit": 80.0,  # the same slices as with rounds of a minute at 20 Mbit/s
     "sync.total_rounds": 1000,
-    "sync.snapshot_rounds": 6,
+    "sync.snapshot_rounds": 3,
 }
 POLL_S = 0.2
 
@@ -75,7 +76,7 @@ def measure(swarm: RealSwarm) -> dict[str, Any]:
     estimate = PeerOptions(threads=1).estimate_memory(manifest)
     options = f"--peer={swarm.bootstrap().link}", "--precision=fp32"
     first = swarm.join("first", *options)
-    first.wait_for("snapshot_published")
+    first.wait_for("snapshot_published", lambda event: event["round"] > 0)
     peaks = {"memory_bytes": 0, "disk_bytes": 0}
     peer = swarm.join("measured", *options)
     peer.wait_for("listening")
@@ -83,14 +84,10 @@ def measure(swarm: RealSwarm) -> dict[str, Any]:
     with watching(peer, peaks):
         peer.wait_for("training")
         download_bytes = sum(map(folder_bytes, peer.home.glob("runs/*/blobs")))
-        peer.wait_for("step")
-        peer.wait_for("exchange")
-        first.interrupt()
-    for num_snapshots in (0, 2):
-        with watching(peer := swarm.join("measured", *options), peaks):
-            peer.wait_for("step")
-            if num_snapshots:
-                peer.wait_for("snapshot_published", count=num_snapshots)
+        first.kill()
+        peer.wait_for("checkpoint_saved")
+    with watching(peer := swarm.join("measured", *options), peaks):
+        peer.wait_for("snapshot_published", count=2)
     return peaks | {
         "download_bytes": download_bytes,
         "estimated_memory_bytes": round(program_bytes + estimate.needed_bytes()),
