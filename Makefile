@@ -6,7 +6,7 @@ ARGS ?=
 # Keep compiled Python files even if the user's environment says otherwise. Without them, each test process starts slowly.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test test-slow test-all test-gpu check bench clean
+.PHONY: demo test test-slow test-all test-gpu test-cuda check bench clean
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
 # Python compiles the files that it needs.
@@ -57,6 +57,19 @@ test-all: .venv/extra-test-slow  ## the slow and the very slow tests too
 test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
 	@$(BIN)/python -m pytest -m gpu $(ARGS)
 
+# The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, so it gets an environment of its own.
+CUDA_TORCH := torch==2.14.1
+.venv-cuda/installed: $(SOURCES)
+	@echo "Installing $(CUDA_TORCH) with CUDA into .venv-cuda: about 3 GB of downloads"
+	@test -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
+	@grep -v '^torch==' constraints.txt > $(@D)/constraints.txt
+	@$(@D)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check --constraint $(@D)/constraints.txt \
+	  $(CUDA_TORCH) --editable '.[test]'
+	@touch $@
+
+test-cuda: .venv-cuda/installed  ## compiling and memory with torch's CUDA build, without a GPU; only on Linux
+	@.venv-cuda/bin/python -m pytest tests/cuda $(ARGS)
+
 check: .venv/extra-check         ## code style, types, and imports between packages
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
@@ -68,4 +81,4 @@ bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="s
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
 clean:
-	rm -rf .venv build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-run
+	rm -rf .venv .venv-cuda build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-run

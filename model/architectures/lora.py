@@ -7,7 +7,6 @@ W is stored in 16 bits per value, in 8 if the peer computes in int8, or in 4 if 
 2305.14314). For a product in another dtype it is converted, and the result is then discarded.
 """
 
-import copy
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -35,6 +34,9 @@ class AdaptedLinear(Linear):
     """
 
     weight_scales: Tensor | None
+    """In 8 bits, the factor of each row."""
+    block_scales: Tensor | None
+    """In 4 bits, the factor of each block."""
 
     def __init__(self, layer: nn.Linear, rank: int, *, frozen_bits: int) -> None:
         nn.Module.__init__(self)
@@ -43,8 +45,8 @@ class AdaptedLinear(Linear):
         device = layer.weight.device
         self.lora_A = nn.Parameter(torch.zeros(rank, layer.in_features, device=device))
         self.lora_B = nn.Parameter(torch.zeros(layer.out_features, rank, device=device))
-        self._compression: Any = None
         self.register_buffer("weight_scales", None, persistent=False)
+        self.register_buffer("block_scales", None, persistent=False)
         if frozen_bits == 8:
             values, self.weight_scales = int8.rounded(layer.weight.data.float())
             self.weight = nn.Parameter(values, requires_grad=False)
@@ -53,30 +55,44 @@ class AdaptedLinear(Linear):
 
             # In rows of 64, because bitsandbytes 0.50 decodes shorter rows wrongly on CPUs.
             blocks = layer.weight.data.view(-1, _BLOCK)
-            packed, self._compression = quantize_4bit(blocks, blocksize=_BLOCK, quant_type="nf4")
+            packed, state = quantize_4bit(blocks, blocksize=_BLOCK, quant_type="nf4")
+            self.block_scales = state.absmax
             self.weight = nn.Parameter(packed, requires_grad=False)
 
     def frozen_weight(self, dtype: torch.dtype) -> Tensor:
         """The fixed weight [out, in] in the given type."""
-        if self.weight_scales is not None:
-            return int8.restored(Rounded(self.weight, self.weight_scales)).to(dtype)
-        if self._compression is None:
-            return self.weight.to(dtype)
-        from bitsandbytes.functional import dequantize_4bit
-
-        self._compression.to(self.weight.device)
-        state = copy.copy(self._compression)  # other threads may need another type
-        state.dtype = dtype
-        blocks: Tensor = dequantize_4bit(self.weight, state)
-        return blocks.view(self.out_features, self.in_features)
+        return _restored(self.weight, self.weight_scales, self.block_scales, dtype).view(-1, self.in_features)
 
     def forward(self, input: Tensor, rounded: Rounded | None = None) -> Tensor:
         """See `Linear.forward`. The adapter, and frozen weights of 4 bits, never use int8."""
-        if self.uses_int8 and self._compression is None:
+        if self.uses_int8 and self.block_scales is None:
             frozen = self._int8_product(input, rounded, self.weight, self.weight_scales)
         else:
             frozen = _FrozenProduct.apply(input, self)  # type: ignore[no-untyped-call]
         return frozen + F.linear(F.linear(input, self.lora_A), SCALE * self.lora_B, self.bias)
+
+
+def _restored(weight: Tensor, weight_scales: Tensor | None, block_scales: Tensor | None, dtype: torch.dtype) -> Tensor:
+    """The values of a frozen weight. Those from 4 bits have one row for each block."""
+    if weight_scales is not None:
+        return int8.restored(Rounded(weight, weight_scales)).to(dtype)
+    if block_scales is None:
+        return weight.to(dtype)
+    # The function of this name in bitsandbytes needs an object with the device and dtype, which compiled code cannot change.
+    shape = (len(block_scales), _BLOCK)
+    blocks: Tensor = torch.ops.bitsandbytes.dequantize_4bit(weight, block_scales, _BLOCK, "nf4", shape, dtype)
+    return blocks
+
+
+def _input_gradient(
+    grad: Tensor, weight: Tensor, weight_scales: Tensor | None, block_scales: Tensor | None, in_features: int
+) -> Tensor:
+    return grad @ _restored(weight, weight_scales, block_scales, grad.dtype).view(-1, in_features)
+
+
+# The compiler cannot look into this operator. Otherwise it would keep the converted weight of the forward pass for it.
+_opaque_input_gradient = torch.library.custom_op("llm_node::frozen_input_gradient", _input_gradient, mutates_args=())
+_opaque_input_gradient.register_fake(lambda grad, *rest: grad.new_empty(*grad.shape[:-1], rest[-1]))
 
 
 class _FrozenProduct(torch.autograd.Function):
@@ -90,7 +106,9 @@ class _FrozenProduct(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
-        return grads[0] @ ctx.layer.frozen_weight(grads[0].dtype), None
+        layer = ctx.layer
+        compute = _opaque_input_gradient if torch.compiler.is_compiling() else _input_gradient
+        return compute(grads[0], layer.weight, layer.weight_scales, layer.block_scales, layer.in_features), None
 
 
 def add_adapters(part: nn.Module, rank: int, *, frozen_bits: int = 16) -> None:

@@ -129,7 +129,8 @@ def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, recipe: Re
         weights = decode_weights(data, shapes, keep_16_bits=True)
         for name, tensor in weights.items():  # copied, because they share the memory of the file
             keeps_16_bits = rank and tensor.ndim == 2
-            weights[name] = tensor.to(device, tensor.dtype if keeps_16_bits else torch.float32, copy=True)
+            dtype = recipe.frozen_dtype(tensor.dtype) if keeps_16_bits else torch.float32
+            weights[name] = tensor.to(device, dtype, copy=True)
         model.load_state_dict(weights, strict=False, assign=True)
         if rank and number:
             add_adapters(model.get_submodule(f"model.layers.{number - 1}"), rank, frozen_bits=frozen_bits)

@@ -155,16 +155,17 @@ class MemoryEstimate:
             measured = part.findings
             return share * measured.largest_layer.of_sequence(length), share * measured.all_layers.of_sequence(length)
         on_cpu = is_cpu(self.device)
-        # In main memory, the short-lived arrays of int8 take as much as its smaller activations save.
-        int8 = self.precision.int8 and not on_cpu
+        # In main memory, the short-lived arrays of int8 take as much as its smaller activations save. Adapters
+        # keep their inputs in `dtype`.
+        int8 = self.precision.int8 and not on_cpu and not self.manifest.inner.lora_rank
         layer = length * layer_activation_bytes(part.config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)
         layer += attention_bytes(
             part.config, length, is_cpu=on_cpu, is_fused=self.has_fused_attention, value_bytes=value_bytes
         )
-        if not (self.manifest.may_have_conversations or 0 < part.config.sliding_window < length):
-            return layer, len(part.layers) * layer
-        layer += 0 if on_cpu else length * repeated_key_bytes(part.config, value_bytes=value_bytes)
-        mask = mask_bytes(length, value_bytes=value_bytes)  # all layers share it
+        has_mask = self.manifest.may_have_conversations or 0 < part.config.sliding_window < length
+        if not on_cpu and (has_mask or self.precision.dtype != torch.bfloat16):
+            layer += length * repeated_key_bytes(part.config, value_bytes=value_bytes)
+        mask = mask_bytes(length, value_bytes=value_bytes) if has_mask else 0  # all layers share it
         return layer + mask, len(part.layers) * layer + mask
 
     def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
@@ -185,7 +186,10 @@ class MemoryEstimate:
         per_weight = 2 * self._converts_weights(savings)
         if not self.manifest.inner.lora_rank:  # the gradient, and on a GPU that of a chunk
             per_weight += 4 + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
-        return config.vocab_size * (_LOGIT_BYTES[value_bytes] * positions + per_weight * config.hidden_size)
+        per_logit = _LOGIT_BYTES[value_bytes]
+        if self.manifest.inner.lora_rank and value_bytes == 4 and not is_cpu(self.device):
+            per_logit *= 2  # a frozen head is converted in pieces, whose logits are then joined
+        return config.vocab_size * (per_logit * positions + per_weight * config.hidden_size)
 
     def _converts_weights(self, savings: Savings) -> bool:
         """Whether the trained weights are copied to 16 bits for the matrix products."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from model.architectures.layers.precision import FP32, Precision
+from model.hardware.devices import has_bf16, is_cpu
 from model.training.savings import NO_SAVINGS, Savings
 
 _CPU = torch.device("cpu")
@@ -37,6 +38,16 @@ class Recipe:
     noise: float = 0.0
     is_sharded: bool = False
     compiles_layers: bool = False
+
+    def frozen_dtype(self, stored: torch.dtype) -> torch.dtype:
+        """The dtype in which the device keeps frozen weights that were published in `stored`.
+
+        A GPU that computes in fp16 would convert bf16 for each product. For a GPU without bf16, torch compiles no code
+        that reads it.
+        """
+        if stored != torch.bfloat16 or is_cpu(self.device):
+            return stored
+        return torch.float16 if self.precision.dtype == torch.float16 or not has_bf16(self.device) else stored
 
 
 PLAIN_RECIPE = Recipe()

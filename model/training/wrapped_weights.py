@@ -46,7 +46,8 @@ def load_parameters(model: WrappedModel, manifest: Manifest, store: BlobStore, r
         weights = decode_weights(data, shapes, keep_16_bits=True)
         for name, tensor in weights.items():  # copied, because they share the memory of the file
             keeps_16_bits = rank and model.keeps_16_bits(name, is_cpu=is_cpu(device))
-            weights[name] = tensor.to(device, tensor.dtype if keeps_16_bits else torch.float32, copy=True)
+            dtype = recipe.frozen_dtype(tensor.dtype) if keeps_16_bits else torch.float32
+            weights[name] = tensor.to(device, dtype, copy=True)
         model.load_state_dict(weights, strict=False, assign=True)
         while without_adapters and not any(each.is_meta for each in without_adapters[0].parameters()):
             add_adapters(

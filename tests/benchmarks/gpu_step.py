@@ -3,13 +3,12 @@
     python -m tests.benchmarks.gpu_step [--json] [--only 100m 1b ...]
 
 Each row takes a step with a preset's smallest batch, with the settings that a peer chooses for the GPU's memory, and without
-compiling. No real GPU is involved. The emulated GPU knows neither fragmentation nor the workspaces of libraries, and the
-time is priced with a simple model of the GPU, which may be off by a third.
+compiling. No real GPU is involved. The time is priced with a simple model of the GPU, which may be off by a third.
+`make test-cuda` measures the memory.
 
 The last line is one JSON object with `rows`. Each has
 
     launches, syncs              kernel launches and waits for the GPU, per step
-    peak_bytes, forecast_bytes   the largest memory of all tensors, and the peer's estimate without its margin
     micro_batch_size, savings    what the peer has chosen
     share_of_peak                the priced operations per second, as `estimate` counts them, over the GPU's peak in 16 bits
 """
@@ -163,7 +162,6 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
     savings = estimate.cheapest_savings(None)
     size = min(estimate.micro_batch_size(savings), inner.step_sequences)
-    recorder.meter.foreign_bytes = 0  # so that an estimate that is too low shows in the figures
     model = _empty_model(manifest, savings, device)
     mixed = MixedPrecision(model, row.precision)
     gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=size)
@@ -174,7 +172,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     clock = Clock(row.gpu)
     recorder.observers[:] = [clock.observe]
     meter = recorder.meter
-    meter.num_launches = meter.num_syncs = meter.peak_bytes = 0
+    meter.num_launches = meter.num_syncs = 0
     gradients.compute(sequences)
     torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
     optimizer.step()
@@ -182,8 +180,6 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     return {
         "launches": meter.num_launches,
         "syncs": meter.num_syncs,
-        "peak_bytes": meter.peak_bytes,
-        "forecast_bytes": round(estimate.needed_bytes(micro_batch_size=size, savings=savings)),
         "micro_batch_size": size,
         "savings": savings.names(has_adapters=False),
         "share_of_peak": round(operations / clock.seconds / (1e12 * row.gpu.tflops), 3),
@@ -200,9 +196,8 @@ def main() -> None:
     for name in arguments.only:
         rows[name] = row = count(ROWS[name], recorder)
         print(
-            f"{name}: {row['launches']} launches, {row['syncs']} syncs, {row['peak_bytes'] / 2**30:.2f} GiB, expected "
-            f"{row['forecast_bytes'] / 2**30:.2f}; {100 * row['share_of_peak']:.0f} % of the peak; micro-batch size "
-            f"{row['micro_batch_size']}; {', '.join(row['savings']) or 'no savings'}",
+            f"{name}: {row['launches']} launches, {row['syncs']} syncs, {100 * row['share_of_peak']:.0f} % of the peak; "
+            f"micro-batch size {row['micro_batch_size']}; {', '.join(row['savings']) or 'no savings'}",
             flush=True,
         )
     finish({"rows": rows}, arguments)

@@ -136,23 +136,3 @@ def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
     errors = [float((each - x).abs().mean()) for each in restored]
     assert gpu.meter.num_syncs == num_syncs + 2
     assert max(errors) < 0.2 if gpu.spec.has_values else errors == [1, 1]
-
-
-@pytest.mark.very_slow
-@on(GpuSpec(), GpuSpec(compiler="wrong"), GpuSpec(compiler="fails"))
-@in_own_process
-def test_the_compiler_works_or_is_wrong_or_fails(gpu: Gpu) -> None:
-    def layer(x: Tensor) -> Tensor:
-        heads = F.rms_norm(x @ x, [16])
-        return F.scaled_dot_product_attention(heads, heads, heads, is_causal=True)
-
-    x = torch.randn(1, 2, 16, 16, device=gpu.device, requires_grad=True)
-    compiled = torch.compile(layer, fullgraph=True)
-    if gpu.spec.compiler == "fails":
-        with pytest.raises(RuntimeError, match="triton"):
-            compiled(x)
-        return
-    with torch.autocast(gpu.kind, torch.float16):
-        losses = [function(x).float().square().sum() for function in (layer, compiled)]
-    plain, found = (torch.autograd.grad(loss, x)[0] for loss in losses)
-    assert bool((found - plain).norm() < 0.05 * plain.norm()) == (gpu.spec.compiler == "works")

@@ -11,12 +11,13 @@ from model.architectures.presets import PRESETS
 from model.training.choose_precision import choose_precision
 from model.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
-from tests.benchmarks.gpu_step import ALL_BYTES, GpuModel, StepSetting, count
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
+
+ALL_BYTES = 1 << 50
 
 
 def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tuple[str, list[str]]:
@@ -59,20 +60,7 @@ def test_a_gpu_that_is_wrong_in_fp32_does_not_train(gpu: Gpu) -> None:
         choice_and_warnings(gpu, "fp32")
 
 
-@on(
-    GpuSpec(memory_bytes=ALL_BYTES, has_values=False),
-    GpuSpec(memory_bytes=ALL_BYTES, has_values=False, has_fused_attention=False),
-)
-@in_own_process
-def test_the_estimate_is_close_to_the_memory_that_a_step_uses(gpu: Gpu) -> None:
-    most = 1.2 if gpu.spec.has_fused_attention else 1.4  # the estimate allows for torch's least frugal attention
-    settings = {"model.num_layers": 6, "inner.step_sequences": 4}
-    for free_gib, precision in ((9.0, Precision(torch.bfloat16, int8=True)), (1.7, Precision(torch.float16))):
-        found = count(StepSetting("100m", GpuModel(1, 1, free_gib), precision, settings), gpu.recorder)
-        assert 0.97 < found["forecast_bytes"] / found["peak_bytes"] < most, found
-
-
-@on(GpuSpec(memory_bytes=ALL_BYTES, has_values=False))
+@on(GpuSpec(memory_bytes=ALL_BYTES), real=False)
 @in_own_process
 def test_a_peer_gives_up_the_cheapest_thing_first(gpu: Gpu) -> None:
     def savings(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:

@@ -48,15 +48,17 @@ class WrappedModel(nn.Module):
         self.config = config
         self.findings = check_spec(config)
         self.compiler = LayerCompiler()
-        """Only the loss can be compiled."""
+        """Turn it on to compile the loss, and the layers if the model keeps packed conversations apart. Other models get
+        batches of any length. Many have recurrent layers, whose loops would be compiled again for each length."""
         network = copy.deepcopy(_template(config.settings, self.findings.plain_layers))
         self.network = network.module
         self.transposed = network.transposed
         self._head_name = name_of(next(each for each in self.modules() if isinstance(each, Head)), self)
         self._ties = tied_names(self)
         self.register_load_state_dict_post_hook(WrappedModel._tie)  # type: ignore[no-untyped-call]
+        compiler = self.compiler if self.findings.keeps_apart else LayerCompiler()
         for layer in self.layers:
-            vars(layer).update(checkpointing=False, forward=functools.partial(_compute_layer, layer))
+            vars(layer).update(checkpointing=False, forward=functools.partial(_forward_of_layer, layer, compiler))
 
     def _tie(self, *unused: object) -> None:
         for name, first in self._ties.items():
@@ -161,12 +163,22 @@ def _template(settings: str, plain_layers: tuple[str, ...]) -> Network:
     return build_network(json.loads(settings), plain_layers=plain_layers)
 
 
-def _compute_layer(layer: nn.Module, *arguments: Any, **options: Any) -> Any:
-    """The forward pass of a layer, with activation checkpointing as in `DecoderLayer`. The checkpointing of
+def _forward_of_layer(layer: nn.Module, compiler: LayerCompiler, /, *arguments: Any, **options: Any) -> Any:
+    """The forward pass of a layer, with compiling and activation checkpointing as in `DecoderLayer`. The checkpointing of
     `transformers` works only in training mode, which would turn dropout on."""
-    compute = functools.partial(type(layer).forward, layer, **options)
-    if not (layer.checkpointing and torch.is_grad_enabled()):
-        return compute(*arguments)
+    if not torch.is_grad_enabled():
+        return _compute(layer, arguments, options)
+    if not layer.checkpointing:
+        return compiler.call(_compute, layer, arguments, options)
     device = next(layer.parameters()).device.type
     with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
-        return checkpoint(compute, *arguments, use_reentrant=False, preserve_rng_state=False)
+        return compiler.call(_compute_checkpointed, layer, arguments, options)
+
+
+def _compute(layer: nn.Module, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    return type(layer).forward(layer, *arguments, **options)
+
+
+def _compute_checkpointed(layer: nn.Module, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    compute = functools.partial(type(layer).forward, layer, **options)
+    return checkpoint(compute, *arguments, use_reentrant=False, preserve_rng_state=False)

@@ -48,6 +48,9 @@ class ClusterBackend:
         """The parameters of which the ranks have newer values than θ."""
         model = self.model = initial_model(manifest, None, store)
         weights = dict(model.named_parameters())
+        all_frozen = [weight for weight in weights.values() if not weight.requires_grad]
+        for frozen in all_frozen:
+            frozen.data = frozen.data.to(recipe.frozen_dtype(frozen.dtype))
         plan = RankPlan(
             manifest=manifest,
             device_type=recipe.device.type,
@@ -61,7 +64,7 @@ class ClusterBackend:
         )
         cluster.load(plan)
         self._scatter(weights)
-        for frozen in (weight for weight in weights.values() if not weight.requires_grad):
+        for frozen in all_frozen:
             frozen.data = frozen.new_empty(0)  # only the ranks need it
         self.flat = FlatParameters(model)
         if (num_sequences := largest_batch_size(manifest)) < cluster.place.num_ranks:

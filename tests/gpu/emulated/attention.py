@@ -6,11 +6,10 @@ import torch
 from torch import Tensor
 
 from tests.gpu.emulated.kernels import require_dtype
-from tests.gpu.emulated.private import ATEN, TORCH_C, never_compiled
+from tests.gpu.emulated.private import ATEN, TORCH_C
 from tests.gpu.emulated.spec import GpuSpec
 
 
-@never_compiled
 def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """Use the fused kernel if possible. Otherwise use plain operations, which keep the attention weights."""
     require_dtype(spec, query.dtype)

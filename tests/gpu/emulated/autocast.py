@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from tests.gpu.emulated.memory import is_on_gpu
-from tests.gpu.emulated.private import TORCH_C, never_compiled
+from tests.gpu.emulated.private import TORCH_C
 from tests.gpu.emulated.spec import KIND
 
 _POLICY = re.compile(r"#define AT_FORALL_(LOWER_PRECISION_FP|FP32|FP32_SET_OPT_DTYPE|PROMOTE)\(_\)(.*)")
@@ -23,7 +23,6 @@ def autocast_policies() -> Iterator[tuple[str, str]]:
             yield "aten::" + name.replace(", ", "."), policy
 
 
-@never_compiled
 def run_with_autocast(operation: Any, policy: str, /, *args: Any, **kwargs: Any) -> Any:
     """Convert the arguments, and run the operation. Unlike torch, this keeps no cache of converted weights."""
     dtype = torch.get_autocast_dtype(KIND)

@@ -9,7 +9,7 @@ from torch.utils import backend_registration
 
 from tests.gpu.emulated.attention import attention
 from tests.gpu.emulated.autocast import autocast_policies, run_with_autocast
-from tests.gpu.emulated.compiler import replace_default_backend
+from tests.gpu.emulated.compiler import replace_compiler
 from tests.gpu.emulated.device_module import DeviceModule
 from tests.gpu.emulated.kernels import ONLY_ON_GPUS
 from tests.gpu.emulated.memory import Allocator
@@ -53,7 +53,7 @@ def install(spec: GpuSpec, meter: Meter | None = None) -> Recorder:
     for key in ("AutogradPrivateUse1", "PrivateUse1"):  # the second is for inference mode
         _LIBRARIES["aten"].impl("scaled_dot_product_attention", functools.partial(attention, spec), key)
     _register_autocast()
-    replace_default_backend(spec)
+    replace_compiler(spec)
     symbolic_shapes_config.meta_nonzero_assume_all_nonzero = True  # without values, a mask selects all elements
     return recorder
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from tests.gpu.emulated.kernels import kernel_for
 from tests.gpu.emulated.memory import Allocator, host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity, Recorder
-from tests.gpu.emulated.private import ATEN, TORCH_C, never_compiled, operation_named
+from tests.gpu.emulated.private import ATEN, TORCH_C, operation_named
 from tests.gpu.emulated.spec import KIND, GpuSpec
 
 _SYNCS = re.compile(r"_local_scalar_dense|equal|nonzero|masked_select|_?unique.*|bincount|repeat_interleave")
@@ -30,12 +30,10 @@ class Operations:
         self._allocator = allocator
         self._recorder = recorder
 
-    @never_compiled
     def run_named(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Like `run`, for an operation that may not exist yet when this function is registered."""
         return self.run(operation_named(name), *args, **kwargs)
 
-    @never_compiled
     def run(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run an operation as one launch."""
         name = operation._opname
@@ -58,7 +56,6 @@ class Operations:
             return value
         return inputs[id(value)] if id(value) in inputs else self._allocator.on_gpu(value, inputs.values())
 
-    @never_compiled
     def copy(self, source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
         """Copy within the GPU, to it, or from it."""
         if is_on_gpu(source) and is_on_gpu(target):
@@ -75,7 +72,6 @@ class Operations:
         return target
 
 
-@never_compiled
 def converted(tensor: Tensor, **options: Any) -> Tensor:
     """`Tensor.to`. For a copy to the CPU that does not block, torch would need pinned memory, which only C++ can provide."""
     if options.get("non_blocking") and options.get("device") == torch.device("cpu"):

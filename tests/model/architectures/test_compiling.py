@@ -1,8 +1,11 @@
 """Whole layers under `torch.compile`. The CPU stands in for a GPU here."""
 
 import functools
+import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -10,10 +13,13 @@ from torch import Tensor
 
 from model.architectures import compiling
 from model.architectures.initial_weights import initialise
+from model.architectures.language_model import LanguageModel
 from model.architectures.layers.linear import set_int8
 from model.architectures.lora import add_adapters
 from model.architectures.presets import PRESETS
 from model.architectures.transformer import Transformer, enable_activation_checkpointing, trained_parameters
+from model.training.initial_model import initial_model
+from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import random_tokens, small_model
 
@@ -22,19 +28,20 @@ from tests.model.shapes import random_tokens, small_model
 def _nothing_compiled() -> Iterator[None]:
     yield
     compiling._compiled.cache_clear()
-    torch.compiler.reset()
+    if "torch._dynamo" in sys.modules:  # it takes seconds to load
+        torch.compiler.reset()
 
 
 def model_in(kind: str, *, num_layers: int = 3) -> Transformer:
     model = small_model(PRESETS["1m"].model_copy(update={"num_layers": num_layers}))
     if "adapters" in kind:
-        add_adapters(model, 4, frozen_bits=8 if "int8" in kind else 16)
+        add_adapters(model, 4, frozen_bits=8 if "int8" in kind else 4 if "4-bit" in kind else 16)
         initialise(model, 1)
     set_int8(model, enabled="int8" in kind)
     return model
 
 
-def gradient(model: Transformer, num_sequences: int = 2) -> Tensor:
+def gradient(model: LanguageModel, num_sequences: int = 2) -> Tensor:
     tokens = random_tokens(num_sequences, 17)
     tokens[0, 5:9] = ~tokens[0, 5:9]
     found = torch.autograd.grad(model.loss(tokens), [*trained_parameters(model).values()])
@@ -42,13 +49,13 @@ def gradient(model: Transformer, num_sequences: int = 2) -> Tensor:
 
 
 def use_backend(monkeypatch: pytest.MonkeyPatch, backend: Callable[..., Any] | str) -> None:
-    monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend, fullgraph=True))
+    monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "num_graphs"), [("plain", 2), ("int8", 2), ("adapters", 3), ("int8 adapters", 3)])
-def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, kind: str, num_graphs: int) -> None:
-    """The loss has another one. With adapters, so has the first layer, whose input needs no gradient."""
+@pytest.mark.parametrize("kind", ["plain", "int8", "adapters", "int8 adapters", "4-bit adapters"])
+def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    """The loss has another one."""
     graphs = []
 
     def counting(graph: Any, _: object) -> Any:
@@ -60,7 +67,7 @@ def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPat
     plain = gradient(model)
     model.compiler.is_on = True
     assert (gradient(model) - plain).norm() < 0.02 * plain.norm()
-    assert (model.compiler.failure, len(graphs)) == ("", num_graphs)
+    assert (model.compiler.failure, len(graphs)) == ("", 2)
 
 
 @pytest.mark.slow
@@ -109,6 +116,60 @@ def test_if_compiling_fails_training_goes_on_with_one_warning(
         assert torch.equal(gradient(model), plain)
     (warning,) = (record.getMessage() for record in caplog.records if record.name == compiling.logger.name)
     assert "no Triton" in warning
+
+
+@pytest.mark.parametrize(
+    ("has_compiler", "has_headers", "remedy"),
+    [(False, True, "install gcc"), (True, False, "install Python's headers"), (True, True, "use --no-compile")],
+)
+@pytest.mark.expects_warning("compiling failed")
+def test_the_warning_asks_to_install_only_what_is_missing(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+    has_compiler: bool,
+    has_headers: bool,
+    remedy: str,
+) -> None:
+    if has_headers:
+        (tmp_path / "Python.h").touch()
+    compiler = compiling.LayerCompiler()
+    compiler.is_on = True
+    with monkeypatch.context() as patches:
+        patches.delenv("CC", raising=False)
+        patches.setattr("shutil.which", lambda name: name if has_compiler else None)
+        patches.setattr("sysconfig.get_config_var", lambda name: str(tmp_path))
+        patches.setattr(compiling, "_compiled", Mock(side_effect=RuntimeError("the cause")))
+        assert compiler.call(abs, -1) == 1
+    (warning,) = caplog.messages
+    assert warning.startswith(f"compiling failed (the cause), so training is slower; {remedy}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "has_checkpointing", "num_graphs", "fails"),
+    [
+        ("granite", False, 2, False),
+        ("gpt2", True, 2, False),
+        ("qwen3_5", False, 1, False),  # it has recurrent layers, so only the loss is compiled
+        ("qwen3_moe", False, 1, True),  # its layers record the routers' choices outside the graph
+    ],
+)
+@pytest.mark.expects_warning("compiling failed")
+def test_the_layers_of_a_wrapped_model_share_one_graph_or_stay_plain(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, family: str, has_checkpointing: bool, num_graphs: int, fails: bool
+) -> None:
+    with trials_in_this_process():
+        signed, store = run_of(tmp_path, family)
+        model = initial_model(signed.manifest, None, store)
+    if has_checkpointing:
+        enable_activation_checkpointing(model)
+    backend = Mock(wraps=torch._dynamo.lookup_backend("aot_eager"))
+    use_backend(monkeypatch, lambda graph, inputs: backend(graph, inputs))
+    plain = gradient(model)
+    model.compiler.is_on = True
+    assert (gradient(model) - plain).norm() < 1e-5 * plain.norm()
+    assert (backend.call_count, bool(model.compiler.failure)) == (num_graphs, fails)
 
 
 @pytest.mark.very_slow

@@ -1,0 +1,212 @@
+"""Takes training steps on the stub's GPU with a peer's trainer, and reports what was compiled and allocated.
+
+The models have their real size, because the GPU's memory is never touched. Their weights get no values. A peer's checks
+of precision and bitsandbytes compare values, so they cannot pass here, and each case names its precision instead.
+"""
+
+import contextlib
+import gc
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from bootstrap.creation.new_run import planned_run
+from model.architectures.layers.precision import DTYPES, Precision
+from model.architectures.presets import PRESETS
+from model.data.batch_format import START
+from model.hardware.devices import has_fused_attention, select_device
+from model.training import initial_model, wrapped_weights
+from model.training.device_backend import DeviceBackend
+from model.training.learning_rate import RateFactors
+from model.training.memory_estimate import MemoryEstimate
+from model.training.recipe import Recipe
+from model.training.trainer import FullModelTrainer
+from protocol.run.manifest import InitialStateSpec, Manifest
+from tests.model.architectures.wrapped.families import trials_in_this_process
+
+WRAPPED: dict[str, dict[str, Any]] = {
+    "phi3": {"vocab_size": 32064, "hidden_size": 3072, "intermediate_size": 8192, "num_hidden_layers": 32},
+    "granite": {
+        "vocab_size": 49152, "hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 16,
+        "num_attention_heads": 16, "num_key_value_heads": 4,
+    },
+}  # fmt: skip
+"""The settings of models that `transformers` computes, with 3.8B and 340M parameters."""
+_MAIN_MEMORY_BYTES = 1 << 40
+
+
+@dataclass(frozen=True)
+class Case:
+    """A run, and how a peer computes it.
+
+    Attributes:
+        model: a preset, or a key of WRAPPED.
+        dtype: a key of DTYPES.
+        lora_bits: the bits of the frozen weights; 0 to train all weights.
+        is_packed: whether the sequences have several conversations. `transformers` reads that from the GPU, and always
+            finds them packed here.
+        is_uneven: whether a step has a second, smaller micro-batch, which compiles the layers again for any size.
+    """
+
+    model: str
+    dtype: str
+    int8: bool = False
+    lora_bits: int = 0
+    is_packed: bool = False
+    is_uneven: bool = False
+
+    def __str__(self) -> str:
+        options = {"int8": self.int8, f"lora{self.lora_bits}": self.lora_bits, "packed": self.is_packed}
+        options["uneven"] = self.is_uneven
+        return "-".join([self.model, self.dtype, *(name for name, is_used in options.items() if is_used)])
+
+
+@dataclass(frozen=True, kw_only=True)
+class Report:
+    """What happened in the steps.
+
+    Attributes:
+        choice: the micro-batch size and the savings that the peer has chosen for the free memory.
+        problems: graph breaks, and reasons why a function was not compiled.
+        num_compiled_passes: how many forward passes of a layer ran compiled code.
+        num_passes: how many there were.
+        estimate_bytes: without the peer's margin.
+        peak_bytes: the most memory that torch's allocator had handed out.
+        num_out_of_memory: how often the allocator found no room, also because its free memory was fragmented.
+    """
+
+    choice: str
+    problems: list[str]
+    num_compiled_passes: int
+    num_passes: int
+    estimate_bytes: float
+    peak_bytes: int
+    num_out_of_memory: int
+
+
+def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
+    """Take two steps. In the second, the optimizer has its state and nothing is compiled any more."""
+    from torch._dynamo.utils import counters
+
+    _start_afresh()
+    with trials_in_this_process():
+        manifest = _manifest(case, folder)
+        estimate = _estimate(case, manifest)
+        recipe = _recipe(case, estimate, compiles=compiles)
+        with _without_weights(manifest):
+            backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
+    trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))
+    size = backend.gradients.micro_batch_size
+    sequences = torch.zeros(2 * size - 1 if case.is_uneven else size, manifest.inner.sequence_tokens + 1).long()
+    if case.is_packed:
+        sequences[:, ::300] = ~START
+    with _watching_layers(backend.model.layers) as are_compiled:
+        for _ in range(2):
+            list(trainer.step(sequences, factors=RateFactors()))
+    statistics = torch.cuda.memory_stats()
+    savings = recipe.savings.names(has_adapters=case.lora_bits > 0)
+    return Report(
+        choice=", ".join([f"micro-batch size {size}", *savings]),
+        problems=[
+            *filter(None, [backend.model.compiler.failure]),
+            *counters["graph_break"],
+            *counters["unimplemented"],
+        ],
+        num_compiled_passes=sum(are_compiled),
+        num_passes=len(are_compiled),
+        estimate_bytes=estimate.needed_bytes(micro_batch_size=size, savings=recipe.savings),
+        peak_bytes=statistics["allocated_bytes.all.peak"],
+        num_out_of_memory=statistics["num_ooms"],
+    )
+
+
+def _start_afresh() -> None:
+    from torch._dynamo.utils import counters
+    from torch._inductor import config
+
+    # Inductor would compile several variants of a kernel or a product, and choose by timing them.
+    config.triton.autotune_pointwise = False
+    config.test_configs.force_filter_reduction_configs = True
+    config.shape_padding = False
+    torch.compiler.reset()
+    counters.clear()
+    gc.collect()
+    torch._C._cuda_clearCublasWorkspaces()
+    torch.cuda.empty_cache()
+    select_device(torch.device("cuda", 0))
+    torch.cuda.reset_peak_memory_stats()
+    torch.cuda.reset_accumulated_memory_stats()
+
+
+def _manifest(case: Case, folder: Path) -> Manifest:
+    if case.model in PRESETS:
+        manifest = planned_run(case.model)
+        files = [manifest.data.heldout] * (1 + manifest.model.num_layers)  # as if the preset had been published
+        manifest = manifest.model_copy(update={"initial_state": InitialStateSpec(files=files)})
+    else:
+        (folder / "config.json").write_text(json.dumps({"model_type": case.model, **WRAPPED[case.model]}))
+        manifest = planned_run(str(folder))
+    inner = manifest.inner.model_copy(update={"lora_rank": 16 if case.lora_bits else 0})
+    tokenizer = manifest.tokenizer.model_copy(update={"chat_template": "{{ messages }}" if case.is_packed else ""})
+    return manifest.model_copy(update={"optional_inner": inner, "optional_tokenizer": tokenizer})
+
+
+def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
+    device = torch.device("cuda", 0)
+    precision = Precision(DTYPES[case.dtype], int8=case.int8)
+    is_fused = has_fused_attention(device, precision.dtype)
+    return MemoryEstimate(manifest, _MAIN_MEMORY_BYTES, device, precision=precision, has_fused_attention=is_fused)
+
+
+def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
+    """What `choose_recipe` makes of the estimate. For 4 bits, the owner has asked to save memory."""
+    savings = estimate.most_savings(None) if case.lora_bits == 4 else estimate.cheapest_savings(None)
+    assert estimate.fits(savings=savings), "the case is too large for the card"
+    frozen_bits = savings.frozen_bits(int8=case.int8) if estimate.manifest.inner.lora_rank else 0
+    assert frozen_bits == case.lora_bits
+    return Recipe(
+        device=torch.device(estimate.device),
+        precision=estimate.precision,
+        micro_batch_size=estimate.micro_batch_size(savings),
+        savings=savings,
+        compiles_layers=compiles,
+    )
+
+
+@contextlib.contextmanager
+def _without_weights(manifest: Manifest) -> Iterator[None]:
+    """Inside the block, the files of the weights seem to exist. No main memory is used for what they contain."""
+
+    def decode_weights(data: object, shapes: Mapping[str, tuple[int, ...]], **options: object) -> dict[str, Tensor]:
+        dtype = torch.bfloat16 if manifest.inner.lora_rank else torch.float32
+        return {name: torch.zeros((), dtype=dtype).expand(shape) for name, shape in shapes.items()}
+
+    names = [name for name, _ in initial_model.on_meta_device(manifest, None).named_parameters()]
+    with (
+        mock.patch.multiple(initial_model, decode_weights=decode_weights, load_buffers=mock.DEFAULT),
+        mock.patch.multiple(
+            wrapped_weights, decode_weights=decode_weights, decode_tensors=lambda data: names, _read=mock.DEFAULT
+        ),
+    ):
+        yield
+
+
+@contextlib.contextmanager
+def _watching_layers(layers: list[torch.nn.Module]) -> Iterator[list[bool]]:
+    """For each forward pass of a layer, whether its output comes straight from compiled code."""
+    are_compiled: list[bool] = []
+
+    def watch(layer: torch.nn.Module, inputs: object, output: Tensor) -> None:
+        are_compiled.append(type(output.grad_fn).__name__ == "CompiledFunctionBackward")
+
+    with contextlib.ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_hook(watch))
+        yield are_compiled

@@ -1,0 +1,68 @@
+"""A peer's steps compile for three generations of NVIDIA's GPUs, and need the memory that it has estimated.
+
+Compiling a layer takes half a minute. So each card gets every precision and every feature once, but not all combinations.
+"""
+
+import math
+import sys
+from concurrent.futures import Executor
+from pathlib import Path
+
+import pytest
+
+from tests.cuda.steps import Case, take_steps
+from tests.cuda.stub import Card, compiled_architectures
+
+T4 = Card(architecture=75, num_multiprocessors=40, total_gib=16, free_gib=14.5)
+RTX_4090 = Card(architecture=89, num_multiprocessors=128, total_gib=24, free_gib=22.5)
+RTX_5060 = Card(architecture=120, num_multiprocessors=30, total_gib=8, free_gib=7)
+
+CASES = {
+    T4: [
+        Case("1b", "fp16", lora_bits=16),
+        Case("8b", "fp16", lora_bits=4),
+        Case("granite", "fp16", int8=True, lora_bits=8, is_packed=True),
+        Case("300m", "fp32", is_packed=True),
+    ],
+    RTX_4090: [
+        Case("1b", "bf16", is_uneven=True),
+        Case("1b", "bf16", int8=True, is_packed=True),
+        Case("1b", "bf16", int8=True, lora_bits=8),
+        Case("1b", "fp32", lora_bits=16),
+        Case("phi3", "fp16", lora_bits=4, is_packed=True),
+    ],
+    RTX_5060: [
+        Case("1b", "bf16", lora_bits=4, is_packed=True),
+        Case("300m", "bf16", int8=True, lora_bits=8),
+        Case("granite", "fp16", is_packed=True),
+        Case("300m", "fp32", lora_bits=16),
+    ],
+}
+LEAST_RATIO = 0.97
+"""Of the estimate to the peak. The peer adds a margin of a tenth, most of which fragmentation needs."""
+MOST_RATIO = 1.4
+"""Only without compiling. Compiled layers keep less, but the estimate must also hold if compiling fails."""
+
+
+@pytest.mark.parametrize("compiles", [False, True], ids=["eager", "compiled"])
+@pytest.mark.parametrize(
+    ("machine", "architecture", "case"),
+    [pytest.param(card, card.architecture, case, id=f"{card}-{case}") for card in CASES for case in CASES[card]],
+    indirect=["machine"],
+    scope="module",  # one process for each card
+)
+def test_steps_compile_and_fit_the_estimate(
+    machine: Executor, architecture: int, case: Case, compiles: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    report = machine.submit(take_steps, case, tmp_path, compiles=compiles).result()
+    with capsys.disabled():
+        sys.stdout.write(
+            f"\nsm_{architecture} {case}, {'compiled' if compiles else 'eager'}: peak {report.peak_bytes / 2**30:.2f} GiB, "
+            f"estimate {report.estimate_bytes / 2**30:.2f}; {report.choice} "
+        )
+    assert not report.problems
+    assert report.num_compiled_passes == (report.num_passes if compiles else 0)
+    if compiles:
+        assert machine.submit(compiled_architectures).result() == {architecture}
+    assert report.num_out_of_memory == 0
+    assert LEAST_RATIO < report.estimate_bytes / report.peak_bytes < (math.inf if compiles else MOST_RATIO)
