@@ -113,6 +113,12 @@ class RoundClock:
         if self.started_at_s is not None:
             self.started_at_s = max(self.started_at_s, self._earliest_s)
 
+    def forget_differences(self) -> None:
+        """Call this when `unix_time` has been set to the time of the others. Otherwise its error is corrected twice."""
+        self._differences_s = dict.fromkeys(self._differences_s, 0.0)
+        self._coarse_s = 0.0
+        self.readings = ()
+
     def confirmed_round(self, trainers: Records) -> int | None:
         """The current round according to the control record; None if none of these trainers confirms that it still holds."""
         if not self._is_confirmed(trainers):
@@ -221,7 +227,12 @@ def claimed_start_s(record: PeerRecord, *, times: RoundTimes) -> float | None:
 
 def median_per_invitation(claims: Claims) -> float:
     """The lower median of the invitations' lower medians. So many peers of one invitation count as one."""
-    return statistics.median_low(map(statistics.median_low, _by_invitation(claims).values()))
+    return statistics.median_low(invitation_medians(claims))
+
+
+def invitation_medians(claims: Claims) -> list[float]:
+    """The lower median of each invitation's values."""
+    return [statistics.median_low(values) for values in _by_invitation(claims).values()]
 
 
 def _by_invitation(claims: Claims) -> dict[str, list[float]]:

@@ -48,7 +48,6 @@ from node.status.document import InvitationStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
 from node.status.status_service import StatusService
 from node.swarm.announcement import Announcement
-from node.swarm.clock_sync import serve_time
 from node.swarm.control_file import ControlFile
 from node.swarm.progress import Progress
 from node.swarm.service import Resources
@@ -216,7 +215,6 @@ async def serve(
     )
     service: StatusService = StatusService(signed, resources, record=announcement.record, http=options.http)
     Checkups(transport, service.membership)
-    serve_time(transport, unix_time=resources.unix_time)
     async with service.running():  # first, because the peers may have a newer control record than this home
         try:
             if is_restored := controls.file.is_awaited:

@@ -243,7 +243,7 @@ class SimulatedPeer:
             transport=transport,
             store=swarm.store,
             events=events,
-            unix_time=swarm.network.now_s,
+            clock=swarm.network.new_clock(),
         )
         forward_s = swarm.scenario.model.forward_s
         self._compute = ToyCompute(lambda: swarm.duration_s(forward_s, number, self.session.progress.round))

@@ -120,6 +120,55 @@ class SwarmReachable(NodeEvent):
 
 
 @dataclass(frozen=True, kw_only=True)
+class ClockJumped(NodeEvent):
+    """The system clock was set, or the machine has slept. `seconds` is negative for a jump back."""
+
+    NAME = "clock_jumped"
+
+    seconds: int
+    is_followed: bool
+
+    def sentence(self) -> str:
+        jump = f"The system clock has jumped {'ahead' if self.seconds > 0 else 'back'} by {duration(abs(self.seconds))}"
+        if self.is_followed:
+            return f"{jump}, to the time that this node uses"
+        if self.seconds > 0:
+            return f"{jump}, perhaps after sleep; this node asks the others for the time"
+        return f"{jump}; this node keeps the time of the run"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClockWrong(NodeEvent):
+    """The system clock differs from the time of trusted nodes. `behind_s` is negative if it is ahead."""
+
+    NAME = "clock_wrong"
+    LEVEL = "warning"
+    IS_LASTING = True
+
+    behind_s: int
+    is_corrected: bool
+
+    def sentence(self) -> str:
+        difference = f"{duration(abs(self.behind_s))} {'behind' if self.behind_s > 0 else 'ahead of'}"
+        effect = "uses their time" if self.is_corrected else "cannot work with them"
+        return (
+            f"The system clock is {difference} the other nodes, so this node {effect}; set the wrong clock by network "
+            "time (docs/troubleshooting.md)"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClockRight(NodeEvent):
+    """The system clock agrees with trusted nodes again."""
+
+    NAME = "clock_right"
+    ENDS = ClockWrong
+
+    def sentence(self) -> str:
+        return "The system clock agrees with the other nodes again"
+
+
+@dataclass(frozen=True, kw_only=True)
 class LeftAlone(NodeEvent):
     """The network works, but all other nodes have gone."""
 

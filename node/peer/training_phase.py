@@ -122,7 +122,7 @@ class TrainingPhase:
             self._goes_on(learner.state)
 
         service = session.service
-        clock_sync = ClockSync(session.run, transport=service.transport, unix_time=service.resources.unix_time)
+        clock_sync = ClockSync(session.run, transport=service.transport, clock=service.resources.clock)
         await clock_sync.poll()
         rounds = RoundLoop(session, learner=learner, view=self._assignment.view, after_round=after_round)
         with session.service.on_heartbeats(

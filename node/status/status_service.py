@@ -7,7 +7,6 @@ from the bootstrap node's document, but only while its own page is open, because
 import asyncio
 import contextlib
 import math
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
@@ -22,6 +21,7 @@ from node.status.timeline import Timeline
 from node.status.web import serve_web
 from node.swarm.service import Resources, Service
 from protocol.errors import LlmNodeError, UserError, VersionError
+from protocol.helpers.steady_clock import unix_time
 from protocol.run.records import PeerRecord
 from protocol.run.signed_manifest import SignedManifest
 from protocol.version import VERSION, is_older
@@ -83,7 +83,7 @@ class StatusService(Service):
 
     def status(self) -> dict[str, Any]:
         """The status document, which the status page and `llm-node status` show."""
-        now_s = time.time()
+        now_s = unix_time()
         fresh = self._status is not None and abs(now_s - self._status["generated_at_s"]) <= STATUS_AGE_S
         if self._status is None or not (fresh or self._closed):  # requests may arrive after closing
             self._status = swarm_status(
@@ -113,7 +113,7 @@ class StatusService(Service):
                     curves.append(curve)
         if curves:
             longest = min(curves, key=lambda curve: curve["points"][0][0])
-            self._timeline.prepend(longest, interval_s=self.heartbeat_s, now_s=time.time())
+            self._timeline.prepend(longest, interval_s=self.heartbeat_s, now_s=unix_time())
         return bool(curves)
 
     def _status_for_page(self) -> dict[str, Any]:
@@ -139,23 +139,23 @@ class StatusService(Service):
         if control.num_rollbacks != self._num_rollbacks and control.approved is not None:
             self._history.forget_rounds_after(control.approved.round)
         if control.approved is not None:
-            self._timeline.note_rollbacks(control.num_rollbacks, to_round=control.approved.round, now_s=time.time())
+            self._timeline.note_rollbacks(control.num_rollbacks, to_round=control.approved.round, now_s=unix_time())
         self._num_rollbacks = control.num_rollbacks
-        self._history.observe(self.directory.all_records.values(), now_s=time.time())
+        self._history.observe(self.directory.all_records.values(), now_s=unix_time())
         if self._folder is not None:
             self.events.note_disk(self._folder / "status.db", self._history.problem)
 
     async def _survey(self) -> None:
         """Add the peers in other parts of the directory to the history."""
-        self._history.observe(await self.directory.survey(), now_s=time.time())
+        self._history.observe(await self.directory.survey(), now_s=unix_time())
 
     async def _extend_timeline(self) -> None:
-        self._timeline.note_peers(self._history.latest, now_s=time.time())
-        self._timeline.add_point(self.status()["swarm"], now_s=time.time())
+        self._timeline.note_peers(self._history.latest, now_s=unix_time())
+        self._timeline.add_point(self.status()["swarm"], now_s=unix_time())
 
     async def _extend_spare_timeline(self) -> None:
         await asyncio.sleep(SPARE_POINT_S)
-        self._timeline.add_point(self.status()["swarm"], now_s=time.time())
+        self._timeline.add_point(self.status()["swarm"], now_s=unix_time())
 
     async def _ask_bootstrap_node(self) -> None:
         bootstrap_node = self.membership.bootstrap_node
@@ -180,7 +180,7 @@ class StatusService(Service):
             if document["run"]["id"] == self.membership.run:
                 self.show(samples=document["samples"], join=document["join"])
                 self._bootstrap_curve = document["curve"]
-                self._bootstrap_curve_until_s = time.time() + wait_s + BOOTSTRAP_LATE_S
+                self._bootstrap_curve_until_s = unix_time() + wait_s + BOOTSTRAP_LATE_S
         await asyncio.sleep(wait_s)
 
     def _open_history(self) -> StatusStore:

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated
 
 from pydantic import Field
@@ -17,6 +17,7 @@ from pydantic import Field
 from averaging.clock import ClockReading
 from node.swarm.run_state import RunState
 from protocol.errors import LlmNodeError
+from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.run.records import UnixTime
 from protocol.wire.messages import Message, read_message, write_message
@@ -39,40 +40,57 @@ class TimeRequest(Message):
 
 
 class TimeReply(Message):
-    """The sender's system clock, and what it adds to that to count rounds."""
+    """The sender's system clock without its jumps, and what it adds to that to count rounds."""
 
     system_s: UnixTime
     correction_s: Annotated[float, Field(ge=-1e6, le=1e6)]
 
 
-def serve_time(
-    transport: Transport, *, unix_time: Callable[[], float], correction_s: Callable[[], float] = lambda: 0.0
-) -> None:
-    """Tell the time to members of the run from now on."""
+def serve_time(transport: Transport, *, clock: SteadyClock, correction_s: Callable[[], float] = lambda: 0.0) -> None:
+    """Tell the time to members of the run from now on, except while it is in doubt. Otherwise nodes that have all slept
+    would confirm each other's old time."""
 
     async def serve(stream: Stream) -> None:
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
                 for _ in range(MAX_REQUESTS):
                     await read_message(stream, TimeRequest)
-                    await write_message(stream, TimeReply(system_s=unix_time(), correction_s=correction_s()))
+                    if clock.is_in_doubt:
+                        return
+                    await write_message(stream, TimeReply(system_s=clock.now_s(), correction_s=correction_s()))
 
     transport.handle(TIME_PROTOCOL, serve)
+
+
+async def ask_time(stream: Stream) -> TimeReply:
+    """Send one request on a stream of TIME_PROTOCOL."""
+    await write_message(stream, TimeRequest())
+    return await read_message(stream, TimeReply)
+
+
+def choose_references(invitations: Mapping[PeerId, str], *, first: Iterable[PeerId]) -> list[PeerId]:
+    """The nodes to ask: those in `first`, then peers from as many of these `invitations` as possible."""
+    ranks = dict.fromkeys(first, 0)
+    num_seen: Counter[str] = Counter()
+    for peer, invitation in sorted(invitations.items()):
+        num_seen[invitation] += 1
+        ranks[peer] = num_seen[invitation]
+    return sorted(ranks, key=lambda peer: (ranks[peer], peer))[:NUM_REFERENCES]
 
 
 class ClockSync:
     """Keeps the readings of a trainer's clock up to date, and tells its time to other peers."""
 
-    def __init__(self, run: RunState, *, transport: Transport, unix_time: Callable[[], float]) -> None:
+    def __init__(self, run: RunState, *, transport: Transport, clock: SteadyClock) -> None:
         self._run = run
         self._transport = transport
-        self._unix_time = unix_time
+        self._unix_time = clock.now_s
         self._references: list[PeerId] = []
         self._readings: dict[PeerId, ClockReading] = {}
         self._num_polls_left = 0
         self._loop_began_s = math.inf
         """The system time at loop time 0. It changes if the system clock is set."""
-        serve_time(transport, unix_time=unix_time, correction_s=lambda: run.clock.correction_s)
+        serve_time(transport, clock=clock, correction_s=lambda: run.clock.correction_s)
 
     async def poll(self) -> None:
         """Measure if that is due. Call this after each heartbeat."""
@@ -104,13 +122,9 @@ class ClockSync:
         }
         if run.member.is_trusted and run.clock.started_at_s is not None:
             invitations[run.peer] = run.member.invitation
-        ranks = dict.fromkeys(run.bootstrap_record, 0)
-        num_seen: Counter[str] = Counter()
-        for peer, invitation in sorted(invitations.items()):
-            num_seen[invitation] += 1
-            ranks[peer] = num_seen[invitation]
         too_old = {peer for peer, record in run.directory.peers.items() if record.version.startswith("1.0.")}
-        return sorted(ranks.keys() - too_old, key=lambda peer: (ranks[peer], peer))[:NUM_REFERENCES]
+        invitations = {peer: invitation for peer, invitation in invitations.items() if peer not in too_old}
+        return choose_references(invitations, first=run.bootstrap_record.keys() - too_old)
 
     async def _measure(self, peer: PeerId) -> None:
         """If this fails, the last reading stays."""
@@ -118,8 +132,7 @@ class ClockSync:
             async with asyncio.timeout(TIMEOUT_S), await self._transport.open(peer, TIME_PROTOCOL) as stream:
                 for _ in range(MAX_REQUESTS):
                     sent_s = self._unix_time()
-                    await write_message(stream, TimeRequest())
-                    reply = await read_message(stream, TimeReply)
+                    reply = await ask_time(stream)
                     least_s = reply.system_s - self._unix_time()
                     most_s = reply.system_s - sent_s
                     known_s = self._readings[peer].offset_s if peer in self._readings else 0.0

@@ -4,6 +4,7 @@ of the others, and answers on these protocols:
     /llm-node/manifest/1   the signed manifest
     /llm-node/control/1    the newest control record
     /llm-node/blob/1       tokenizer, shards, snapshots
+    /llm-node/time/1       the node's time
     /llm-node/status/5     the status document, which `--http` shows as a web page
 
 So other peers can join a run, download its data and read its status through any node, not only a bootstrap node.
@@ -14,7 +15,6 @@ import contextlib
 import hashlib
 import json
 import logging
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +25,8 @@ from node.events.data import MirrorFailed
 from node.events.log import EventLog
 from node.events.network import IdentityShared
 from node.swarm.amendment_list import AmendmentWatch
+from node.swarm.clock_sync import serve_time
+from node.swarm.clock_watch import ClockWatch
 from node.swarm.contact import Contact
 from node.swarm.control_gossip import ControlGossip
 from node.swarm.relay_choice import ranked_relays
@@ -35,6 +37,7 @@ from protocol.discovery.directory import Directory
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.errors import LlmNodeError
 from protocol.helpers.state_files import load_state, write_state
+from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
 from protocol.identity import Identity, PeerId
 from protocol.run.gate import Gate
 from protocol.run.invitations import Certificate, member_of
@@ -67,7 +70,7 @@ class Resources:
         events: the node's event log.
         folder: the run's folder for checkpoints, caches and the status history; None in simulations, which write no
             files.
-        unix_time: returns the time of the machine's clock.
+        clock: the machine's clock, without its jumps.
     """
 
     identity: Identity
@@ -76,7 +79,11 @@ class Resources:
     store: BlobStore
     events: EventLog
     folder: Path | None = None
-    unix_time: Callable[[], float] = time.time
+    clock: SteadyClock = PROCESS_CLOCK
+
+    def unix_time(self) -> float:
+        """The time of `clock`."""
+        return self.clock.now_s()
 
 
 class Service:
@@ -100,10 +107,11 @@ class Service:
         self.directory = Directory(
             dht=self.transport.dht, identity=resources.identity, run=membership.run, membership=membership
         )
+        member = member_of(resources.identity.peer_id, resources.certificate)
         self.reputations = Reputations(
             membership,
             identity=resources.identity,
-            is_trusted=member_of(resources.identity.peer_id, resources.certificate).is_trusted,
+            is_trusted=member.is_trusted,
             unix_time=resources.unix_time,
         )
         self._num_saved_verdicts = 0
@@ -120,8 +128,15 @@ class Service:
             report=lambda url, why: self.events.emit(MirrorFailed(url=url, reason=why)),
         )
         self.speed_groups = SpeedGroups(self.directory, dht=self.transport.dht, identity=resources.identity)
+        self.clock_watch = ClockWatch(
+            resources.clock,
+            transport=self.transport,
+            directory=self.directory,
+            events=self.events,
+            own=None if resources.certificate is None else member,
+        )
         self._callbacks: dict[HeartbeatCallback, asyncio.Task[None] | None] = dict.fromkeys(
-            [self.control_gossip.poll, self._update_speed_groups, self._save_reputations]
+            [self.control_gossip.poll, self.clock_watch.poll, self._update_speed_groups, self._save_reputations]
         )
         self._cached: list[str] = []
         has_met = self._folder is not None and (self._folder / "peers.json").exists()  # in an earlier session
@@ -167,6 +182,7 @@ class Service:
         Gate(self.transport, self.membership).present(self.resources.certificate)
         publish_manifest(self.transport, self._signed)
         serve_blobs(self.transport, self.store)
+        serve_time(self.transport, clock=self.resources.clock)
         await self.transport.join_dht()
         await self._read_directory()  # first, because the place of our record depends on the size of the swarm
         await self.control_gossip.poll()

@@ -76,6 +76,7 @@ class Session:
             own=member,
             control=lambda: service.membership.control,
         )
+        service.clock_watch.on_move = clock.forget_differences
         return cls(
             manifest=manifest,
             service=service,

@@ -10,12 +10,12 @@ protocol/libp2p/dht_storage.py.
 
 import asyncio
 import random
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from protocol.errors import LlmNodeError, ProtocolError
+from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht_checks import node_id
@@ -69,7 +69,7 @@ class RecordValidator(RecordValidatorBase):  # type: ignore[misc]  # hivemind is
         self._validator = validator
 
     def validate(self, record: DHTRecord) -> bool:
-        now_s = time.time()
+        now_s = unix_time()
         if record.expiration_time <= now_s:
             return True  # storage and search drop expired records; False would refuse all records of that key
         opened = open_record(record.subkey, record.value)
@@ -157,7 +157,7 @@ class Libp2pDht(Dht):
             answer = await stub.rpc_ping(dht_pb2.PingRequest(), timeout=_CALL_TIMEOUT_S)
         except (LlmNodeError, P2PDaemonError, P2PHandlerError, OSError, TimeoutError):
             return None
-        return float(answer.dht_time - time.time())
+        return float(answer.dht_time - unix_time())
 
     def tidy(self) -> None:
         """If too many peers have not answered, forget them."""
@@ -165,7 +165,7 @@ class Libp2pDht(Dht):
 
     async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
         assert 0.0 < ttl_s <= MAX_TTL_S
-        expires_at_s = time.time() + ttl_s
+        expires_at_s = unix_time() + ttl_s
         key_id = DHTID.generate(source=key)
         packed = MSGPackSerializer.dumps([key, bytes(value)])
         if not (nearest := await self._known_holders(key_id, trusted_only=trusted_only)):
@@ -332,7 +332,7 @@ def live_entries(key: str, answer: ValueWithExpiration | None) -> Iterator[DhtEn
     """
     if answer is None or not isinstance(answer.value, DictionaryDHTValue):
         return
-    now_s = time.time()
+    now_s = unix_time()
     with answer.value.freeze():
         records = list(answer.value.items())
     for subkey, (packed, expires_at_s) in records:

@@ -4,11 +4,11 @@ hivemind trusts other peers: DHT nodes choose their own ids, an answer with an i
 may have any size. `CallGuard` and `check_response` prevent this. `Daemon` applies them to every call.
 """
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from protocol.errors import ProtocolError
+from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
 from protocol.wire.slots import Member, Slots
@@ -120,7 +120,7 @@ def _check_sender(info: Any, peer: PeerID) -> None:
 
 
 def _is_possible_expiry(expires_at_s: float) -> bool:
-    return 0.0 <= expires_at_s <= time.time() + MAX_TTL_S  # false for NaN
+    return 0.0 <= expires_at_s <= unix_time() + MAX_TTL_S  # false for NaN
 
 
 def _violation(reason: str, peer: PeerID) -> ProtocolError:

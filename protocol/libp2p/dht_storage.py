@@ -4,11 +4,11 @@ This replaces hivemind's storage, which grows without limit, and in which a newe
 one is refused.
 """
 
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from protocol.helpers.steady_clock import unix_time
 from protocol.libp2p.hivemind import (
     DHTID,
     DictionaryDHTValue,
@@ -62,7 +62,7 @@ class BoundedStorage:
     def store_subkey(self, key: DHTID, subkey: object, value: bytes, expiration_time: float) -> bool:
         """Store a record if there is room and it expires later than the one it replaces; returns whether it was
         stored."""
-        now_s = time.time()
+        now_s = unix_time()
         if not isinstance(subkey, str) or not now_s < expiration_time <= now_s + MAX_TTL_S:
             return False
         if (author := self._author_of(subkey, value)) is None:
@@ -125,7 +125,7 @@ class BoundedStorage:
         table = self._tables.get(key)
         if table is None:
             return {}
-        now_s = time.time()
+        now_s = unix_time()
         for subkey in [name for name, (_, at_s, _) in table.items() if not now_s < at_s <= now_s + MAX_TTL_S]:
             self._count(key, table.pop(subkey), -1)
         if not table:

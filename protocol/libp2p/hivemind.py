@@ -8,6 +8,7 @@ Other modules import hivemind's names from here. Before an upgrade of hivemind, 
   whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
 - `bounded_loads` replaces the msgpack loader, which a message from another peer can crash.
 - Peer ids in multiaddresses are encoded in the form that p2pd accepts.
+- The DHT reads our `unix_time` instead of the system clock, which may jump.
 - `RestartableP2P` replaces `P2P`, which cannot continue after p2pd has died.
 - `replace_storage`, `call_find` and `limit_blacklist` use the internals of a `DHTNode`.
 """
@@ -27,6 +28,7 @@ from uuid import UUID
 import msgpack
 
 from protocol.errors import ProtocolError
+from protocol.helpers.steady_clock import unix_time
 from protocol.wire.messages import MAX_ITEMS
 from protocol.wire.transport import Traffic
 
@@ -106,6 +108,9 @@ def _dictionary(code: int, data: bytes) -> DictionaryDHTValue:
 
 
 MSGPackSerializer.loads = staticmethod(bounded_loads)
+
+for _module in ("dht.node", "dht.protocol", "dht.routing", "utils.timed_storage"):
+    vars(sys.modules[f"hivemind.{_module}"])["get_dht_time"] = unix_time
 
 # hivemind would encode the peer ids in a multiaddress as CIDs. p2pd accepts only the plain multihash, and would refuse
 # every address that leads through a relay.

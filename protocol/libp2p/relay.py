@@ -8,10 +8,10 @@ ends each connection after 128 KiB or two minutes, so no exchange of weights can
 """
 
 import asyncio
-import time
 from itertools import takewhile
 
 from protocol.errors import PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
+from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.hivemind import PeerID
@@ -68,13 +68,13 @@ class Relay:
             await self._reserve(stream)
         elif request.type != HopType.CONNECT:
             await _answer(stream, RelayStatus.UNEXPECTED_MESSAGE)
-        elif self._reservations.get(request.peer.id, 0.0) < time.time():
+        elif self._reservations.get(request.peer.id, 0.0) < unix_time():
             await _answer(stream, RelayStatus.NO_RESERVATION)
         else:
             await self._connect(stream, PeerId(PeerID(request.peer.id).to_base58()))
 
     async def _reserve(self, stream: Stream) -> None:
-        now_s = time.time()
+        now_s = unix_time()
         peer = _binary_id(stream.peer)
         expired = takewhile(lambda each: self._reservations[each] <= now_s, self._reservations)
         for ended in {*expired, peer} & self._reservations.keys():

@@ -16,6 +16,7 @@ import time
 from typing import Self
 
 from protocol.errors import DeadlineError, PeerUnreachableError, UserError
+from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.simulated.dht import Keyspace, MemoryDht
 from protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
@@ -56,6 +57,10 @@ class MemoryNetwork:
         """Unix time: a fixed epoch plus virtual time, or the machine's clock on an ordinary loop."""
         loop = asyncio.get_running_loop()
         return _EPOCH_S + loop.time() if isinstance(loop, VirtualTimeLoop) else time.time()
+
+    def new_clock(self) -> SteadyClock:
+        """A clock for one node, which shows `now_s`."""
+        return SteadyClock(system=self.now_s, monotonic=self.now_s)
 
     def round_trip_s(self, a: PeerId, b: PeerId) -> float:
         """Time until the answer to a message from `a` to `b` arrives, if the message is sent now."""

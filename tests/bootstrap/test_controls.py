@@ -265,7 +265,7 @@ async def serve_as_successor(swarm: VirtualSwarm, controls: Controls, home: Home
             store=swarm.store("heir"),
             events=recording()[0],
             folder=controls.folder,
-            unix_time=swarm.network.now_s,
+            clock=swarm.network.new_clock(),
         )
         with pytest.raises(ExceptionGroup) as stopped:
             await serve(

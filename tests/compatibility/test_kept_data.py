@@ -163,7 +163,7 @@ async def run_node(network: MemoryNetwork, home: Home, recorded: Recorded, certi
             store=blobs_of(folder),
             events=events,
             folder=folder,
-            unix_time=network.now_s,
+            clock=network.new_clock(),
         )
         signed = kept_manifest(folder)
         if certificate is None:

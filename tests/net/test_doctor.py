@@ -7,7 +7,6 @@ import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -128,7 +127,7 @@ async def test_a_revoked_invitation_is_a_failure(swarm: RealSwarm, tmp_path: Pat
 async def test_a_wrong_clock_is_found(
     swarm: RealSwarm, tmp_path: Path, monkeypatch: Patch, ahead_s: int, level: str, text: str
 ) -> None:
-    monkeypatch.setattr(dht, "time", SimpleNamespace(time=lambda: time.time() + ahead_s))
+    monkeypatch.setattr(dht, "unix_time", lambda: time.time() + ahead_s)
     clock = (await examined(tmp_path, swarm.bootstrap().link))["clock"]
     assert clock.level == level
     assert text in clock.text

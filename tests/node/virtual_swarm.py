@@ -25,6 +25,7 @@ from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
 from protocol.discovery.directory import validate_entry
+from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
 from protocol.run.records import PeerRecord, SnapshotRef
@@ -112,7 +113,9 @@ class VirtualSwarm:
         """The peers that follow the limits in their folders."""
         self.sensors = FakeSensors()
         self.clock_errors_s: dict[str, float] = {}
-        """How far the system clocks of some peers are ahead."""
+        """How far the system clocks of some nodes are ahead. A change is a jump."""
+        self.stood_still_s: dict[str, float] = {}
+        """For how long both the system clock and the monotonic clock of some nodes have stood still."""
 
     def train(self, *names: str, **options: Any) -> None:
         """Run these peers together until all have left."""
@@ -164,7 +167,7 @@ class VirtualSwarm:
                 store=self.store(name),
                 events=events,
                 folder=folder,
-                unix_time=lambda: self.network.now_s() + self.clock_errors_s.get(name, 0.0),
+                clock=self._clock(name),
             )
             self.peers[name] = peer = Peer(
                 self.signed,
@@ -190,7 +193,7 @@ class VirtualSwarm:
                 store=self.store("organiser"),
                 events=events,
                 folder=folder,
-                unix_time=self.network.now_s,
+                clock=self._clock("organiser"),
             )
             serving = asyncio.create_task(
                 serve(
@@ -205,6 +208,12 @@ class VirtualSwarm:
             serving.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await serving
+
+    def _clock(self, name: str) -> SteadyClock:
+        def monotonic() -> float:
+            return self.network.now_s() - self.stood_still_s.get(name, 0.0)
+
+        return SteadyClock(system=lambda: monotonic() + self.clock_errors_s.get(name, 0.0), monotonic=monotonic)
 
     def controls(self) -> Controls:
         """The organiser's commands."""
@@ -286,7 +295,7 @@ def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: 
         store=node.store,
         events=events,
         folder=folder,
-        unix_time=node.transport.network.now_s,
+        clock=node.transport.network.new_clock(),
     )
     session = Session.create(signed, resources, compute=VirtualCompute(seconds_per_call=0.1))
     session.announcement.state = "training"

@@ -182,7 +182,7 @@ class RowSwarm:
                 store=self._setup.store_of(len(self._row.speeds)),
                 events=EventLog(),
                 folder=home.run(self._setup.manifest.run_id),
-                unix_time=self._network.now_s,
+                clock=self._network.new_clock(),
             )
             compute = BootstrapCompute(seconds_per_call=0.002)
             await serve(home, self._setup.signed, resources, compute=compute, options=ServeOptions())
@@ -229,7 +229,7 @@ class RowSwarm:
                 store=self._setup.store_of(number),
                 events=events,
                 folder=folder,
-                unix_time=self._network.now_s,
+                clock=self._network.new_clock(),
             )
             compute = self._compute(number)
             options = PeerOptions(threads=1, precision="fp32")

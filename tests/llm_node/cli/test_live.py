@@ -17,6 +17,7 @@ from node.status.status_service import StatusService
 from node.swarm.service import Resources
 from protocol.blobs.store import BlobStore
 from protocol.discovery.directory import validate_entry
+from protocol.helpers.steady_clock import SteadyClock
 from protocol.run.records import AuditVerdict, ExchangeNote, PeerRecord, VerdictKind
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.llm_node.cli.consoles import terminal, written
@@ -203,7 +204,12 @@ async def test_a_public_peer_reports_each_change_of_its_standing_once(peer: Peer
     own = identity(7).peer_id
     certificate = ticket("forum", kind="public", run=signed.manifest.run_id).certify(own)
     view = LiveView(terminal())
-    resources = replace(peer.service.resources, identity=identity(7), certificate=certificate, unix_time=lambda: now_s)
+    resources = replace(
+        peer.service.resources,
+        identity=identity(7),
+        certificate=certificate,
+        clock=SteadyClock(system=lambda: now_s, monotonic=lambda: now_s),
+    )
     resources.events.listen(view)
     public = Peer(signed, resources, compute=VirtualCompute(seconds_per_call=0.0), options=PeerOptions())
     assert isinstance(public.service, StatusService)

@@ -45,7 +45,7 @@ class AuditScene:
             store=node.store,
             events=self.events,
             folder=None,
-            unix_time=node.transport.network.now_s,
+            clock=node.transport.network.new_clock(),
         )
         session = Session.create(self.signed, resources, compute=VirtualCompute(seconds_per_call=0.0))
         session.announcement.state = "training"

@@ -30,7 +30,7 @@ def test_storage_keeps_the_newest_record_and_refuses_impossible_ones() -> None:
 def test_after_a_wrong_clock_was_set_back_new_records_replace_the_old_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     storage, now_s = BoundedStorage(trusted_author), time.time()
     with monkeypatch.context() as patch:
-        patch.setattr(time, "time", lambda: now_s + 3600)
+        patch.setattr("protocol.libp2p.dht_storage.unix_time", lambda: now_s + 3600)
         assert storage.store_subkey(DHTID(1), "s", b"old", now_s + 3660)
     assert storage.get(DHTID(1)) is None
     assert storage.store_subkey(DHTID(1), "s", b"new", now_s + 60)

@@ -65,5 +65,5 @@ def make_plan(case: Case, incumbent: Plan | None, *, seed: int, took_s: float | 
     num_microbatches = len(starts[0].paths)
     tasks = (2 * case.path_length + 1) * num_microbatches
     limit = min(MOVES_PER_MICROBATCH * num_microbatches, MAX_TASKS // tasks)
-    plan, _ = search(case, starts, time.time() + SEARCH_S, seed, max_moves=limit)
+    plan, _ = search(case, starts, time.monotonic() + SEARCH_S, seed, max_moves=limit)
     return plan, expected_s(case, plan)

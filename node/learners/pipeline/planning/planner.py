@@ -51,7 +51,7 @@ def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
         UserError: no plan is possible, or micro-batches wait for each other forever in every plan found.
     """
     started_s = time.perf_counter()
-    ends_at_s = time.time() + seconds
+    ends_at_s = time.monotonic() + seconds
     number = os.cpu_count() or 1
     starts = [construct(case, seed=seed + index) for index in range(NUM_STARTS * number)]
     jobs = [(case, starts[index::number], ends_at_s, seed + index) for index in range(number)]
@@ -82,9 +82,9 @@ def search(
     """Improve several initial plans for a short time, then the best result for the rest of the time. See `improve`.
 
     Args:
-        ends_at_s: Unix time of the end. Not a duration, because a new process may take a while to start.
+        ends_at_s: `time.monotonic()` at the end. Not a duration, because a new process may take a while to start.
     """
-    seconds = max(0.0, ends_at_s - time.time())
+    seconds = max(0.0, ends_at_s - time.monotonic())
     share = SHORT_SEARCH_SHARE / len(starts)
     found = [
         improve(case, plan, seconds=share * seconds, seed=seed + number, max_moves=int(share * max_moves))

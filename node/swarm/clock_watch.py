@@ -1,0 +1,149 @@
+"""Keeps a node at the time of the run if its system clock jumps or stands still, and tells the owner.
+
+The clock of a virtual machine, such as WSL, may stand still while the host sleeps. The node cannot see that itself. It only
+sees that trusted nodes vanish from the directory, or that their records come from the future. After these signs, and after a
+jump (protocol/helpers/steady_clock.py), it asks the trusted nodes that it has seen last. Streams work with any clock.
+
+- Each invitation has one vote, and so has the bootstrap node.
+- The votes decide between the system clock and the time that the node has kept.
+- If the votes are ahead of both, the node moves ahead. It never moves back to them, because then they have slept.
+"""
+
+import asyncio
+import contextlib
+import statistics
+from collections.abc import Callable, Mapping
+
+from averaging.clock import MAX_CLOCK_ERROR_S, invitation_medians
+from node.events.log import EventLog
+from node.events.network import ClockJumped, ClockRight, ClockWrong
+from node.swarm.clock_sync import INTERVAL_HEARTBEATS, TIME_PROTOCOL, TIMEOUT_S, ask_time, choose_references
+from protocol.discovery.directory import Directory
+from protocol.errors import LlmNodeError
+from protocol.helpers.steady_clock import SteadyClock
+from protocol.identity import PeerId
+from protocol.run.records import PeerRecord
+from protocol.wire.slots import Member
+from protocol.wire.transport import Transport
+
+TOLERANCE_S = 60.0
+"""Nodes whose times differ by less than this find each other's records. averaging/clock.py corrects the rest."""
+
+
+class ClockWatch:
+    """Compares the clock of one node with those of trusted nodes, whenever there is a sign that it is wrong.
+
+    Args:
+        own: this node's membership; None on the bootstrap node.
+    """
+
+    def __init__(
+        self, clock: SteadyClock, *, transport: Transport, directory: Directory, events: EventLog, own: Member | None
+    ) -> None:
+        self.on_move: Callable[[], None] = lambda: None
+        """Called after the node's time was changed."""
+        self._clock = clock
+        self._transport = transport
+        self._directory = directory
+        self._events = events
+        self._own = own
+        self._references: dict[PeerId, PeerRecord] = {}
+        """The nodes to ask. A node that has vanished stays here until others confirm our time without it."""
+        self._suspects: set[PeerId] = set()
+        self._reported_jumps_s = 0.0
+        self._warning: ClockWrong | None = None
+        self._interval = 1
+        self._num_polls_left = 0
+
+    async def poll(self) -> None:
+        """Ask for the time if that is due. Call this after each heartbeat."""
+        has_jumped = self._report_jump()
+        suspects = self._update_references()
+        # In a large swarm, the visible peers change all the time.
+        is_news = suspects - self._suspects and (not self._directory.level or suspects == self._references.keys())
+        self._suspects = suspects
+        if has_jumped or is_news:
+            self._interval = 1
+            self._num_polls_left = 0
+        self._num_polls_left -= 1
+        if self._num_polls_left > 0 or not (suspects or self._clock.offset_s or self._warning):
+            return
+        self._num_polls_left = self._interval
+        self._interval = min(2 * self._interval, INTERVAL_HEARTBEATS * (1 + self._directory.level))
+        if ahead_s := await self._ask_references():
+            self._decide(ahead_s)
+
+    def _report_jump(self) -> bool:
+        self._clock.now_s()
+        jump_s = self._clock.jumped_s - self._reported_jumps_s
+        self._reported_jumps_s = self._clock.jumped_s
+        if seconds := round(jump_s):
+            self._events.emit(ClockJumped(seconds=seconds, is_followed=not self._clock.offset_s))
+        return bool(seconds)
+
+    def _update_references(self) -> set[PeerId]:
+        """Returns those that have vanished without leaving, or whose records come from the future."""
+        live = self._directory.all_records
+        known = self._references | {peer: record for peer, record in live.items() if record.is_trusted}
+        known = {peer: r for peer, r in known.items() if r.state != "leaving" and peer != self._transport.peer_id}
+        chosen = choose_references(
+            {peer: record.invitation for peer, record in known.items() if record.role != "bootstrap"},
+            first=[peer for peer, record in known.items() if record.role == "bootstrap"],
+        )
+        self._references = {peer: known[peer] for peer in chosen}
+        latest_s = self._clock.now_s() + TOLERANCE_S
+        return {peer for peer in chosen if peer not in live or known[peer].sent_at_s > latest_s}
+
+    async def _ask_references(self) -> dict[PeerId, float]:
+        """For each node that answers, how far its time is ahead of our system clock."""
+        loop = asyncio.get_running_loop()
+        origins_s: dict[PeerId, float] = {}  # relative to the loop's time, because our clock may move meanwhile
+
+        async def ask(peer: PeerId) -> None:
+            with contextlib.suppress(LlmNodeError, TimeoutError):
+                async with asyncio.timeout(TIMEOUT_S), await self._transport.open(peer, TIME_PROTOCOL) as stream:
+                    origins_s[peer] = (await ask_time(stream)).system_s - loop.time()
+
+        await asyncio.gather(*map(ask, self._references))
+        own_s = self._clock.now_s() - self._clock.offset_s - loop.time()
+        return {peer: origin_s - own_s for peer, origin_s in origins_s.items()}
+
+    def _decide(self, ahead_s: Mapping[PeerId, float]) -> None:
+        clock = self._clock
+        kept_s = clock.offset_s
+        votes_s = invitation_medians([(self._references[peer].invitation, each) for peer, each in ahead_s.items()])
+        offset_s = min((kept_s, 0.0), key=lambda own_s: sum(min(abs(each - own_s), TOLERANCE_S) for each in votes_s))
+        agreed_s = statistics.median_low(votes_s)
+        if agreed_s > offset_s + TOLERANCE_S and self._may_move_to(agreed_s, ahead_s):
+            offset_s = agreed_s
+        nearest_s = min(votes_s, key=lambda each: abs(each - offset_s))
+        if abs(nearest_s - offset_s) > TOLERANCE_S:
+            self._warn(ClockWrong(behind_s=round(nearest_s), is_corrected=False))
+            return
+        clock.set_offset(offset_s)
+        if clock.offset_s != kept_s:
+            self.on_move()
+        self._warn(ClockWrong(behind_s=round(offset_s), is_corrected=True) if clock.offset_s else None)
+        self._references = {peer: record for peer, record in self._references.items() if peer in ahead_s}
+
+    def _may_move_to(self, offset_s: float, ahead_s: Mapping[PeerId, float]) -> bool:
+        """Without the bootstrap node, the limits of averaging/clock.py hold: no move of more than MAX_CLOCK_ERROR_S, and
+        one other invitation alone cannot move a trusted peer."""
+        records = [self._references[peer] for peer, each in ahead_s.items() if each >= offset_s - TOLERANCE_S]
+        if any(record.role == "bootstrap" for record in records):
+            return True
+        invitations = {record.invitation for record in records}
+        own = self._own
+        is_enough = own is None or not own.is_trusted or own.invitation in invitations or len(invitations) > 1
+        return is_enough and offset_s <= MAX_CLOCK_ERROR_S
+
+    def _warn(self, warning: ClockWrong | None) -> None:
+        """Report a change, but not that of a few seconds between two measurements."""
+        last = self._warning
+        if warning is None or last is None:
+            is_same = warning is last
+        else:
+            is_same = warning.is_corrected == last.is_corrected and abs(warning.behind_s - last.behind_s) < TOLERANCE_S
+        if not is_same:
+            self._warning = warning
+            self._events.emit(warning or ClockRight())

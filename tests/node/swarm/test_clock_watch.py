@@ -1,0 +1,123 @@
+"""Complete nodes whose system clocks jump or stand still."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.node.runs import Run, changed
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import ticket, virtual
+
+pytestmark = pytest.mark.slow
+ROUND_S = 20.0
+HOUR_S = 3600.0
+
+
+@contextlib.asynccontextmanager
+async def training(
+    run: Run, folder: Path, *, with_organiser: bool = True, shares_invitation: bool = True
+) -> AsyncIterator[VirtualSwarm]:
+    """The peers a and b, in a run of half an hour. A clock that is an hour ahead would end it."""
+    swarm = VirtualSwarm(changed(run, sync__round_s=ROUND_S, sync__total_rounds=90), folder)
+    async with swarm.organiser() if with_organiser else contextlib.nullcontext(), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", step_s=10.0)
+        await asyncio.sleep(5.0)
+        swarm.start(tasks, "b", step_s=10.0, invited=ticket() if shares_invitation else ticket("other"))
+        await asyncio.sleep(1.5 * ROUND_S)
+        yield swarm
+        swarm.stop()
+
+
+def averaged_rounds(swarm: VirtualSwarm, name: str) -> list[int]:
+    return [each["round"] for each in swarm.events(name, "exchange") if each["outcome"] in ("averaged", "clipped")]
+
+
+def present_round() -> int:
+    return int(asyncio.get_running_loop().time() / ROUND_S)
+
+
+def assert_all_work_together(swarm: VirtualSwarm) -> None:
+    for name in "ab":
+        assert averaged_rounds(swarm, name)[-1] in (present_round() - 1, present_round() - 2)
+        assert len(swarm.peers[name].session.service.directory.peers) == len(swarm.recorded) - 1
+
+
+@pytest.mark.parametrize(
+    ("names", "jump_s"),
+    [
+        (["a"], -600.0),
+        (["a"], 8 * HOUR_S),
+        (["b"], 45.0),
+        (["organiser"], -8 * HOUR_S),
+        (["organiser"], 600.0),
+        (["a", "b", "organiser"], -600.0),
+    ],
+)
+@virtual
+async def test_a_jump_is_named_and_costs_no_round(run: Run, tmp_path: Path, names: list[str], jump_s: float) -> None:
+    async with training(run, tmp_path) as swarm:
+        swarm.clock_errors_s = dict.fromkeys(names, jump_s)
+        await asyncio.sleep(6 * ROUND_S)
+        assert_all_work_together(swarm)
+        assert averaged_rounds(swarm, "a") == list(range(present_round()))
+        for name in swarm.recorded:
+            warnings = [{"behind_s": -jump_s, "is_corrected": True}] if name in names else []
+            assert swarm.events(name, "clock_wrong") == warnings
+        swarm.clock_errors_s = {}
+        await asyncio.sleep(ROUND_S)
+        assert_all_work_together(swarm)
+        for name in names:
+            assert [each["seconds"] for each in swarm.events(name, "clock_jumped")] == [jump_s, -jump_s]
+            assert swarm.events(name, "clock_right")
+
+
+@pytest.mark.parametrize(
+    ("name", "slept_s", "with_organiser"), [("a", 8 * HOUR_S, True), ("a", 300.0, False), ("organiser", HOUR_S, True)]
+)
+@virtual
+async def test_a_node_whose_clocks_stood_still_takes_the_time_of_the_others(
+    run: Run, tmp_path: Path, name: str, slept_s: float, with_organiser: bool
+) -> None:
+    async with training(run, tmp_path, with_organiser=with_organiser) as swarm:
+        swarm.stood_still_s[name] = slept_s
+        await asyncio.sleep(6 * ROUND_S)
+        assert_all_work_together(swarm)
+        assert swarm.events(name, "clock_wrong") == [{"behind_s": slept_s, "is_corrected": True}]
+        assert max(each["round"] for each in swarm.events("a", "step")) == present_round()
+
+
+@virtual
+async def test_a_jump_ahead_after_sleep_is_followed_without_a_warning(run: Run, tmp_path: Path) -> None:
+    async with training(run, tmp_path) as swarm:
+        swarm.stood_still_s["a"] = swarm.clock_errors_s["a"] = 8 * HOUR_S
+        await asyncio.sleep(2 * ROUND_S)
+        assert_all_work_together(swarm)
+        assert not swarm.events("a", "clock_wrong")
+
+
+@virtual
+async def test_if_all_clocks_jump_ahead_the_run_goes_on_where_it_was(run: Run, tmp_path: Path) -> None:
+    async with training(run, tmp_path) as swarm:
+        swarm.clock_errors_s = dict.fromkeys(swarm.recorded, 8 * HOUR_S)
+        await asyncio.sleep(10 * ROUND_S)
+        for name in "ab":
+            assert 6 <= averaged_rounds(swarm, name)[-1] < present_round()
+            assert swarm.peers[name].session.service.resources.clock.offset_s == 0.0
+
+
+@pytest.mark.parametrize(("slept_s", "shares_invitation"), [(8 * HOUR_S, True), (HOUR_S, False)])
+@virtual
+async def test_without_the_bootstrap_node_a_peer_is_not_moved_far_or_by_one_other_invitation(
+    run: Run, tmp_path: Path, slept_s: float, shares_invitation: bool
+) -> None:
+    async with training(run, tmp_path, with_organiser=False, shares_invitation=shares_invitation) as swarm:
+        swarm.stood_still_s["a"] = slept_s
+        await asyncio.sleep(4 * ROUND_S)
+        assert swarm.events("a", "clock_wrong") == [{"behind_s": slept_s, "is_corrected": False}]
+        assert swarm.peers["a"].session.service.resources.clock.offset_s == 0.0
+        swarm.clock_errors_s["a"] = slept_s  # the owner sets the clock
+        await asyncio.sleep(3 * ROUND_S)
+        assert_all_work_together(swarm)
