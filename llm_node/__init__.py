@@ -13,6 +13,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from llm_node.api.errors import RunEnded, SwarmError
+from llm_node.api.platforms import platform_problem
 
 if TYPE_CHECKING:
     from llm_node.api.callback import SwarmCallback
@@ -36,4 +37,6 @@ if not TYPE_CHECKING:
         """The command `llm-node` imports this package too, and must start without torch and transformers."""
         if name not in _MODULES:
             raise AttributeError(f"module 'llm_node' has no attribute {name!r}")
+        if problem := platform_problem():
+            raise SwarmError(problem)
         return getattr(importlib.import_module(f"llm_node.api.{_MODULES[name]}"), name)

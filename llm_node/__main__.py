@@ -16,6 +16,10 @@ def main() -> None:
     sys.path.insert(0, str(installed if (installed / "node").is_dir() else package.parent))
     if str(package.parent) not in sys.path:  # this file was started by its path
         sys.path.append(str(package.parent))
+    from llm_node.api.platforms import platform_problem
+
+    if problem := platform_problem():
+        sys.exit(f"llm-node: {problem}")
     from llm_node.cli.main import main as run
 
     run()

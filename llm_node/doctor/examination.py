@@ -16,6 +16,7 @@ from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.own_files import check_home, check_limits
 from llm_node.doctor.run_access import RunNode, check_clock, check_invitation, check_run
 from llm_node.doctor.supervisor import CheckRequest
+from llm_node.doctor.wsl import check_wsl
 from node.limits.monitor import LimitsMonitor
 from node.peer.find_run import Wanted
 from node.peer.options import PeerOptions
@@ -43,6 +44,8 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
             yield check()
         devices: list[str] = []
         for finding in check_devices(devices):
+            yield finding
+        for finding in check_wsl(home):
             yield finding
         finding, identity = check_home(home)
         yield finding

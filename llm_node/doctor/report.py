@@ -26,6 +26,7 @@ from model.hardware.devices import (
     is_cpu,
     total_bytes,
 )
+from model.hardware.wsl import is_wsl
 from model.training.choose_precision import candidates, likely_precision
 from model.training.layer_trial import ComputeMode, LayerTrial
 from model.training.moments import has_bitsandbytes
@@ -41,7 +42,8 @@ _PATH = re.compile(r"\S*[/\\]\S*")
 def report() -> Iterator[Finding]:
     """The lines of the report."""
     logging.disable(logging.WARNING)  # the findings say the same
-    versions = [f"{platform.system()} {platform.machine()}", *gpu_software(), *_versions("bitsandbytes", "triton")]
+    system = "WSL" if is_wsl() else platform.system()
+    versions = [f"{system} {platform.machine()}", *gpu_software(), *_versions("bitsandbytes", "triton")]
     yield Finding("system", "ok", ", ".join(versions))
     yield Finding("trial", "ok", f"one layer of the {TRIAL_PRESET} preset, forward and backward; a CPU uses one core")
     for device in (torch.device("cpu"), *{gpu_model(gpu): gpu for gpu in reversed(all_gpus())}.values()):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import platform
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from model.hardware.cgroups import control_groups
+from model.hardware.wsl import is_wsl
 from protocol.errors import is_out_of_memory
 
 Device = torch.device | str
@@ -108,8 +108,8 @@ def allowed_gpu_bytes(device: Device) -> int:
 
 
 def _driver_spills() -> bool:
-    """Under Windows and WSL, a full GPU silently goes on in main memory, many times slower (microsoft/WSL #11050)."""
-    return platform.system() == "Windows" or "microsoft" in platform.release().lower()
+    """Under WSL, a full GPU silently goes on in main memory, many times slower (microsoft/WSL #11050)."""
+    return is_wsl()
 
 
 def has_own_memory(device: Device) -> bool:

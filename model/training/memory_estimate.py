@@ -20,6 +20,7 @@ from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.memory import free_on
+from model.hardware.wsl import main_memory_remedy
 from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
 from model.training.moments import PIECE_VALUES
@@ -267,10 +268,10 @@ class MemoryEstimate:
         if None in found:
             return None
         needed_bytes, free_bytes, kind = min(filter(None, found))
+        remedy = "use a machine with more memory" if kind == "memory on the GPU" else main_memory_remedy()
         return UserError(
             f"training {f'a stage of {name}' if num_stages > 1 else name} needs about {needed_bytes / 2**30:.2f} GiB of "
-            f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or use a "
-            "machine with more memory"
+            f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or {remedy}"
         )
 
     def ema_bytes(self) -> int:

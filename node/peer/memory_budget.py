@@ -13,6 +13,7 @@ from dataclasses import replace
 import psutil
 
 from model.hardware.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
+from model.hardware.wsl import main_memory_remedy
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from node.limits.monitor import Pause
 from node.peer.options import PeerOptions
@@ -122,9 +123,10 @@ class MemoryBudget:
         self._forget_old_failures(now_s)
         self._num_failures += 1
         if not tokens and self._num_failures >= MAX_FAILURES:
+            remedy = "use a machine with more memory" if has_own_memory(self.estimate.device) else main_memory_remedy()
             raise OutOfMemoryError(
                 f"{cause}, {MAX_FAILURES} times before the first step; close other programs, choose another --device, or "
-                "use a machine with more memory"
+                f"{remedy}"
             )
         if tokens and tokens == self._tokens_at_failure:
             self._waits_until_s = now_s + RETRY_AFTER_S
