@@ -64,8 +64,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         future.add_done_callback(self._on_thread_job_done)
         return future
 
-    async def shutdown_default_executor(self) -> None:
-        """Wait for the threads, in real time."""
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait for the threads, in real time. Python 3.12 and later give a `timeout`, which is ignored."""
         self._jumping.num_thread_jobs += 1
         try:
             await super().shutdown_default_executor()
