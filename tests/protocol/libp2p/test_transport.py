@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from protocol.errors import UserError
+from protocol.helpers.steady_clock import PROCESS_CLOCK
 from protocol.identity import PeerId
 from tests.protocol.nodes import answers, free_port, transport_in
 from tests.protocol.samples import identity, virtual
@@ -56,3 +57,14 @@ async def test_a_wrong_clock_is_named_when_connecting(tmp_path: Path, monkeypatc
         monkeypatch.setattr("hivemind.dht.protocol.get_dht_time", lambda: time.time() - 3600.0)
         with pytest.raises(UserError, match="differ by 60 minutes; set the wrong one by network time"):
             await a.connect((await b.addresses())[0])
+
+
+@pytest.mark.net
+async def test_the_dht_uses_the_time_of_the_node_and_not_the_system_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PROCESS_CLOCK, "offset_s", -3600.0)
+    async with transport_in(tmp_path / "a") as a, transport_in(tmp_path / "b") as b:
+        await a.connect((await b.addresses())[0])
+        assert await a.dht.store("run/x", "me", b"me: hello", ttl_s=100.0)
+        assert [entry.value for entry in await b.dht.get("run/x")] == [b"me: hello"]
