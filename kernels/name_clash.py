@@ -6,6 +6,7 @@ feature for which they need Hugging Face's package.
 """
 
 import logging
+import os
 import sys
 from importlib.metadata import Distribution, DistributionFinder
 from pathlib import Path
@@ -32,8 +33,10 @@ class _Finder:
 
 
 def hide_hugging_face_kernels() -> None:
-    """Make this process report version 0 for `kernels`, and drop the warning of bitsandbytes."""
+    """Make this process report version 0 for `kernels`, tell transformers not to use it, and drop the warning of
+    bitsandbytes."""
     sys.meta_path.insert(0, _Finder())
+    os.environ["USE_HUB_KERNELS"] = "NO"  # otherwise transformers 5.27 loads no model without that package
     logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(
         lambda record: "kernels-community" not in str(record.msg)
     )

@@ -6,6 +6,7 @@ mistakes that need no other process.
 
 import json
 import socket
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ FORBIDDEN = {"torch", "hivemind", "numpy", "tokenizers", "safetensors", "averagi
 """Packages that would make `llm-node status` slow, or that cannot share a process with py-libp2p."""
 
 
+@pytest.mark.skipif(find_spec("libp2p") is None, reason="needs the extra `status`")
 def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_packages(swarm: RealSwarm) -> None:
     bootstrap, trainers = swarm.bootstrap(), swarm.trainers(2)
     # Records with the first exchanges reach all peers only after a few seconds.

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,8 @@ class Program:
 @pytest.fixture(scope="module", params=[[], ["libp2p"]], ids=["py-libp2p", "p2pd"])
 def missing(request: pytest.FixtureRequest) -> list[str]:
     """The packages that count as not installed."""
+    if not request.param and find_spec("libp2p") is None:
+        pytest.skip("needs the extra `status`")
     return list(request.param)
 
 
