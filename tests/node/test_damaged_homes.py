@@ -149,7 +149,7 @@ def simulated() -> Iterator[MemoryNetwork]:
         for module in ("bootstrap.serve", "node.peer.join"):
             patch.setattr(f"{module}.Libp2pTransport", transport)
             patch.setattr(f"{module}.ThreadCompute", lambda: _Compute(STEP_S, 0.05))
-            patch.setattr(f"{module}.Resources", functools.partial(Resources, unix_time=network.now_s))
+            patch.setattr(f"{module}.Resources", functools.partial(Resources, clock=network.new_clock()))
         patch.setattr("node.peer.find_run._is_address", lambda text: True)
         yield network
 
