@@ -26,4 +26,6 @@ class BackgroundTasks(set[asyncio.Task[None]]):
         """Cancel all tasks and wait until they have ended."""
         while self:
             self.cancel()
-            await asyncio.gather(*self, return_exceptions=True)
+            tasks = list(self)
+            await asyncio.gather(*tasks, return_exceptions=True)
+            self.difference_update(tasks)  # since Python 3.12, `gather` may return before their callbacks have run

@@ -137,12 +137,12 @@ class Daemon(RestartableP2P):
         await self._tasks.end()
         await self._end()
         server, self._server = self._server, None
-        if server is not None:
-            server.close()
-            await server.wait_closed()
         for writer in self._accepted:
             abort(writer)
         self._accepted = []
+        if server is not None:
+            server.close()
+            await server.wait_closed()  # since Python 3.12, this waits until all accepted streams are closed
         self._process.release_directory()
 
     async def _begin(self) -> None:
