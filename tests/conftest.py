@@ -19,6 +19,11 @@ settings.register_profile("llm-node", derandomize=True, deadline=None, suppress_
 settings.load_profile("llm-node")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """On Python 3.15, hypothesis warns of its own random generator."""
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
 @pytest.fixture
 def six_threads() -> Iterator[None]:
     """Lets torch use six threads instead of one."""

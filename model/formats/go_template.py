@@ -4,8 +4,8 @@ The template goes through the parts of a conversation. It keeps the kind of the 
 text before the next part by it. All text from the organiser is escaped, so that it cannot add commands to a Modelfile.
 """
 
-import os
 import re
+from itertools import takewhile
 
 from model.formats.chat_layout import SYSTEM_SLOT, TOOLS_SLOT, ChatLayout
 
@@ -104,7 +104,8 @@ def tool_call_tag(layout: ChatLayout) -> str:
     """The text by which Ollama recognises a tool call; "{" for bare JSON. Empty if Ollama cannot parse the calls."""
     if (gap := layout.gaps.get(("user", "call"))) is None:
         return ""
-    shared = os.path.commonprefix([gap, layout.gaps.get(("user", "answer"), "")])  # noqa: RUF071
+    pairs = zip(gap, layout.gaps.get(("user", "answer"), ""), strict=False)
+    shared = "".join(char for char, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
     tag, brace, key = gap.removeprefix(shared).rpartition("</think>")[2].partition("{")
     if brace and not ('"name"' in key and re.search('"(arguments|parameters)"', layout.gaps["call", "arguments"])):
         return ""

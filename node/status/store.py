@@ -13,6 +13,7 @@ For the same reason, the losses of public peers are stored only while no trusted
 import contextlib
 import math
 import sqlite3
+import weakref
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -112,7 +113,8 @@ class StatusStore:
         self.problem: str | None = None
         """Why the last write failed, or None."""
         try:
-            self._db = sqlite3.connect(str(path), timeout=1.0)
+            self._db = sqlite3.connect(str(path), timeout=1.0, check_same_thread=False)
+            weakref.finalize(self, self._db.close)  # for a node that never starts; any thread may collect it
             try:
                 self._load()
             except sqlite3.Error:

@@ -157,7 +157,8 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
 
 def cache_in(output: Any) -> dict[str, Any]:
     """The options of `run_network` that continue the text of this output; empty if it has no cache."""
-    return {name: output[name] for name in ("past_key_values", "cache_params") if name in output}
+    # transformers 5.27 calls it `cache`, and `in` also finds the old names there.
+    return {name: value for name, value in output.items() if name in ("cache", "past_key_values", "cache_params")}
 
 
 def name_of(part: nn.Module, module: nn.Module) -> str:

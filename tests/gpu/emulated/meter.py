@@ -1,5 +1,7 @@
 """Counts what a GPU does. The counters can be in a file, so that a test can read those of another process."""
 
+from __future__ import annotations  # since Python 3.14, a class body has `__annotations__` only with this
+
 import ctypes
 import mmap
 import threading

@@ -17,7 +17,8 @@ from tests.node.runs import Run
 
 CONFIG = DEFAULT_CONFIG.defence.audit
 REPUTATION = DEFAULT_CONFIG.defence.reputation
-NUM_CLAIMS = 4
+NUM_CLAIMS = 8
+"""The evidence of a few claims depends on the corpus, which differs between versions of Python."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,6 +23,7 @@ SILENT = {"step", "checkpoint_saved", "log", "serving", "summary", "peer_audited
 VALUES: dict[str, Any] = {
     "agreed": True,
     "addresses": ["/ip4/192.0.2.1/tcp/4001/p2p/x"],
+    "behind_s": 600,
     "complete": True,
     "donors": 3,
     "fallback": True,
