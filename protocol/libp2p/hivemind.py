@@ -6,6 +6,8 @@ Other modules import hivemind's names from here. Before an upgrade of hivemind, 
   it is not run. The parts that are used are imported one by one. without_torch.py leaves out two more modules.
 - Logging: importing hivemind writes to the log, warns about deprecated parts of torch and renames a log level for the
   whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
+- Locks: importing hivemind creates locks that we never use. On macOS and since Python 3.14, they would start a process
+  that prints a warning when ours is killed. Those for forked processes do not.
 - `bounded_loads` replaces the msgpack loader, which a message from another peer can crash.
 - Peer ids in multiaddresses are encoded in the form that p2pd accepts.
 - The DHT reads our `unix_time` instead of the system clock, which may jump.
@@ -17,6 +19,7 @@ Other modules import hivemind's names from here. Before an upgrade of hivemind, 
 
 import asyncio
 import logging
+import multiprocessing
 import sys
 import warnings
 from collections.abc import Awaitable, Callable
@@ -37,6 +40,8 @@ if (_package := find_spec("hivemind")) is not None:
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
+    _usual_lock = multiprocessing.Lock
+    multiprocessing.Lock = multiprocessing.get_context("fork").Lock
     from hivemind.dht.crypto import DHTRecord
     from hivemind.dht.node import DHTNode
     from hivemind.dht.routing import DHTID
@@ -53,6 +58,8 @@ with warnings.catch_warnings():
     from hivemind.utils.multiaddr.exceptions import Error as MultiaddrError
     from hivemind.utils.serializer import MSGPackSerializer
     from hivemind.utils.timed_storage import ValueWithExpiration
+
+    multiprocessing.Lock = _usual_lock
 
 import hivemind.hivemind_cli as binaries  # after the block above, which has already imported hivemind without warnings
 
