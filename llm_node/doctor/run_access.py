@@ -17,12 +17,13 @@ from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.proxy import proxy_problem
-from protocol.libp2p.transport import MAX_CLOCK_DIFFERENCE_S, Libp2pTransport
+from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.invitations import Certificate
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.membership import Membership
 from protocol.run.signed_manifest import UnreadableRunError
+from protocol.wire.transport import MAX_CLOCK_DIFFERENCE_S
 
 SEARCH_S = 12.0
 NOTICEABLE_DIFFERENCE_S = 10.0

@@ -24,10 +24,7 @@ from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord
 from protocol.wire.slots import Member
-from protocol.wire.transport import Transport
-
-TOLERANCE_S = 60.0
-"""Nodes whose times differ by less than this find each other's records. averaging/clock.py corrects the rest."""
+from protocol.wire.transport import MAX_CLOCK_DIFFERENCE_S, Transport
 
 
 class ClockWatch:
@@ -91,7 +88,7 @@ class ClockWatch:
             first=[peer for peer, record in known.items() if record.role == "bootstrap"],
         )
         self._references = {peer: known[peer] for peer in chosen}
-        latest_s = self._clock.now_s() + TOLERANCE_S
+        latest_s = self._clock.now_s() + MAX_CLOCK_DIFFERENCE_S
         return {peer for peer in chosen if peer not in live or known[peer].sent_at_s > latest_s}
 
     async def _ask_references(self) -> dict[PeerId, float]:
@@ -112,12 +109,14 @@ class ClockWatch:
         clock = self._clock
         kept_s = clock.offset_s
         votes_s = invitation_medians([(self._references[peer].invitation, each) for peer, each in ahead_s.items()])
-        offset_s = min((kept_s, 0.0), key=lambda own_s: sum(min(abs(each - own_s), TOLERANCE_S) for each in votes_s))
+        offset_s = min(
+            (kept_s, 0.0), key=lambda own_s: sum(min(abs(each - own_s), MAX_CLOCK_DIFFERENCE_S) for each in votes_s)
+        )
         agreed_s = statistics.median_low(votes_s)
-        if agreed_s > offset_s + TOLERANCE_S and self._may_move_to(agreed_s, ahead_s):
+        if agreed_s > offset_s + MAX_CLOCK_DIFFERENCE_S and self._may_move_to(agreed_s, ahead_s):
             offset_s = agreed_s
         nearest_s = min(votes_s, key=lambda each: abs(each - offset_s))
-        if abs(nearest_s - offset_s) > TOLERANCE_S:
+        if abs(nearest_s - offset_s) > MAX_CLOCK_DIFFERENCE_S:
             self._warn(ClockWrong(behind_s=round(nearest_s), is_corrected=False))
             return
         clock.set_offset(offset_s)
@@ -129,7 +128,9 @@ class ClockWatch:
     def _may_move_to(self, offset_s: float, ahead_s: Mapping[PeerId, float]) -> bool:
         """Without the bootstrap node, the limits of averaging/clock.py hold: no move of more than MAX_CLOCK_ERROR_S, and
         one other invitation alone cannot move a trusted peer."""
-        records = [self._references[peer] for peer, each in ahead_s.items() if each >= offset_s - TOLERANCE_S]
+        records = [
+            self._references[peer] for peer, each in ahead_s.items() if each >= offset_s - MAX_CLOCK_DIFFERENCE_S
+        ]
         if any(record.role == "bootstrap" for record in records):
             return True
         invitations = {record.invitation for record in records}
@@ -143,7 +144,10 @@ class ClockWatch:
         if warning is None or last is None:
             is_same = warning is last
         else:
-            is_same = warning.is_corrected == last.is_corrected and abs(warning.behind_s - last.behind_s) < TOLERANCE_S
+            is_same = (
+                warning.is_corrected == last.is_corrected
+                and abs(warning.behind_s - last.behind_s) < MAX_CLOCK_DIFFERENCE_S
+            )
         if not is_same:
             self._warning = warning
             self._events.emit(warning or ClockRight())

@@ -30,7 +30,17 @@ from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from protocol.libp2p.relay import HOP, Relay, can_relay_to
 from protocol.libp2p.reservations import Reservations
 from protocol.libp2p.streams import Libp2pStream
-from protocol.wire.transport import Gatekeeper, Handler, Incoming, Reach, Stream, Traffic, Transport, Validator
+from protocol.wire.transport import (
+    MAX_CLOCK_DIFFERENCE_S,
+    Gatekeeper,
+    Handler,
+    Incoming,
+    Reach,
+    Stream,
+    Traffic,
+    Transport,
+    Validator,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -41,8 +51,6 @@ _LONELY_UPKEEP_INTERVAL_S = 1.0
 """The interval while the routing table is empty."""
 _RELAYS_INTERVAL_S = 1.0
 """How often the reservations and the relayed connections are checked."""
-MAX_CLOCK_DIFFERENCE_S = 90.0
-"""With a larger difference, the records of other peers seem to have expired, or to expire impossibly late."""
 _NUM_RECONNECTS = 4
 """Maximum number of known peers that are dialled in each interval, besides the initial peers."""
 _MAX_KNOWN_PEERS = 4096

@@ -37,6 +37,8 @@ MAX_KEY_CHARS = 256
 MAX_VALUE_BYTES = 8192
 """The largest record of version 1.0 has 4.5 KiB. The rest is for later fields, because old nodes must store them too."""
 MAX_TTL_S = 600.0
+MAX_CLOCK_DIFFERENCE_S = 90.0
+"""With a larger difference, the records of other peers seem to have expired, or to expire impossibly late."""
 NUM_HOLDERS = 8
 NUM_TRUSTED_HOLDERS = 2
 
