@@ -121,3 +121,16 @@ async def test_without_the_bootstrap_node_a_peer_is_not_moved_far_or_by_one_othe
         swarm.clock_errors_s["a"] = slept_s  # the owner sets the clock
         await asyncio.sleep(3 * ROUND_S)
         assert_all_work_together(swarm)
+
+
+@virtual
+async def test_an_error_that_the_records_show_too_is_corrected_only_once(run: Run, tmp_path: Path) -> None:
+    async with asyncio.TaskGroup() as tasks, training(run, tmp_path, with_organiser=False) as swarm:
+        swarm.start(tasks, "c", step_s=10.0)  # two other peers outvote the clock of a
+        await asyncio.sleep(ROUND_S)
+        state = swarm.peers["a"].session.run
+        swarm.stood_still_s["a"] = 300.0
+        while not swarm.events("a", "clock_wrong"):
+            state.clock.follow(state.directory.peers)  # as after each of many short steps
+            await asyncio.sleep(0.02)
+        assert int(state.clock.position) == present_round()
