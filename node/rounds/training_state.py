@@ -232,7 +232,8 @@ class TrainingState:
     def tolerates_quantization(self) -> bool:
         """Whether quantization to 8 bits would change each slice by no more than its usual distance to a partner. It would
         change them more if the learning rate is small, as in most fine-tunes and near the end of a run."""
-        known = [each for each in self.replica.slices if each.usual_distance]  # a new peer has not packed all slices yet
+        # A new peer has not packed all slices yet.
+        known = [each for each in self.replica.slices if each.usual_distance]
         return bool(known) and all(quantization_error(each.base) <= each.usual_distance for each in known)
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:

@@ -26,6 +26,7 @@ from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.process import NodeProcess
 from tests.net.swarm import RealSwarm
+from tests.own_memory import own_memory_bytes
 
 SETTINGS = {
     "model.vocab_size": 32000,  # that of both presets; the text is too short for it
@@ -42,11 +43,6 @@ SETTINGS = {
 POLL_S = 0.2
 
 
-def own_memory_bytes(peer: NodeProcess) -> int:
-    lines = Path(f"/proc/{peer.process.pid}/status").read_text().splitlines()
-    return sum(int(line.split()[1]) << 10 for line in lines if line.startswith("RssAnon"))
-
-
 def folder_bytes(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
 
@@ -59,7 +55,7 @@ def watching(peer: NodeProcess, peaks: dict[str, int]) -> Iterator[None]:
     def watch() -> None:
         while not is_done.is_set():
             with contextlib.suppress(OSError):  # a file or the process has gone
-                peaks["memory_bytes"] = max(peaks["memory_bytes"], own_memory_bytes(peer))
+                peaks["memory_bytes"] = max(peaks["memory_bytes"], own_memory_bytes(peer.process.pid))
                 peaks["disk_bytes"] = max(peaks["disk_bytes"], folder_bytes(peer.home))
             time.sleep(POLL_S)
 
@@ -80,7 +76,7 @@ def measure(swarm: RealSwarm) -> dict[str, Any]:
     peaks = {"memory_bytes": 0, "disk_bytes": 0}
     peer = swarm.join("measured", *options)
     peer.wait_for("listening")
-    program_bytes = own_memory_bytes(peer) + LOADED_LATER_BYTES
+    program_bytes = own_memory_bytes(peer.process.pid) + LOADED_LATER_BYTES
     with watching(peer, peaks):
         peer.wait_for("training")
         download_bytes = sum(map(folder_bytes, peer.home.glob("runs/*/blobs")))

@@ -1,0 +1,9 @@
+"""The memory that a process really needs. Linux only."""
+
+from pathlib import Path
+
+
+def own_memory_bytes(pid: int | str = "self") -> int:
+    """The resident memory of a process without mapped files, which the system can drop."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return sum(int(line.split()[1]) << 10 for line in lines if line.startswith("RssAnon"))
