@@ -29,7 +29,6 @@ from tests.net.swarm import RealSwarm
 from tests.own_memory import own_memory_bytes
 
 SETTINGS = {
-    "model.vocab_size": 32000,  # that of both presets; the text is too short for it
     "inner.optimizer": "adamw",
     "inner.warmup_steps": 1,
     "inner.sequence_tokens": 64,

@@ -379,6 +379,8 @@ def test_the_list_of_checkpoints_and_the_control_record_replace_each_other(homes
     organiser, newcomer = homes.machine("organiser"), homes.newcomer()
     files, control = organiser.files(), organiser.controls().file.read()
     assert control.approved is not None
+    # Only the control record names the quantized copy, which new peers can do without.
+    files = {path for path in files if path.stem != control.approved.parts[0].quantized}
     lose(organiser, name, how)
 
     async def story() -> None:

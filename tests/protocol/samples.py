@@ -126,7 +126,7 @@ LARGEST_VERDICTS = [
 def largest_record(peer: Identity) -> PeerRecord:
     """A record of a peer without a pipeline stage, with every field as long as it may be."""
     note = {"round": MAX_ROUND, "partner": peer.peer_id, "outcome": "averaged", "seconds": 999_999.9}
-    snapshot = {"round": MAX_ROUND, "root": "ff" * 32}
+    snapshot = {"round": MAX_ROUND, "root": "ff" * 32, "quantized": "ee" * 32}
     counts = ["sequence", "step", "tokens", "sent_bytes", "received_bytes", "exchanges_ok", "exchanges_failed"]
     counts += ["num_relayed"]
     return record(

@@ -17,7 +17,9 @@ def speedup_of(settings: dict[str, Any] | None = None, *, model: str = "1b", **c
 
 
 def test_the_figures_are_those_of_the_benchmark() -> None:
-    table = (Path(__file__).parents[3] / "docs" / "benchmarks.md").read_text()
+    table = "".join(
+        (Path(__file__).parents[3] / "docs" / name).read_text() for name in ("decisions.md", "benchmarks.md")
+    )
     rows = {name: float(value) for name, value in re.findall(r"\| `(\w+)` \| [^|]+ \| [\d.]+ \| ([\d.]+) ", table)}
     assert MUON.speedups == {1: 1.0, 2: rows["fast2"], 8: rows["equal8"], 32: rows["equal32"]}
     assert FIBRE.speedups == {1: 1.0, 2: rows["fast2"], 8: rows["fibre8"]}

@@ -31,6 +31,7 @@ VALUES: dict[str, Any] = {
     "iteration_s": 6.04,
     "last_loss": 3.5,
     "loss": 3.25,
+    "missing_bytes": 3 << 30,
     "outcome": "averaged",
     "partner": identity(1).peer_id,
     "peers": 3,
@@ -44,6 +45,7 @@ VALUES: dict[str, Any] = {
     "training": 2,
     "val_loss": 3.5,
     "verdict": "untrained",
+    "written_bytes_per_day": 10**12,
 }
 """Sample values of the fields that are not free text."""
 

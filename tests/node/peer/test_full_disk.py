@@ -122,6 +122,8 @@ def test_training_goes_on_on_a_full_disk_and_is_saved_once_there_is_space(run: R
     life = PeerSessions(run, small_disk)
     life.session(1)
     assert life.saved_round() == 1
+    for older in sorted(life.checkpoints.iterdir())[:-1]:
+        older.unlink()  # or the next checkpoint would take its place
     summary = life.session(2, after_event=("training", lambda: fill(small_disk)))
     assert summary.rounds == 2
     assert {"checkpoint_failed", "disk_error", "snapshot_failed"} <= set(life.names())

@@ -87,10 +87,10 @@ def test_a_rank_does_not_wait_for_ever_if_rank_0_never_starts() -> None:
 
 def test_ranks_with_different_versions_do_not_start() -> None:
     def gather(versions: list[str], own: str) -> None:
-        versions[:] = [own, "1.999.0"]
+        versions[:] = [own, "999.0.0"]
 
     with (
         mock.patch("node.learners.cluster.rank.dist", all_gather_object=gather),
-        pytest.raises(UserError, match=r"and 1\.999\.0; run llm-node upgrade on each machine"),
+        pytest.raises(UserError, match=r"and 999\.0\.0; run llm-node upgrade on each machine"),
     ):
         Rank(RankPlace(1, 2, 0, 1, "tcp://127.0.0.1:1"))
