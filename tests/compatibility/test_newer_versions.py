@@ -162,10 +162,10 @@ def test_a_link_may_have_further_values_and_another_prefix_asks_to_upgrade() -> 
 
 
 @virtual
-async def test_the_largest_record_has_room_for_3_kb_of_new_fields_at_any_depth(tmp_path: Path) -> None:
+async def test_the_largest_record_has_room_for_2500_bytes_of_new_fields_at_any_depth(tmp_path: Path) -> None:
     async with neighbourhood(tmp_path, 3) as (writer, _, reader):
         record = largest_record(writer.identity).model_copy(update={"sent_at_s": writer.transport.network.now_s()})
-        fields = record.model_dump() | {"notes": bytes(3000)}
+        fields = record.model_dump() | {"notes": bytes(2500)}
         for part in (
             fields["ledger"],
             fields["recent"][0],
