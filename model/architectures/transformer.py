@@ -179,9 +179,8 @@ class Stage(nn.Module):
         tables = RotaryTables(self.cos[start:end], self.sin[start:end])
         mask = attention_mask(hidden, positions=positions, window=self.config.sliding_window, num_cached=start)
         if self.compiler.is_on and torch.is_grad_enabled() and not hidden.requires_grad:
-            hidden = (
-                hidden.detach().requires_grad_()
-            )  # with adapters, the first layer would need compiled code of its own
+            # With adapters, the first layer would otherwise need compiled code of its own.
+            hidden = hidden.detach().requires_grad_()
         for layer in self.model.layers.values():
             hidden = layer(hidden, tables, mask, cache)
         if cache is not None:

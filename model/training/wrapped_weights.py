@@ -46,7 +46,9 @@ def load_parameters(model: WrappedModel, manifest: Manifest, store: BlobStore, r
         weights = decode_weights(data, shapes, keep_16_bits=True)
         for name, tensor in weights.items():  # copied, because they share the memory of the file
             keeps_16_bits = rank and model.keeps_16_bits(name, is_cpu=is_cpu(device))
-            dtype = recipe.frozen_dtype(tensor.dtype) if keeps_16_bits else torch.float32
+            # Experts compute in the dtype of their weights, so in fp16 they could overflow even if the precision is fp32.
+            frozen_dtype = recipe.frozen_dtype(tensor.dtype) if tensor.ndim == 2 else tensor.dtype
+            dtype = frozen_dtype if keeps_16_bits else torch.float32
             weights[name] = tensor.to(device, dtype, copy=True)
         model.load_state_dict(weights, strict=False, assign=True)
         while without_adapters and not any(each.is_meta for each in without_adapters[0].parameters()):

@@ -134,7 +134,7 @@ class ClockJumped(NodeEvent):
             return f"{jump}, to the time that this node uses"
         if self.seconds > 0:
             return f"{jump}, perhaps after sleep; this node asks the others for the time"
-        return f"{jump}; this node keeps the time of the run"
+        return f"{jump}; this node keeps the time of the run. If the run's time was wrong, restart the bootstrap node"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,8 +152,8 @@ class ClockWrong(NodeEvent):
         difference = f"{duration(abs(self.behind_s))} {'behind' if self.behind_s > 0 else 'ahead of'}"
         effect = "uses their time" if self.is_corrected else "cannot work with them"
         return (
-            f"The system clock is {difference} the other nodes, so this node {effect}; set the wrong clock by network "
-            "time (docs/troubleshooting.md)"
+            f"The system clock is {difference} the other nodes, so this node {effect}; turn on network time (NTP) "
+            "on the machine whose clock is wrong (docs/troubleshooting.md)"
         )
 
 

@@ -55,7 +55,7 @@ def serve_time(transport: Transport, *, clock: SteadyClock, correction_s: Callab
             async with asyncio.timeout(TIMEOUT_S):
                 for _ in range(MAX_REQUESTS):
                     await read_message(stream, TimeRequest)
-                    if clock.is_in_doubt:
+                    if clock.has_unconfirmed_jump:
                         return
                     await write_message(stream, TimeReply(system_s=clock.now_s(), correction_s=correction_s()))
 

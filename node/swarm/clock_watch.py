@@ -5,8 +5,9 @@ sees that trusted nodes vanish from the directory, or that their records come fr
 jump (protocol/helpers/steady_clock.py), it asks the trusted nodes that it has seen last. Streams work with any clock.
 
 - Each invitation has one vote, and so has the bootstrap node.
-- The votes decide between the system clock and the time that the node has kept.
-- If the votes are ahead of both, the node moves ahead. It never moves back to them, because then they have slept.
+- The bootstrap node decides between the system clock and the time that the node has kept. Without it, all votes do.
+- If it or most votes are ahead of both, the node moves ahead. It never moves behind its system clock in this way, because
+  nodes that are behind have probably slept.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from node.events.network import ClockJumped, ClockRight, ClockWrong
 from node.swarm.clock_sync import INTERVAL_HEARTBEATS, TIME_PROTOCOL, TIMEOUT_S, ask_time, choose_references
 from protocol.discovery.directory import Directory
 from protocol.errors import LlmNodeError
-from protocol.helpers.steady_clock import SteadyClock
+from protocol.helpers.steady_clock import MAX_STEP_S, SteadyClock
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord
 from protocol.wire.slots import Member
@@ -45,7 +46,8 @@ class ClockWatch:
         self._events = events
         self._own = own
         self._references: dict[PeerId, PeerRecord] = {}
-        """The nodes to ask. A node that has vanished stays here until others confirm our time without it."""
+        """The nodes to ask. A node that has vanished stays here until others confirm our time without it. The
+        bootstrap node always stays."""
         self._suspects: set[PeerId] = set()
         self._reported_jumps_s = 0.0
         self._warning: ClockWrong | None = None
@@ -57,9 +59,11 @@ class ClockWatch:
         has_jumped = self._report_jump()
         suspects = self._update_references()
         # In a large swarm, the visible peers change all the time.
-        is_news = suspects - self._suspects and (not self._directory.level or suspects == self._references.keys())
+        has_new_suspect = suspects - self._suspects and (
+            not self._directory.level or suspects == self._references.keys()
+        )
         self._suspects = suspects
-        if has_jumped or is_news:
+        if has_jumped or has_new_suspect:
             self._interval = 1
             self._num_polls_left = 0
         self._num_polls_left -= 1
@@ -69,6 +73,11 @@ class ClockWatch:
         self._interval = min(2 * self._interval, INTERVAL_HEARTBEATS * (1 + self._directory.level))
         if ahead_s := await self._ask_references():
             self._decide(ahead_s)
+
+    @property
+    def _bootstrap_node(self) -> PeerId | None:
+        membership = self._directory.membership
+        return None if membership is None else membership.bootstrap_node
 
     def _report_jump(self) -> bool:
         self._clock.now_s()
@@ -83,9 +92,11 @@ class ClockWatch:
         live = self._directory.all_records
         known = self._references | {peer: record for peer, record in live.items() if record.is_trusted}
         known = {peer: r for peer, r in known.items() if r.state != "leaving" and peer != self._transport.peer_id}
+        if (membership := self._directory.membership) is not None:  # a revoked node vanishes too
+            known = {peer: record for peer, record in known.items() if not membership.problem(peer, record.certificate)}
         chosen = choose_references(
-            {peer: record.invitation for peer, record in known.items() if record.role != "bootstrap"},
-            first=[peer for peer, record in known.items() if record.role == "bootstrap"],
+            {peer: record.invitation for peer, record in known.items() if peer != self._bootstrap_node},
+            first=[peer for peer in known if peer == self._bootstrap_node],
         )
         self._references = {peer: known[peer] for peer in chosen}
         latest_s = self._clock.now_s() + MAX_CLOCK_DIFFERENCE_S
@@ -109,10 +120,15 @@ class ClockWatch:
         clock = self._clock
         kept_s = clock.offset_s
         votes_s = invitation_medians([(self._references[peer].invitation, each) for peer, each in ahead_s.items()])
+        deciding_s = [each for peer, each in ahead_s.items() if peer == self._bootstrap_node] or votes_s
+        # Network time may correct the system clock gradually, which is no jump. Then less of the offset is needed.
+        needed_s = min(max(statistics.median_low(deciding_s), 0.0), kept_s)
+        choices_s = (needed_s if kept_s - needed_s > MAX_STEP_S and needed_s else kept_s, 0.0)
         offset_s = min(
-            (kept_s, 0.0), key=lambda own_s: sum(min(abs(each - own_s), MAX_CLOCK_DIFFERENCE_S) for each in votes_s)
+            sorted(choices_s, reverse=True),  # in doubt, the later time
+            key=lambda choice_s: sum(min(abs(each - choice_s), MAX_CLOCK_DIFFERENCE_S) for each in deciding_s),
         )
-        agreed_s = statistics.median_low(votes_s)
+        agreed_s = max(statistics.median_low(votes_s), statistics.median_low(deciding_s))
         if agreed_s > offset_s + MAX_CLOCK_DIFFERENCE_S and self._may_move_to(agreed_s, ahead_s):
             offset_s = agreed_s
         nearest_s = min(votes_s, key=lambda each: abs(each - offset_s))
@@ -123,20 +139,20 @@ class ClockWatch:
         if clock.offset_s != kept_s:
             self.on_move()
         self._warn(ClockWrong(behind_s=round(offset_s), is_corrected=True) if clock.offset_s else None)
-        self._references = {peer: record for peer, record in self._references.items() if peer in ahead_s}
+        self._references = {
+            peer: record for peer, record in self._references.items() if peer in ahead_s or peer == self._bootstrap_node
+        }
 
     def _may_move_to(self, offset_s: float, ahead_s: Mapping[PeerId, float]) -> bool:
         """Without the bootstrap node, the limits of averaging/clock.py hold: no move of more than MAX_CLOCK_ERROR_S, and
         one other invitation alone cannot move a trusted peer."""
-        records = [
-            self._references[peer] for peer, each in ahead_s.items() if each >= offset_s - MAX_CLOCK_DIFFERENCE_S
-        ]
-        if any(record.role == "bootstrap" for record in records):
+        voters = [peer for peer, each in ahead_s.items() if each >= offset_s - MAX_CLOCK_DIFFERENCE_S]
+        if self._bootstrap_node in voters:
             return True
-        invitations = {record.invitation for record in records}
+        invitations = {self._references[peer].invitation for peer in voters}
         own = self._own
-        is_enough = own is None or not own.is_trusted or own.invitation in invitations or len(invitations) > 1
-        return is_enough and offset_s <= MAX_CLOCK_ERROR_S
+        has_enough_votes = own is None or not own.is_trusted or own.invitation in invitations or len(invitations) > 1
+        return has_enough_votes and offset_s <= MAX_CLOCK_ERROR_S
 
     def _warn(self, warning: ClockWrong | None) -> None:
         """Report a change, but not that of a few seconds between two measurements."""

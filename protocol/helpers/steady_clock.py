@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 MAX_STEP_S = 12.0
 """Smaller steps of the system clock are followed at once. Network time makes them to correct a drift."""
-PATIENCE_S = 60.0
+FOLLOW_JUMP_AFTER_S = 60.0
 """A jump ahead is followed after this time, unless `set_offset` is called."""
 
 
@@ -45,13 +45,13 @@ class SteadyClock:
                 self.jumped_s += jump_s
                 self._set_offset(self.offset_s - jump_s)
                 if jump_s > 0.0 and self.offset_s < 0.0:
-                    self._follows_at_s = monotonic_s + PATIENCE_S
+                    self._follows_at_s = monotonic_s + FOLLOW_JUMP_AFTER_S
             if monotonic_s >= self._follows_at_s:
                 self._set_offset(0.0)
             return system_s + self.offset_s
 
     @property
-    def is_in_doubt(self) -> bool:
+    def has_unconfirmed_jump(self) -> bool:
         """Whether the system clock has jumped ahead, and it is not decided yet whether to follow it."""
         self.now_s()
         return self._follows_at_s < math.inf

@@ -7,7 +7,7 @@ Other modules import hivemind's names from here. Before an upgrade of hivemind, 
 - Logging: importing hivemind writes to the log, warns about deprecated parts of torch and renames a log level for the
   whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
 - Locks: importing hivemind creates locks that we never use. On macOS and since Python 3.14, they would start a process
-  that prints a warning when ours is killed. Those for forked processes do not.
+  that prints a warning when ours is killed. So they are made with the start method "fork", which needs none.
 - `bounded_loads` replaces the msgpack loader, which a message from another peer can crash.
 - Peer ids in multiaddresses are encoded in the form that p2pd accepts.
 - The DHT reads our `unix_time` instead of the system clock, which may jump.

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from node.swarm.clock_sync import TIME_PROTOCOL, TimeReply, TimeRequest
+from protocol.wire.messages import read_message, write_message
+from protocol.wire.transport import Stream
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ticket, virtual
@@ -134,3 +137,56 @@ async def test_an_error_that_the_records_show_too_is_corrected_only_once(run: Ru
             state.clock.follow(state.directory.peers)  # as after each of many short steps
             await asyncio.sleep(0.02)
         assert int(state.clock.position) == present_round()
+
+
+@virtual
+async def test_two_peers_that_stood_still_together_follow_the_bootstrap_node(run: Run, tmp_path: Path) -> None:
+    async with training(run, tmp_path) as swarm:
+        swarm.stood_still_s |= dict.fromkeys("ab", 8 * HOUR_S)
+        await asyncio.sleep(6 * ROUND_S)
+        assert_all_work_together(swarm)
+
+
+@virtual
+async def test_a_peer_that_stood_still_cannot_keep_a_woken_one_in_the_past(run: Run, tmp_path: Path) -> None:
+    async with training(run, tmp_path) as swarm:
+        swarm.stood_still_s |= dict.fromkeys("ab", 8 * HOUR_S)
+        swarm.clock_errors_s["a"] = 8 * HOUR_S
+        await asyncio.sleep(6 * ROUND_S)
+        assert_all_work_together(swarm)
+        assert not swarm.events("a", "clock_wrong")
+
+
+@virtual
+async def test_a_corrected_clock_may_be_set_right_gradually(run: Run, tmp_path: Path) -> None:
+    async with training(run, tmp_path) as swarm:
+        for error_s in range(-200, 1, 5):
+            swarm.clock_errors_s["a"] = error_s
+            await asyncio.sleep(ROUND_S / 2)
+        assert all(each["is_corrected"] for each in swarm.events("a", "clock_wrong"))
+        assert_all_work_together(swarm)
+
+
+@pytest.mark.expects_warning("has excluded this peer")
+@virtual
+async def test_a_revoked_peer_cannot_move_the_clock_of_the_bootstrap_node(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__round_s=ROUND_S, sync__total_rounds=90), tmp_path)
+    async with swarm.organiser(), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", step_s=10.0)
+        await asyncio.sleep(1.5 * ROUND_S)
+        attacker, lie_s = swarm.peers["a"].session.service, 0.0
+
+        async def answer(stream: Stream) -> None:
+            await read_message(stream, TimeRequest)
+            await write_message(stream, TimeReply(system_s=attacker.resources.unix_time() + lie_s, correction_s=0.0))
+
+        monkeypatch.setattr(attacker.membership, "_lapse", lambda *_: "")  # it ignores its revocation
+        attacker.transport.handle(TIME_PROTOCOL, answer)
+        swarm.controls().revoke(attacker.transport.peer_id)
+        await asyncio.sleep(3 * ROUND_S)
+        lie_s = HOUR_S
+        await asyncio.sleep(10 * ROUND_S)
+        swarm.stop()
+    assert not swarm.events("organiser", "clock_wrong")
