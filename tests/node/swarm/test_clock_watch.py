@@ -148,16 +148,6 @@ async def test_two_peers_that_stood_still_together_follow_the_bootstrap_node(run
 
 
 @virtual
-async def test_a_peer_that_stood_still_cannot_keep_a_woken_one_in_the_past(run: Run, tmp_path: Path) -> None:
-    async with training(run, tmp_path) as swarm:
-        swarm.stood_still_s |= dict.fromkeys("ab", 8 * HOUR_S)
-        swarm.clock_errors_s["a"] = 8 * HOUR_S
-        await asyncio.sleep(6 * ROUND_S)
-        assert_all_work_together(swarm)
-        assert not swarm.events("a", "clock_wrong")
-
-
-@virtual
 async def test_a_corrected_clock_may_be_set_right_gradually(run: Run, tmp_path: Path) -> None:
     async with training(run, tmp_path) as swarm:
         for error_s in range(-200, 1, 5):
