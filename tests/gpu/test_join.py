@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
@@ -62,8 +61,10 @@ def test_a_gpu_with_little_main_memory_keeps_the_averaging_state_in_a_file(gpu: 
         with joined(swarm, gpu, f"--memory={enough_bytes / 2**30:.9f}") as peer:
             assert_trains_on(gpu, peer)
             assert peer.wait_for("averaging_on_disk")["missing_bytes"] > 0
-            mapped = [each.path for each in psutil.Process(peer.process.pid).memory_maps()]
-            assert sum(path.startswith(str(peer.home)) and "deleted" in path for path in mapped) >= 2
+            mapped = Path(f"/proc/{peer.process.pid}/maps").read_text().splitlines()
+            assert (
+                sum(str(peer.home) in line and line.endswith("(deleted)") and " rw-s " in line for line in mapped) == 2
+            )
             other = swarm.join("cpu", *swarm.through(peer), "--device=cpu")
             for each in (peer, other):
                 each.wait_for_averaging()

@@ -260,6 +260,11 @@ def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes
     checkpoints = [each.approved for each in read_approved(before.controls().folder)]
     with before.controls().book() as book:
         assert book.revoked
+    approved = before.controls().file.read().approved
+    assert approved is not None
+    needed = {
+        path for path in before.files() if path.stem != approved.parts[0].quantized
+    }  # that goes with its checkpoint
 
     async def story(homes: Homes, file: Path, damage: str) -> None:
         organiser, newcomer = homes.machine("organiser"), homes.newcomer()
@@ -267,7 +272,7 @@ def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes
         with damaged(organiser, file, damage):
             async with later(), organiser.bootstrap() as link:
                 await asyncio.sleep(10.0)
-                assert before.files() - {file} <= organiser.files()
+                assert needed - {file} <= organiser.files()
                 controls = organiser.controls()
                 assert [each.approved for each in read_approved(controls.folder) if each.is_usable] == usable
                 assert controls.file.read().revoked == book.revoked
