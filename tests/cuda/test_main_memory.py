@@ -1,7 +1,7 @@
 """Beside a GPU, `1b` needs no more main memory than a peer has estimated.
 
 The stub's GPU memory is never touched, and its copies to main memory fill that with zeros. So the process's own memory is
-what a real peer would have, without the driver's. This writes about 20 GB to the disk.
+what a real peer would have, without the driver's. This writes up to 12 GB to the disk.
 """
 
 import contextlib
@@ -56,7 +56,11 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
     """Build a learner, average, measure the loss, start from a snapshot, and save a checkpoint."""
     reuse_freed_memory()
     release_freed_memory()
-    manifest, store, device = planned_run("1b"), BlobStore(folder), torch.device("cuda", 0)
+    manifest = planned_run("1b")
+    unchecked = manifest.initial_state.model_copy(update={"sha256": None})  # a planned run has no real hash
+    manifest = manifest.model_copy(update={"initial_state": unchecked})
+    store = BlobStore(folder)
+    device = torch.device("cuda", 0)
     recipe = Recipe(device=device, precision=Precision(torch.bfloat16), micro_batch_size=1)
     estimate = MemoryEstimate(manifest, device=device)
     needed_bytes = estimate.least_bytes_beside_gpu(None) if is_on_disk else estimate.bytes_beside_gpu(None)
@@ -75,7 +79,7 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
         weights = QuantizedWeights(store.mapped(blob), state.flat.shapes)
         trainer.heldout_losses(weights)
         state.adopt(weights, 3)
-        save_checkpoint(folder / "checkpoints", *state.weights_only_checkpoint(), generation=0)
+        save_checkpoint(folder / "checkpoints", state.weights_only_checkpoint()[0], {}, generation=0)
     return max(samples), MEMORY_MARGIN * needed_bytes
 
 
