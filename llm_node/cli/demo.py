@@ -21,7 +21,7 @@ SETTINGS = {
     "sync.round_s": 6.0,
     "sync.snapshot_rounds": 2,
 }
-"""With these settings, a model of a million parameters learns visibly within two minutes on two cores."""
+"""With these settings, a model of a million parameters learns visibly within a minute on two cores."""
 MAX_CHARS = 6_000_000
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 MARKER = ".llm-node-demo"

@@ -12,7 +12,7 @@ from llm_node.cli.output import say_json
 
 def demo(
     peers: Annotated[int, typer.Option("--peers", min=1, max=64, help="Number of training peers.")] = 3,
-    rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds.")] = 16,
+    rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds.")] = 9,
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
     folder: Annotated[
         Path, typer.Option("--dir", help="Folder for the demo's files. An earlier demo in it is deleted.")
