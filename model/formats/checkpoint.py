@@ -15,7 +15,7 @@ import re
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
-from mmap import ACCESS_READ, mmap
+from mmap import ACCESS_COPY, mmap
 from pathlib import Path
 from typing import Any
 
@@ -178,8 +178,7 @@ def _tensors_in(path: Path, sha256: str) -> dict[str, Tensor]:
         if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
             raise ValueError("the file has another hash")
         # The system reads a mapped file when needed, and can drop it again when memory is short.
-        # A writable mapping would be refused if it is larger than the memory.
-        return decode_tensors(memoryview(mmap(file.fileno(), 0, access=ACCESS_READ)))
+        return decode_tensors(memoryview(mmap(file.fileno(), 0, access=ACCESS_COPY)))
 
 
 def _remove_others(saved: Path) -> None:
