@@ -96,7 +96,7 @@ class Sharing:
 
     def _order(self, round: int) -> list[PeerId]:
         """`drawn_order` of all trainers: first the trusted ones, then the verified ones. Among each, peers with a limited
-        rate come last, because a snapshot is as large as eight exchanges."""
+        rate come last, because a snapshot is as large as two to eight exchanges."""
         rank = self._run.reputations.rank
         ranks = {
             peer: (rank(peer, is_trusted=each.is_trusted), each.is_throttled)
