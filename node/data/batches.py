@@ -87,7 +87,7 @@ class BatchSource(ABC):
         if self._unit is None:
             self._prefetch(num_sequences)
         while num_missing:
-            if self._unit is None and (stored := await self._instead_of_next_unit()) is not None:
+            if self._unit is None and (stored := await self._instead_of_next_unit(num_missing)) is not None:
                 self.windows = stored
                 parts.append(stored.sample(num_missing, seed=_seed(f"{self._run.peer}/{self._progress.tokens}")))
                 num_missing = 0
@@ -127,8 +127,8 @@ class BatchSource(ABC):
             self._num_read = 0
         return self._unit
 
-    async def _instead_of_next_unit(self) -> Windows | None:
-        """Wait for the data of the next work unit. If it does not arrive in time, return other text."""
+    async def _instead_of_next_unit(self, num_sequences: int) -> Windows | None:
+        """Wait for the data of the next work unit. If it does not arrive in time, return other text for these sequences."""
         return None
 
     @abstractmethod
@@ -185,9 +185,10 @@ class ShardSource(BatchSource):
     def stop_downloads(self) -> None:
         self._supply.stop_downloads()
 
-    async def _instead_of_next_unit(self) -> Windows | None:
+    async def _instead_of_next_unit(self, num_sequences: int) -> Windows | None:
         for unit in self._choice.upcoming(1):
-            if (blob := await self._supply.choose(unit.shard)) != self._supply.blob_of(unit.shard):
+            blob = await self._supply.choose(unit.shard, num_tokens=num_sequences * self._sequence_tokens)
+            if blob != self._supply.blob_of(unit.shard):
                 return await self._windows_of(unit, blob)
         return None
 

@@ -1,8 +1,8 @@
 """Downloads the shards that a peer needs, and limits how many it stores.
 
 Peers download shards from each other, some seconds before they need them. If a shard does not arrive in time, a stored
-one is used instead. So training waits for long only while no shard is stored at all. A trusted peer also downloads
-all of a small dataset, so that it can finish the run while the organiser is offline.
+one is used instead, until the stored text has been repeated so often that it would harm the model. A trusted peer also
+downloads the whole dataset if it has room for it, so that it can finish the run while the organiser is offline.
 """
 
 import asyncio
@@ -33,8 +33,11 @@ PREFETCH_S = 10.0
 """A shard is requested this long before it is needed. Training waits for it until this long after the request."""
 RETRY_S = 2.0
 """Time between two attempts to download a shard."""
-SMALL_DATA_BYTES = 50 * 10**6
-"""A dataset of up to this size is downloaded in full. Larger ones would use too much of the organiser's uplink."""
+MAX_REPEATS = 4
+"""Epochs over the stored shards while the next one is missing. Up to four epochs teach almost as much as new text
+(Muennighoff et al., arXiv 2305.16264)."""
+FETCH_ALL_SHARE = 0.25
+"""Downloading the whole dataset takes this share of the time, so that it leaves the links to the averaging."""
 FETCH_ALL_AGAIN_S = 60.0
 
 
@@ -71,6 +74,8 @@ class ShardSupply:
         """For each requested shard that has not arrived, the loop time until which training waits for it."""
         self._failures: dict[BlobId, str] = {}
         """Why the last download of a shard has failed. Its time in `_due_s` is that of the failure."""
+        self._repeated_tokens = 0
+        """Tokens of stored shards that have been used in place of the shard that is missing now."""
 
     def replace_index(self, index: ShardIndex, *, dropped: Container[str]) -> None:
         """Use the shards of an amended run. Raises like the constructor.
@@ -90,10 +95,8 @@ class ShardSupply:
         if not shards:
             raise UserError("every shard of this run is shorter than one sequence; the organiser must add text")
         self._shards = shards
-        self._num_bytes = (
-            sum(tokens for _, tokens in index.entries) * token_dtype(self._manifest.model.vocab_size).itemsize
-        )
-        self._listed: set[str] = {blob for blob, _ in index.entries}
+        self._tokens = dict(index.entries)
+        self._listed: set[str] = set(self._tokens)
         self._choose_replacements()
 
     def _choose_replacements(self) -> None:
@@ -107,13 +110,17 @@ class ShardSupply:
             self._request(blob)
 
     async def fetch_all(self) -> None:
-        """Download the missing shards of a small dataset, one after another. Call this again when it has returned."""
-        if self._num_bytes <= min(SMALL_DATA_BYTES, self._room_bytes):
+        """Download the missing shards one after another, if all of them fit. Call this again when it has returned."""
+        loop = asyncio.get_running_loop()
+        num_bytes = sum(self._tokens.values()) * token_dtype(self._manifest.model.vocab_size).itemsize
+        if num_bytes <= self._room_bytes and len(self._shards) <= MAX_SHARDS:
             for shard in self._shards:
                 is_wanted = shard in self._listed and shard not in self._lost and shard not in self._dropped
                 if is_wanted and shard not in self._downloads and not self._store.has(shard):
+                    began_s = loop.time()
                     with suppress(LlmNodeError):  # it is reported once training needs this shard
                         await self._fetch(shard)
+                    await asyncio.sleep((loop.time() - began_s) * (1 / FETCH_ALL_SHARE - 1))
         await asyncio.sleep(FETCH_ALL_AGAIN_S)
 
     def stop_downloads(self) -> None:
@@ -135,27 +142,40 @@ class ShardSupply:
         shard = self._shards[number % len(self._shards)]
         return self._replacements.get(shard, shard)
 
-    async def choose(self, number: int) -> BlobId:
-        """The blob of this shard, or that of a stored one if it does not arrive in time."""
+    async def choose(self, number: int, *, num_tokens: int = 0) -> BlobId:
+        """The blob of this shard, or that of a stored one if it does not arrive in time.
+
+        Args:
+            num_tokens: what the caller would read of a stored one. After MAX_REPEATS epochs, this waits instead.
+        """
         wanted = self.blob_of(number)
         self._request(wanted)
         if (download := self._downloads.get(wanted)) is not None:
             wait_s = self._due_s[wanted] - asyncio.get_running_loop().time()
             await asyncio.wait([download], timeout=max(wait_s, 0.0))
+        has_warned = False
         while not self._store.has(wanted):
-            if stored := await asyncio.to_thread(self._stored_shards):
-                text = f"Data shard {wanted[:12]}… has not arrived yet; using another one meanwhile"
-                self._events.detail("shard_late", text, shard=wanted[:12])
-                return stored[int(wanted[:8], 16) % len(stored)]
+            stored = await asyncio.to_thread(self._stored_shards)
+            stored_tokens = sum(self._tokens.get(shard, 0) for shard in stored)
+            if self._repeated_tokens < MAX_REPEATS * stored_tokens:
+                if not self._repeated_tokens:
+                    text = f"Data shard {wanted[:12]}… has not arrived yet; using others meanwhile"
+                    self._events.detail("shard_late", text, shard=wanted[:12])
+                num_used = self._repeated_tokens * len(stored) // stored_tokens
+                self._repeated_tokens += num_tokens
+                return stored[(int(wanted[:8], 16) + num_used) % len(stored)]
             if wanted in self._failures:
-                reason = self._failures[wanted]
-                text = f"Data shard {wanted[:12]}… is not available ({reason}); waiting for a peer that has it"
-                self._events.warn("shard_unavailable", text, shard=wanted[:12], reason=reason)
+                if not has_warned:
+                    has_warned = True
+                    reason = self._failures[wanted]
+                    text = f"Data shard {wanted[:12]}… is not available ({reason}); waiting for a node that has it"
+                    self._events.warn("shard_unavailable", text, shard=wanted[:12], reason=reason)
                 others = (each for each in self._shards if each not in self._failures and each not in self._dropped)
                 self._request(next(others, wanted))  # it may be lost
             await asyncio.sleep(RETRY_S)
             wanted = self.blob_of(number)  # it may have been replaced
             self._request(wanted)
+        self._repeated_tokens = 0
         return wanted
 
     async def read(self, blob: BlobId) -> bytes | None:

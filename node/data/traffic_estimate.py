@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from model.data.shards import token_dtype
 from model.training.speed_trial import FLOPS_PER_WEIGHT
+from node.data.shard_supply import MAX_STORED_BYTES, stored_shards_bytes
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 
@@ -46,11 +47,14 @@ def daily_traffic(
 
 
 def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:
-    """The download for training on this many tokens. It is at most the whole dataset, if its size is known.
+    """The download for training on this many tokens, or the whole dataset if a peer has room for it. It is never more than
+    the whole dataset, if its size is known.
 
     A peer has little room for added data, and may download it again in each epoch. Then only the run's length is a limit.
     """
     if manifest.custom or manifest.data.kind == "local":
         return 0.0
     most_tokens = control.length(manifest).total_tokens if control and control.data_notes else manifest.train_tokens
-    return min(num_tokens, most_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize
+    read_bytes = min(num_tokens, most_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize
+    stored_bytes = stored_shards_bytes(manifest)
+    return max(read_bytes, stored_bytes) if stored_bytes < MAX_STORED_BYTES else read_bytes

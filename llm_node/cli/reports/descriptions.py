@@ -93,7 +93,9 @@ def _traffic_lines(manifest: Manifest, control: Control) -> list[str]:
             f"That is with the shortest rounds; with rounds of {duration(round_s)} it is up to {size(now_bytes)}"
         )
     if traffic.text_bytes > 0.01 * traffic.total_bytes:
-        lines.append(f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer downloads less")
+        lines.append(
+            f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer may download less"
+        )
     return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole uplink"]
 
 
@@ -116,7 +118,7 @@ def summary_lines(summary: Summary) -> list[str]:
     if summary.finished and not (summary.is_handed_over or summary.divergence):
         lines.append(
             "The organiser has not confirmed this model, and may lack it. To hand it over, keep this home, and run the "
-            "same command again when the organiser is online."
+            "same command again while the organiser runs `llm-node train` or `llm-node bootstrap`."
         )
     if summary.divergence:
         ended = "The run has ended, but it diverged" if summary.finished else "Training has diverged"

@@ -191,6 +191,11 @@ def run_training(
                 "",
             )
             run.train(published, peer)
+        else:
+            run.say(
+                "The run has ended. If a friend has a model to hand over, or lacks yours, run `llm-node bootstrap` while "
+                "they join. A better model replaces yours, and this command then exports it."
+            )
         is_approved = run.export(folder, device=peer.device)  # meanwhile, friends can still download the final model
     if not is_approved:
         run.say(

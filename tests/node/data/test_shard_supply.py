@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.data.shard_supply import MAX_DOWNLOADS, MAX_QUEUED, PREFETCH_S, RETRY_S
+from node.data.shard_supply import MAX_DOWNLOADS, MAX_QUEUED, MAX_REPEATS, PREFETCH_S, RETRY_S
 from protocol.errors import TransportError, UserError
 from tests.node.data.shelves import NUM_SHARDS, PEER, SHARD_BYTES, SHARD_TOKENS, Shelf
 from tests.protocol.samples import flip_bit, identity, manifest, virtual
@@ -32,9 +32,9 @@ async def test_while_a_shard_is_missing_another_one_is_used(shelf: Shelf, error:
     shelf.have(1)
     shelf.failing = error
     began_s = asyncio.get_running_loop().time()
-    assert [await shelf.supply.choose(0) for _ in range(2)] == [shelf.blobs[1]] * 2
+    assert [await shelf.supply.choose(0, num_tokens=1) for _ in range(2)] == [shelf.blobs[1]] * 2
     assert asyncio.get_running_loop().time() == began_s
-    assert shelf.recorded.names() == ["prefetch_failed", "shard_late", "shard_late"]
+    assert shelf.recorded.names() == ["prefetch_failed", "shard_late"]
     shelf.failing = None
     await asyncio.sleep(RETRY_S)
     shelf.supply.prefetch([0])
@@ -127,13 +127,31 @@ async def test_a_shard_that_is_damaged_on_disk_is_downloaded_again(
     assert caplog.text.count("was damaged") == 1
 
 
-@pytest.mark.parametrize("is_small", [True, False])
+@pytest.mark.parametrize("fits", [True, False])
 @virtual
-async def test_a_small_dataset_is_downloaded_in_full_so_that_the_run_can_end_without_the_organiser(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, is_small: bool
+async def test_a_dataset_that_fits_is_downloaded_in_full_so_that_the_run_can_end_without_the_organiser(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fits: bool
 ) -> None:
-    monkeypatch.setattr("node.data.shard_supply.SMALL_DATA_BYTES", NUM_SHARDS * SHARD_BYTES - (not is_small))
+    monkeypatch.setattr("node.data.shard_supply.MAX_STORED_BYTES", NUM_SHARDS * SHARD_BYTES - (not fits))
+    shelf = Shelf(tmp_path)
     shelf.have(0)
     shelf.lost = {shelf.blobs[1]}
     await shelf.supply.fetch_all()
-    assert [shelf.store.has(blob) for blob in shelf.blobs] == [True, False] + [is_small] * (NUM_SHARDS - 2)
+    assert [shelf.store.has(blob) for blob in shelf.blobs] == [True, False] + [fits] * (NUM_SHARDS - 2)
+
+
+@pytest.mark.expects_warning("prefetch_failed")
+@pytest.mark.expects_warning("shard_unavailable")
+@virtual
+async def test_stored_shards_are_repeated_in_turn_and_only_a_few_times(shelf: Shelf) -> None:
+    shelf.have(1)
+    shelf.have(2)
+    shelf.failing = TransportError("no peer has the shard")
+    used = [await shelf.supply.choose(0, num_tokens=SHARD_TOKENS) for _ in range(2 * MAX_REPEATS)]
+    assert [used.count(blob) for blob in shelf.blobs[1:3]] == [MAX_REPEATS] * 2
+    waiting = asyncio.create_task(shelf.supply.choose(0, num_tokens=SHARD_TOKENS))
+    await asyncio.sleep(600.0)
+    assert not waiting.done()
+    assert shelf.recorded.names().count("shard_unavailable") == 1
+    shelf.failing = None
+    assert await waiting == shelf.blobs[0]

@@ -61,7 +61,7 @@ def test_the_summary_names_what_was_contributed_and_what_can_be_done_next() -> N
     assert len(lines) == 2, "there must be no line about the loss if none was measured"
     assert "5.500 → 3.250" in summary_lines(summary(heldout_loss_start=5.5, heldout_loss_end=3.25))[1]
     assert "`llm-node generate` continues" in summary_lines(summary(finished=True))[-1]
-    assert "run the same command again when the organiser is online" in summary_lines(summary(finished=True))[-2]
+    assert "run the same command again while the organiser runs" in summary_lines(summary(finished=True))[-2]
     assert len(summary_lines(summary(finished=True, is_handed_over=True))) == 2
     of_a_stage = summary_lines(summary(finished=True, stage=2, is_handed_over=True))[-1]
     assert "This peer has stage 2; the bootstrap node has all stages" in of_a_stage

@@ -86,6 +86,14 @@ def test_without_an_approved_model_no_command_is_advised_that_would_load_another
     assert "Try it" not in shown
 
 
+def test_a_finished_run_says_how_a_friend_can_still_hand_over_a_model(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(train, "has_ended", Mock(return_value=True))
+    train_in(tmp_path)
+    assert "hand over, or lacks yours, run `llm-node bootstrap" in capsys.readouterr().out
+
+
 @pytest.mark.slow
 def test_the_failure_of_a_child_is_reported(tmp_path: Path) -> None:
     errors: Queue[str] = Queue()
