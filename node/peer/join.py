@@ -68,10 +68,10 @@ async def join(
         events.info("connecting", "Connecting to the swarm")
         gate = Gate(transport)
         if certificates := wanted.certificates(identity.peer_id):
-            gate.present(certificates[0])  # now, because a relay asks for it before the run is known
+            gate.present(identity, certificates[0])  # now, because a relay asks for it before the run is known
         async with transport:
             signed, certificate = await enter_run(transport, wanted, events=events)
-            gate.present(certificate)
+            gate.present(identity, certificate)
             folder = _remember_run(home, signed, given)
             events.write_to(folder / "events.jsonl")
             addresses = await transport.addresses()

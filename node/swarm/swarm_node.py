@@ -211,7 +211,7 @@ class SwarmNode:
     async def running(self) -> AsyncIterator[None]:
         """Run the services inside the block. On leaving, the record is published again, to announce that the node
         leaves."""
-        Gate(self.transport, self.membership).present(self.resources.certificate)
+        Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)
         publish_manifest(self.transport, self._signed)
         serve_blobs(self.transport, self.store)
         await self.transport.join_dht()

@@ -1,8 +1,7 @@
 """Relays connections between peers that cannot reach each other directly.
 
 Peers reserve a place at the relay, and others can then connect to them through it. This is the "hop" side of libp2p's
-circuit relay v2 (https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md). Its protobuf messages are at the end
-of this file.
+circuit relay v2 (https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md).
 
 Why not p2pd's own relay: p2pd starts a second relay with default limits, which usually replaces the configured one. It
 ends each connection after 128 KiB or two minutes, so no exchange of weights can pass.
@@ -15,15 +14,12 @@ from enum import IntEnum
 from itertools import takewhile
 from typing import Any
 
-from google.protobuf import descriptor_pool, message_factory
-from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
-from google.protobuf.message import DecodeError
-
 from protocol.errors import PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
 from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.hivemind import PeerID
+from protocol.libp2p.protobuf import HopMessage, StopMessage, read_protobuf, write_protobuf
 from protocol.libp2p.streams import Libp2pStream
 from protocol.wire.slots import Member, Slots
 from protocol.wire.transport import Incoming, Stream
@@ -114,18 +110,19 @@ class Relay:
         raise StreamClosedError("this node no longer relays")
 
 
-async def reserve(daemon: Daemon, relay: PeerId) -> None:
-    """Make or renew a reservation at a connected relay.
+async def reserve(daemon: Daemon, relay: PeerId) -> float:
+    """Make or renew a reservation at a connected relay. Returns the seconds for which the relay says that it holds.
 
     Raises:
         TransportError: the relay refuses, or cannot be reached.
         ProtocolError: its answer is malformed.
     """
     async with await daemon.open_stream(relay, HOP, timeout_s=_TIMEOUT_S) as stream:
-        await write_relay_message(stream, HopMessage(type=HopType.RESERVE))
+        await write_protobuf(stream, HopMessage(type=HopType.RESERVE))
         answer = await read_relay_message(stream, HopMessage)
     if answer.status != RelayStatus.OK:
         raise PeerUnreachableError(f"the relay answers with status {answer.status}")
+    return float(answer.reservation.expire - unix_time())
 
 
 async def can_relay_to(daemon: Daemon, target: PeerId) -> bool:
@@ -141,7 +138,7 @@ async def _accepts(target: Stream, *, source: PeerId) -> bool:
     """Ask the peer at the other end of `target` whether it accepts a connection from `source`."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            await write_relay_message(target, StopMessage(type=StopType.CONNECT, peer={"id": _binary_id(source)}))
+            await write_protobuf(target, StopMessage(type=StopType.CONNECT, peer={"id": _binary_id(source)}))
             answer = await read_relay_message(target, StopMessage)
     except ProtocolError:
         return False
@@ -149,7 +146,7 @@ async def _accepts(target: Stream, *, source: PeerId) -> bool:
 
 
 async def _answer(stream: Stream, status: RelayStatus, *, reservation: dict[str, int] | None = None) -> None:
-    await write_relay_message(stream, HopMessage(type=HopType.STATUS, status=status, reservation=reservation))
+    await write_protobuf(stream, HopMessage(type=HopType.STATUS, status=status, reservation=reservation))
 
 
 def _binary_id(peer: PeerId) -> bytes:
@@ -182,69 +179,9 @@ class RelayStatus(IntEnum):
     UNEXPECTED_MESSAGE = 401
 
 
-_SCHEMA = {
-    "Peer": [("bytes", "id", 1)],
-    "Reservation": [("uint64", "expire", 1)],
-    "HopMessage": [
-        ("int32", "type", 1),
-        ("Peer", "peer", 2),
-        ("Reservation", "reservation", 3),
-        ("int32", "status", 5),
-    ],
-    "StopMessage": [("int32", "type", 1), ("Peer", "peer", 2), ("int32", "status", 4)],
-}
-"""The fields of each message, as (type, name, number)."""
-
-
-def _message_classes() -> dict[str, Any]:
-    """Build the messages from `_SCHEMA`, so that no protoc and no generated code are needed.
-
-    Only the fields that the relay uses are listed; protobuf skips the others. Enums are declared as int32, which has the same
-    encoding. The messages have their own descriptor pool, because the global one does not allow two libp2p implementations
-    in one process.
-    """
-    file = FileDescriptorProto(name="circuit.proto", syntax="proto2")  # proto2 also sends fields that are 0
-    for message_name, fields in _SCHEMA.items():
-        message = file.message_type.add(name=message_name)
-        for kind, name, number in fields:
-            field = message.field.add(name=name, number=number, label=FieldDescriptorProto.LABEL_OPTIONAL)
-            if kind in _SCHEMA:
-                field.type = FieldDescriptorProto.TYPE_MESSAGE
-                field.type_name = f".{kind}"
-            else:
-                field.type = FieldDescriptorProto.Type.Value(f"TYPE_{kind.upper()}")
-    return message_factory.GetMessages([file], pool=descriptor_pool.DescriptorPool())
-
-
-_CLASSES = _message_classes()
-HopMessage = _CLASSES["HopMessage"]
-StopMessage = _CLASSES["StopMessage"]
-
-
 async def read_relay_message(stream: Stream, message_class: Any) -> Any:
-    """Read a `HopMessage` or a `StopMessage`. Its length comes first, as a varint of one or two bytes.
-
-    Raises:
-        ProtocolError: the message is longer than MAX_MESSAGE_BYTES, is not valid protobuf, or has no type.
-        StreamClosedError: the stream ended early.
-    """
-    (length,) = await stream.read_exactly(1)
-    if length >= 128:
-        (high,) = await stream.read_exactly(1)
-        length = length - 128 + 128 * high
-    if length > MAX_MESSAGE_BYTES:  # also true for every varint with more than two bytes
-        raise ProtocolError(f"relay message longer than {MAX_MESSAGE_BYTES} bytes", peer=stream.peer)
-    try:
-        message = message_class.FromString(await stream.read_exactly(length))
-    except DecodeError:
-        raise ProtocolError("relay message is not valid protobuf", peer=stream.peer) from None
+    """Read a `HopMessage` or a `StopMessage`. Raises like `read_protobuf`, also if the message has no type."""
+    message = await read_protobuf(stream, message_class, max_bytes=MAX_MESSAGE_BYTES)
     if not message.HasField("type"):
         raise ProtocolError("relay message without a type", peer=stream.peer)
     return message
-
-
-async def write_relay_message(stream: Stream, message: Any) -> None:
-    """Write a `HopMessage` or a `StopMessage`, preceded by its length."""
-    data = message.SerializeToString()
-    assert len(data) < 128, "the length must fit into a varint of one byte"
-    await stream.write(bytes([len(data)]) + data)

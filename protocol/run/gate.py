@@ -3,17 +3,23 @@
 Most certificates arrive in the peers' records. If an unknown peer calls, the gate asks it for its certificate on a stream
 `/llm-node/certificate/1`, and the call waits meanwhile. The caller cannot send it along instead, because calls of the DHT
 and the relay have no room for it.
+
+A caller that is not a node of the run, such as `llm-node doctor`, has a temporary key. It sends `Credentials` instead, in which
+a member vouches for that key.
 """
 
 import asyncio
 import contextlib
+from typing import Annotated
+
+from pydantic import Field
 
 from protocol.errors import LlmNodeError, ProtocolError
-from protocol.identity import PeerId
+from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.run.invitations import Certificate
 from protocol.run.membership import Membership
 from protocol.run.records import unpack_record
-from protocol.wire.messages import Message, read_message, write_message
+from protocol.wire.messages import Message, PeerIdText, decode_message, encode_message, read_message, write_message
 from protocol.wire.slots import Member
 from protocol.wire.transport import Gatekeeper, Stream, Transport
 
@@ -34,6 +40,14 @@ class CertificateReply(Message):
     certificate: Certificate | None
 
 
+class Credentials(Message):
+    """A member's certificate, and its signature of the ids of both ends of one connection."""
+
+    member: PeerIdText
+    certificate: Certificate | None
+    signature: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
+
+
 class Gate(Gatekeeper):
     """Guards a transport from now on, in place of any earlier gate.
 
@@ -44,6 +58,7 @@ class Gate(Gatekeeper):
     def __init__(self, transport: Transport, membership: Membership | None = None) -> None:
         self._transport = transport
         self._membership = membership
+        self._identity: Identity | None = None
         self._certificate: Certificate | None = None
         self._has_certificate = asyncio.Event()
         self._questions: dict[PeerId, asyncio.Task[None]] = {}
@@ -51,8 +66,9 @@ class Gate(Gatekeeper):
         transport.guard(self)
         transport.handle(CERTIFICATE_PROTOCOL, self._serve, is_open=True)
 
-    def present(self, certificate: Certificate | None) -> None:
-        """Show this certificate to nodes that ask. Until this is called, their questions wait."""
+    def present(self, identity: Identity, certificate: Certificate | None) -> None:
+        """Show this member's certificate to nodes that ask. Until this is called, their questions wait."""
+        self._identity = identity
         self._certificate = certificate
         self._has_certificate.set()
 
@@ -85,6 +101,26 @@ class Gate(Gatekeeper):
         await asyncio.wait([self._questions[peer]])
         return self.member(peer)
 
+    def credentials(self, *, caller: PeerId, called: PeerId) -> bytes:
+        if self._identity is None:
+            return b""
+        signature = self._identity.sign("credentials", _statement(caller, called))
+        return encode_message(
+            Credentials(member=self._identity.peer_id, certificate=self._certificate, signature=signature)
+        )
+
+    def refusal(self, credentials: bytes, *, caller: PeerId) -> str:
+        if self._membership is None:
+            return "that node has not joined a run yet"
+        if self._membership.facts.control.admits_strangers:
+            return ""
+        with contextlib.suppress(ProtocolError):
+            shown = decode_message(credentials, Credentials)
+            member = PeerId(shown.member)
+            if verify(member, "credentials", _statement(caller, self._transport.peer_id), shown.signature):
+                return self._membership.problem(member, shown.certificate)
+        return "this run needs an invitation"
+
     def author_of(self, record: bytes) -> Member | None:
         if self._membership is None:
             return None
@@ -114,3 +150,8 @@ class Gate(Gatekeeper):
         async with asyncio.timeout(ASK_TIMEOUT_S):
             await self._has_certificate.wait()
             await write_message(stream, CertificateReply(certificate=self._certificate))
+
+
+def _statement(caller: PeerId, called: PeerId) -> bytes:
+    """What a member signs. It names both ends, so that no other peer can use the signature."""
+    return f"{caller} {called}".encode()

@@ -102,6 +102,15 @@ class Gatekeeper(ABC):
         """Like `member`, but an unknown peer is asked for its certificate. Never raises."""
 
     @abstractmethod
+    def credentials(self, *, caller: PeerId, called: PeerId) -> bytes:
+        """The proof for `called` that `caller` acts for this node's member; empty if there is none. `caller` may be a
+        temporary key, which has no certificate."""
+
+    @abstractmethod
+    def refusal(self, credentials: bytes, *, caller: PeerId) -> str:
+        """Why a caller with these credentials may not see the run, as a clause for its owner; empty if it may."""
+
+    @abstractmethod
     def author_of(self, record: bytes) -> Member | None:
         """The member that has signed a value in the DHT; None if it is not a valid record of this run."""
 

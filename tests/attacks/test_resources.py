@@ -10,7 +10,7 @@ import pytest
 from averaging.matchmaking.pairing import priority
 from protocol.discovery.directory import Directory, validate_entry
 from protocol.errors import StreamClosedError, TransportError
-from protocol.identity import PeerId
+from protocol.identity import Identity, PeerId
 from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
 from protocol.libp2p.hivemind import DHTID
 from protocol.libp2p.relay import HOP
@@ -44,7 +44,7 @@ def ticket_for(way: Way) -> Ticket:
 
 def guarded(transport: Transport, invited: Ticket) -> Membership:
     membership = Membership(RunFacts(MANIFEST), unix_time=time.time)
-    Gate(transport, membership).present(invited.certify(transport.peer_id))
+    Gate(transport, membership).present(Identity.generate(), invited.certify(transport.peer_id))
     return membership
 
 

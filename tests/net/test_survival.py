@@ -157,12 +157,13 @@ async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: R
     bootstrap = await asyncio.to_thread(swarm.bootstrap)
     victim, partner = await asyncio.to_thread(swarm.only, 2)
     run = RunId(bootstrap.wait_for("serving")["run"])
+    identity = Identity.load_or_create(tmp_path / "key")
     attacker = Libp2pTransport(
-        identity=Identity.load_or_create(tmp_path / "key"),
+        identity=identity,
         config=DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"], runtime_dir=swarm.temporary / "attacker"),
         validator=validate_entry,
     )
-    Gate(attacker).present(InvitationLink.decode(bootstrap.link).ticket.certify(attacker.peer_id))
+    Gate(attacker).present(identity, InvitationLink.decode(bootstrap.link).ticket.certify(attacker.peer_id))
     async with attacker:
         peer = await attacker.connect(victim.address)
         before_bytes = victim.rss_bytes
