@@ -18,9 +18,10 @@ from typing import Literal, Self
 from tests.net import namespaces
 from tests.net.namespaces import main_inside, run
 
-HostKind = Literal["public", "ipv4", "ipv6", "home", "strict"]
+HostKind = Literal["public", "ipv4", "ipv6", "home", "strict", "double"]
 """public: both IP versions; ipv4, ipv6: public, with only that version; home: behind a router that keeps the source port;
-strict: behind a router that gives each connection a random port, so that no hole can be punched."""
+strict: behind a router that gives each connection a random port, so that no hole can be punched;
+double: behind two routers in a row that keep the source port, as with a carrier-grade NAT."""
 
 _ROUTER_RULES = """
 table ip home {{
@@ -43,14 +44,16 @@ class Internet:
 
     def __init__(self, kinds: Sequence[HostKind]) -> None:
         self._kinds = kinds
+        self._last_bytes: list[int] = []
+        """Of each host's public IPv4 address."""
         self._core = f"llm-{os.getpid()}-internet{next(self._numbers)}"
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
         try:
             self._make(self._core)
-            for index, kind in enumerate(self._kinds):
-                self._add_host(index, kind)
+            for kind in self._kinds:
+                self.add_host(kind)
         except BaseException:
             self._cleanup.close()
             raise
@@ -69,7 +72,45 @@ class Internet:
 
     def public_ipv4(self, index: int) -> str:
         """The address of a host or of its router."""
-        return f"11.{index}.0.2"
+        return f"11.{index}.0.{self._last_bytes[index]}"
+
+    def public_ipv6(self, index: int) -> str:
+        """The address of a host of the kind `public` or `ipv6`."""
+        return f"2a00:177:{index}::2"
+
+    def add_host(self, kind: HostKind) -> int:
+        """Add a host, and return its index."""
+        index = len(self._last_bytes)
+        self._last_bytes.append(2)
+        host, router = f"{self._core}-{index}", self._router(index)
+        ipv4, ipv6 = f"11.{index}.0.{{}}/24", f"2a00:177:{index}::{{}}/64"
+        self._make(host)
+        if kind in ("public", "ipv4", "ipv6"):
+            _connect(host, self._core, f"port{index}", {"ipv4": [ipv4], "ipv6": [ipv6]}.get(kind, [ipv4, ipv6]))
+            return index
+        self._make_router(router, has_random_ports=kind == "strict")
+        _connect(router, self._core, f"port{index}", [ipv4])
+        if kind == "double":
+            outer, router = router, f"{router}-inner"
+            self._make_router(router, has_random_ports=False)
+            _connect(router, outer, "down", [f"100.64.{index}.{{}}/24"])
+        _connect(host, router, "down", [f"192.168.{index}.{{}}/24"])
+        return index
+
+    def change_address(self, index: int) -> None:
+        """Give the router of a host another public address, as a DSL provider does at a reconnect.
+
+        Linux forgets the masqueraded connections of an address that is deleted. Neither end of them is told.
+        """
+        ip = ("ip", "-n", self._router(index))
+        run(*ip, "address", "delete", f"{self.public_ipv4(index)}/24", "dev", "up")
+        self._last_bytes[index] += 1
+        run(*ip, "address", "add", f"{self.public_ipv4(index)}/24", "dev", "up")
+        run(*ip, "route", "add", "default", "via", f"11.{index}.0.1")
+
+    def _router(self, index: int) -> str:
+        """The router that has the host's public address."""
+        return f"{self._core}-router{index}"
 
     def _make(self, place: str) -> None:
         run("ip", "netns", "add", place)
@@ -78,18 +119,9 @@ class Internet:
         settings = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.ipv6.conf.default.accept_dad=0")
         run("ip", "netns", "exec", place, "sysctl", "-q", "-w", *settings)
 
-    def _add_host(self, index: int, kind: HostKind) -> None:
-        host, router = f"{self._core}-{index}", f"{self._core}-router{index}"
-        ipv4, ipv6 = f"11.{index}.0.{{}}/24", f"2a00:177:{index}::{{}}/64"
-        self._make(host)
-        if kind in ("home", "strict"):
-            self._make(router)
-            _connect(router, self._core, f"port{index}", [ipv4])
-            _connect(host, router, "down", [f"192.168.{index}.{{}}/24"])
-            rules = _ROUTER_RULES.format(ports="fully-random" if kind == "strict" else "")
-            run("ip", "netns", "exec", router, "nft", rules)
-        else:
-            _connect(host, self._core, f"port{index}", {"ipv4": [ipv4], "ipv6": [ipv6]}.get(kind, [ipv4, ipv6]))
+    def _make_router(self, place: str, *, has_random_ports: bool) -> None:
+        self._make(place)
+        run("ip", "netns", "exec", place, "nft", _ROUTER_RULES.format(ports="fully-random" if has_random_ports else ""))
 
 
 def _connect(place: str, gateway: str, port: str, networks: Sequence[str]) -> None:

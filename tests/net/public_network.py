@@ -1,0 +1,133 @@
+"""A small stand-in for the public IPFS network: unchanged kubo nodes on public hosts of a simulated internet.
+
+They serve the DHT and relay with kubo's default limits (128 KiB and two minutes per connection), as public nodes do.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Self
+
+from tests.net import internet
+from tests.net.internet import Internet
+from tests.net.namespaces import run
+from tests.waiting import eventually_blocking
+
+PORT = 4001
+
+_COUNTING_RULES = """
+table inet traffic {{
+    counter others {{}}
+    chain in {{
+        type filter hook input priority 0;
+        ip saddr 11.0.0.0/8 ip saddr != {{ {ipv4} }} counter name others;
+        ip6 saddr 2a00:177::/32 ip6 saddr != {{ {ipv6} }} meta l4proto {{ tcp, udp }} counter name others;
+    }}
+    chain out {{
+        type filter hook output priority 0;
+        ip daddr 11.0.0.0/8 ip daddr != {{ {ipv4} }} counter name others;
+        ip6 daddr 2a00:177::/32 ip6 daddr != {{ {ipv6} }} meta l4proto {{ tcp, udp }} counter name others;
+    }}
+}}
+"""
+
+
+def obstacle() -> str | None:
+    """Why this machine cannot simulate the public network, and the remedy; None if it can."""
+    missing = None if shutil.which("ipfs") else "ipfs missing; install kubo (conda-forge has it)"
+    return internet.obstacle() or missing
+
+
+class PublicNode:
+    """A kubo node on a new host."""
+
+    def __init__(self, internet: Internet, folder: Path) -> None:
+        self.host = internet.add_host("public")
+        self.ipv4, self.ipv6 = internet.public_ipv4(self.host), internet.public_ipv6(self.host)
+        self._inside = internet.inside(self.host)
+        self._variables = os.environ | {"IPFS_PATH": str(folder), "IPFS_TELEMETRY": "off"}
+        self.ipfs("init", "--empty-repo", "--profile=test,autoconf-off")  # no bootstrap peers, mDNS or UPnP
+        config = json.loads((folder / "config").read_text())
+        config["Addresses"]["Swarm"] = [
+            f"{host}/{transport}"
+            for host in ("/ip4/0.0.0.0", "/ip6/::")
+            for transport in (f"tcp/{PORT}", f"udp/{PORT}/quic-v1", f"udp/{PORT}/quic-v1/webtransport")
+        ]
+        config["Routing"] = {"Type": "dhtserver"}
+        config["Internal"] = {"Libp2pForceReachability": "public"}  # it relays only once it knows that
+        (folder / "config").write_text(json.dumps(config))
+        self.peer_id: str = config["Identity"]["PeerID"]
+        self.address = f"/ip4/{self.ipv4}/tcp/{PORT}/p2p/{self.peer_id}"
+        self._process = subprocess.Popen(
+            [*self._inside, "ipfs", "daemon"], env=self._variables, stdout=subprocess.PIPE, text=True
+        )
+
+    def wait_until_ready(self) -> None:
+        assert self._process.stdout is not None
+        if not any("Daemon is ready" in line for line in self._process.stdout):
+            raise RuntimeError("kubo did not start; its error is above")
+
+    def ipfs(self, *arguments: str) -> str:
+        """Run a command of kubo for this node, and return its output."""
+        line = [*self._inside, "ipfs", *arguments]
+        return subprocess.run(line, env=self._variables, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    def knows(self, others: list["PublicNode"]) -> bool:
+        """Whether all of `others` are in its routing table."""
+        table = self.ipfs("stats", "dht", "wan")
+        return all(other.peer_id in table for other in others)
+
+    def kill(self) -> None:
+        """Send SIGKILL and wait for the end. Does nothing if the node has ended."""
+        with self._process:
+            self._process.kill()
+
+
+class PublicNetwork:
+    """Nodes that know each other, on hosts that are added to `internet`. Leaving the `with` block kills them."""
+
+    def __init__(self, internet: Internet, num_nodes: int = 4) -> None:
+        self._internet, self._num_nodes = internet, num_nodes
+        self.nodes: list[PublicNode] = []
+        self._cleanup = ExitStack()
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kubo-")))
+            for number in range(self._num_nodes):
+                self.nodes.append(PublicNode(self._internet, folder / str(number)))
+                stack.callback(self.nodes[-1].kill)
+            rules = _COUNTING_RULES.format(
+                ipv4=", ".join(node.ipv4 for node in self.nodes), ipv6=", ".join(node.ipv6 for node in self.nodes)
+            )
+            for number, node in enumerate(self.nodes):
+                run(*self._internet.inside(node.host), "nft", rules)
+                node.wait_until_ready()
+                if earlier := self.nodes[:number]:
+                    node.ipfs("swarm", "connect", *(other.address for other in earlier))
+            eventually_blocking(self._know_each_other, poll_s=0.2)
+            self._cleanup = stack.pop_all()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._cleanup.close()
+
+    @property
+    def bootstrap_peers(self) -> str:
+        """The value for LIBP2P_BOOTSTRAP_PEERS. It names only the first node, so the others have to be looked up."""
+        return self.nodes[0].address
+
+    def traffic_bytes(self) -> int:
+        """Bytes that the nodes' hosts have received and sent, with IP headers, except among themselves."""
+        total = 0
+        for node in self.nodes:
+            listed = json.loads(run(*self._internet.inside(node.host), "nft", "--json", "list", "counters"))
+            total += sum(entry["counter"]["bytes"] for entry in listed["nftables"] if "counter" in entry)
+        return total
+
+    def _know_each_other(self) -> bool:
+        return all(node.knows([other for other in self.nodes if other is not node]) for node in self.nodes)
