@@ -24,6 +24,7 @@ nav:
       - docs/models.md
       - docs/data.md
       - docs/mirrors.md
+      - docs/network.md
       - docs/status-page.md
       - docs/pipeline.md
       - SECURITY.md

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from bootstrap.amendments.amending import (
@@ -93,12 +93,16 @@ class Controls:
                     keys += ControlFile(folder, manifest).read().revoked
         return list(dict.fromkeys(keys))
 
-    def publish(self) -> Ticket:
-        """Bring the control record up to date when the bootstrap node starts; returns the ticket that the node prints."""
+    def publish(self, *, relay: Sequence[str] = ()) -> Ticket:
+        """Bring the control record up to date when the bootstrap node starts; returns the ticket that the node prints.
+
+        Args:
+            relay: the addresses of the relay server that the run uses from now on.
+        """
         with self.book() as book, self.file.locked() as control:
             self.check_may_sign(control)
             default = self._valid_ticket(book, name=DEFAULT_NAME)
-            changed = control.model_copy(update={"revoked": self._revoked(book, control)})
+            changed = control.model_copy(update={"revoked": self._revoked(book, control), "relay": list(relay)})
             if control.started_at_s is None:
                 changed = changed.model_copy(update=self._beginning())
             if self.manifest.is_open and control.open_ticket is None:

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -26,6 +26,7 @@ from bootstrap.creation.new_run import with_initial_state
 from bootstrap.creation.run_data import private_text_file
 from bootstrap.data.blob_repair import BlobRepair
 from bootstrap.data.later_parts import LaterParts
+from bootstrap.relay_contact import RelayContact
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, published_runs
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
@@ -89,6 +90,7 @@ class ServeOptions:
         budget_bytes: disk space for approved checkpoints.
         tensorboard: the folder for the run's curves, or None.
         is_new_run: whether an edited manifest may start a new run.
+        relay: the addresses of a relay server for the run.
     """
 
     http: tuple[str, int] | None = None
@@ -96,6 +98,7 @@ class ServeOptions:
     budget_bytes: int = DEFAULT_BUDGET_BYTES
     tensorboard: Path | None = None
     is_new_run: bool = False
+    relay: Sequence[str] = ()
 
 
 async def serve_run(
@@ -221,8 +224,9 @@ async def serve(
                 await restore_from_peers(node, controls)
             with controls.book() as book:
                 is_first = not (book.tickets or is_restored)
-            ticket = controls.publish()
+            ticket = controls.publish(relay=options.relay)
             node.control_gossip.read_file()
+            await RelayContact(node).start()
             repair = BlobRepair(node, controls.folder)
             await repair.start()
             node.on_heartbeat(repair.replace_checkpoints)

@@ -20,6 +20,7 @@ from llm_node.cli.commands.limits import limits, pause, resume
 from llm_node.cli.commands.mirror import mirror
 from llm_node.cli.commands.organiser import bootstrap, init
 from llm_node.cli.commands.plan import plan
+from llm_node.cli.commands.relay import relay
 from llm_node.cli.commands.runs import runs
 from llm_node.cli.commands.service import service_install, service_remove, service_status
 from llm_node.cli.commands.status import status
@@ -44,7 +45,7 @@ app.command(epilog=describe_fields())(init)
 app.command()(estimate)
 app.command()(bootstrap)
 app.command(cls=JoinCommand, context_settings={"auto_envvar_prefix": ENVIRONMENT_PREFIX})(join)
-for command in (doctor, status, generate, chat, evaluate, export, plan, demo):
+for command in (relay, doctor, status, generate, chat, evaluate, export, plan, demo):
     app.command()(command)
 for owners in (limits, pause, resume, runs):
     app.command(rich_help_panel="For the owner of a peer")(owners)

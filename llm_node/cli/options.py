@@ -12,7 +12,15 @@ import typer
 
 from llm_node.cli.pasting import repeat_option
 from protocol.errors import ProtocolError, UserError
-from protocol.libp2p.addresses import check_announced, check_port_is_free, on_all_interfaces, split_address
+from protocol.libp2p.addresses import (
+    check_announced,
+    check_port_is_free,
+    is_loopback,
+    is_relayed,
+    on_all_interfaces,
+    split_address,
+)
+from protocol.run.control import MAX_RELAY_ADDRESSES, MAX_RELAY_CHARS
 from protocol.run.invitation_link import PREFIX, InvitationLink
 
 IS_RESTART = "LLM_NODE_IS_RESTART"
@@ -60,6 +68,15 @@ AnnounceOption = Annotated[
         "--announce",
         help="Address at which other peers can reach this node, such as /ip4/203.0.113.7/tcp/4001, if the detected "
         "addresses are wrong; may be repeated.",
+    ),
+]
+RelayOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--relay",
+        metavar="ADDRESS",
+        help="Address that `llm-node relay` has printed on a server. Invitation links and all peers then use that relay. "
+        "Repeat the option for its IPv6 address.",
     ),
 ]
 PortMappingOption = Annotated[
@@ -250,6 +267,19 @@ def network_options(
     for address in announce or []:
         check_announced(address)
     return {"initial_peers": peers, "listen": listen, "announce": announce or []}
+
+
+def relay_addresses(relay: list[str] | None, *, listen: list[str]) -> list[str]:
+    """The checked values of `--relay`."""
+    addresses = list(dict.fromkeys(relay or []))
+    servers = {split_address(address)[1] for address in addresses}
+    if any(is_relayed(address) or len(address) > MAX_RELAY_CHARS for address in addresses):
+        raise UserError("--relay needs a short, direct address; copy the one that the relay prints")
+    if len(servers) > 1 or len(addresses) > MAX_RELAY_ADDRESSES:
+        raise UserError("a run can have one relay server; give --relay at most its IPv4 and its IPv6 address")
+    if addresses and listen and all(map(is_loopback, listen)):
+        raise UserError("--listen keeps other machines out, and --relay would let them in; leave out one of the two")
+    return addresses
 
 
 def host_port(text: str | None) -> tuple[str, int] | None:

@@ -20,6 +20,7 @@ import json
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -264,7 +265,7 @@ class SwarmNode:
         for peer, record in sorted(records.items(), key=lambda item: not item[1].is_trusted):  # only some are cached
             addresses += await self.transport.learn(peer, record.addresses)
         self._cache(addresses)
-        self.transport.use_relays(ranked_relays(records))
+        self.transport.use_relays(ranked_relays(records), server=self.facts.control.relay)
 
     async def _read_directory(self) -> None:
         await self.directory.refresh()
@@ -379,18 +380,19 @@ class _LastingProblem:
         return was_reported != self.is_reported
 
 
-def ranked_relays(records: Mapping[PeerId, PeerRecord]) -> list[PeerId]:
-    """The nodes that offer to relay, best first.
+def ranked_relays(records: Mapping[PeerId, PeerRecord]) -> list[list[PeerId]]:
+    """The nodes that offer to relay, in groups of equally good ones. The best group comes first.
 
-    The bootstrap node comes first. Trusted peers come before public ones, because a relay can delay or drop what it carries.
-    A relay with public addresses of both IP versions also connects peers that have only one. All nodes have the same
-    order, so that a peer can be found at the usual relays before its record is known.
+    Nodes with a public address come first, because the others help only inside their own network. Trusted peers come
+    before public ones, because a relay can delay or drop what it carries. A relay with public addresses of both IP
+    versions also connects peers that have only one. Of the nodes without a public address, the bootstrap node is first.
     """
 
-    def rank(peer: PeerId) -> tuple[bool, bool, int, bool, bytes]:
+    def rank(peer: PeerId) -> tuple[bool, bool, int, bool, bool]:
         record = records[peer]
         public = one_per_ip_version([each for each in record.addresses if is_public(each) and not is_relayed(each)])
-        digest = hashlib.sha256(peer.encode()).digest()
-        return record.role != "bootstrap", not record.is_trusted, -len(public), record.is_throttled, digest
+        is_local_volunteer = not public and record.role != "bootstrap"
+        return not public, not record.is_trusted, -len(public), is_local_volunteer, record.is_throttled
 
-    return sorted((peer for peer, record in records.items() if record.is_relay or record.role == "bootstrap"), key=rank)
+    relays = [peer for peer, record in records.items() if record.is_relay or record.role == "bootstrap"]
+    return [list(group) for _, group in groupby(sorted(relays, key=rank), key=rank)]

@@ -37,13 +37,15 @@ class Relay:
 
     Args:
         incoming: passes the streams on, but only those of members.
+        max_connections: must be below the limit of `incoming`, so that a full relay still renews reservations.
     """
 
-    def __init__(self, daemon: Daemon, incoming: Incoming) -> None:
+    def __init__(self, daemon: Daemon, incoming: Incoming, *, max_connections: int) -> None:
         self.is_on = False
         """While this is False, requests get no answer, and relayed connections end with their next data."""
         self._daemon = daemon
         self._incoming = incoming
+        self._connections = Slots(per_peer=max_connections, in_total=max_connections)
         self._slots = Slots(per_peer=1, in_total=_MAX_RESERVATIONS)
         self._members: dict[bytes, tuple[PeerId, Member | None]] = {}
         """The holder of each reservation, as it is counted in `_slots`."""
@@ -67,8 +69,13 @@ class Relay:
             await _answer(stream, RelayStatus.UNEXPECTED_MESSAGE)
         elif self._reservations.get(request.peer.id, 0.0) < unix_time():
             await _answer(stream, RelayStatus.NO_RESERVATION)
+        elif not self._connections.take(stream.peer, member := self._incoming.member(stream.peer)):
+            await _answer(stream, RelayStatus.RESOURCE_LIMIT_EXCEEDED)
         else:
-            await self._connect(stream, PeerId(PeerID(request.peer.id).to_base58()))
+            try:
+                await self._connect(stream, PeerId(PeerID(request.peer.id).to_base58()))
+            finally:
+                self._connections.release(stream.peer, member)
 
     async def _reserve(self, stream: Stream) -> None:
         now_s = unix_time()
@@ -173,6 +180,7 @@ class RelayStatus(IntEnum):
 
     OK = 100
     RESERVATION_REFUSED = 200
+    RESOURCE_LIMIT_EXCEEDED = 201
     CONNECTION_FAILED = 203
     NO_RESERVATION = 204
     MALFORMED_MESSAGE = 400

@@ -3,14 +3,19 @@
 Every node does this, also a public one: a peer with only IPv6 cannot dial a public IPv4 address. A reservation is
 renewed every few seconds, which also shows whether its relay is still there.
 
+Among equally good relays, each node has its own order (rendezvous hashing). So the traffic spreads over all of them, and
+other nodes can still compute where a node is likely to be.
+
 Why not p2pd's own reservations (autorelay): it uses only the relays that it knew at its start, and after a failure it
 waits up to an hour.
 """
 
 import asyncio
+import hashlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
@@ -28,6 +33,8 @@ FIRST_RETRY_S = 5.0
 _TIMEOUT_S = 10.0
 _MAX_TRIED = 8
 """Relays that are tried at the same time, so that one that stalls does not delay the others."""
+_NUM_GUESSES = 4
+"""More than NUM_RELAYS, because a peer skips the relays that it cannot reach."""
 _MAX_PATH_CHARS = 120
 """With two peer ids added, the address must fit into a record."""
 
@@ -47,8 +54,8 @@ class Reservations:
     """
 
     def __init__(self, daemon: Daemon, paths_of: Callable[[PeerId], list[str]]) -> None:
-        self.candidates: Sequence[PeerId] = ()
-        """The nodes that offer to relay, best first. Some may be behind routers themselves."""
+        self.groups: Sequence[Sequence[PeerId]] = ()
+        """See `Transport.use_relays`. Some of these nodes may be behind routers themselves."""
         self._daemon = daemon
         self._paths_of = paths_of
         self._held: dict[PeerId, _Reservation] = {}
@@ -65,8 +72,11 @@ class Reservations:
         return [_through(path, relay) for relay, held in self._held.items() for path in held.paths]
 
     def likely_paths(self, peer: PeerId) -> list[str]:
-        """Where to try a peer whose record is unknown. All nodes prefer the same relays, so it probably uses one of ours."""
-        return [_through(held.paths[0], relay) for relay, held in self._held.items() if relay != peer]
+        """Where to try a peer whose record is unknown: at the first relays in its order that have not failed us, and at ours."""
+        working = (relay for relay in relay_order(peer, self.groups) if not self._retries.has_failed(relay))
+        guessed = {relay: one_per_ip_version(self._direct_paths(relay)) for relay in islice(working, _NUM_GUESSES)}
+        own = {relay: held.paths[:1] for relay, held in self._held.items() if relay != peer}
+        return [_through(path, relay) for relay, paths in (guessed | own).items() for path in paths]
 
     async def update(self) -> None:
         """Renew the reservations that are due, replace lost ones, and change to better relays."""
@@ -82,14 +92,20 @@ class Reservations:
             self._retries.postpone(relay)
         elif relay in self._better_candidates():
             await self._reserve(relay, paths)
-            best = [each for each in dict.fromkeys([*self.candidates, *self._held]) if each in self._held]
+            best = [each for each in dict.fromkeys([*self._candidates(), *self._held]) if each in self._held]
             self._held = {each: self._held[each] for each in best[:NUM_RELAYS]}
+
+    def _candidates(self) -> Iterator[PeerId]:
+        return relay_order(PeerId(self._daemon.peer_id.to_base58()), self.groups)
+
+    def _direct_paths(self, relay: PeerId) -> list[str]:
+        return [path for path in self._paths_of(relay) if not is_relayed(path) and len(path) <= _MAX_PATH_CHARS]
 
     def _better_candidates(self) -> list[PeerId]:
         """The candidates that may be tried now, and that would be among our best NUM_RELAYS."""
         found = []
         num_held = 0
-        for relay in self.candidates:
+        for relay in self._candidates():
             num_held += relay in self._held
             if num_held < NUM_RELAYS and relay not in self._held and self._retries.is_due(relay):
                 found.append(relay)
@@ -101,7 +117,7 @@ class Reservations:
         An existing connection proves nothing, because the candidate may have opened it from behind a router. We may be
         unable to test the other IP version, so its address is taken on trust.
         """
-        direct = [path for path in self._paths_of(relay) if not is_relayed(path) and len(path) <= _MAX_PATH_CHARS]
+        direct = self._direct_paths(relay)
         tested = await answering(direct)
         return one_per_ip_version([*tested, *direct]) if tested else []
 
@@ -117,6 +133,13 @@ class Reservations:
         else:
             self._held[relay] = _Reservation(paths, asyncio.get_running_loop().time())
             self._retries.forget(relay)
+
+
+def relay_order(peer: PeerId, groups: Sequence[Sequence[PeerId]]) -> Iterator[PeerId]:
+    """The relays in the order in which `peer` tries them."""
+    for group in groups:
+        others = (relay for relay in group if relay != peer)
+        yield from sorted(others, key=lambda relay: hashlib.sha256(f"{peer}/{relay}".encode()).digest())
 
 
 def _through(path: str, relay: PeerId) -> str:

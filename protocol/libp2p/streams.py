@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterable
-from typing import Any, SupportsIndex, TypeVar
+from typing import Any, SupportsIndex, TypeVar, cast
 
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
@@ -152,9 +152,12 @@ class Libp2pStream(Stream):
             raise StreamClosedError(f"the stream broke: {error}") from None
 
     async def read_some(self) -> bytes:
-        """Read what has arrived, at least one byte."""
+        """Read what has arrived, at least one byte. Nothing is read ahead until the next call, which saves a relay's memory."""
+        socket = cast(asyncio.Transport, self._writer.transport)
+        socket.resume_reading()
         if not (data := await self._read(self._reader.read(READ_BUFFER_BYTES), 0)):
             raise StreamClosedError("the stream has ended")
+        socket.pause_reading()
         self._traffic.received_bytes += len(data)
         self.num_bytes += len(data)
         await self._traffic.download.pace(len(data))

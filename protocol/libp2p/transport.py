@@ -10,6 +10,7 @@ restarted, and finds the other peers again after a split network has healed.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
@@ -31,6 +32,7 @@ from protocol.libp2p.relay import HOP, Relay, can_relay_to
 from protocol.libp2p.reservations import Reservations
 from protocol.libp2p.streams import Libp2pStream
 from protocol.wire.transport import (
+    MAX_STREAMS,
     Gatekeeper,
     Handler,
     Incoming,
@@ -53,6 +55,7 @@ _RELAYS_INTERVAL_S = 1.0
 """How often the reservations and the relayed connections are checked."""
 _NUM_RECONNECTS = 4
 """Maximum number of known peers that are dialled in each interval, besides the initial peers."""
+_MAX_RELAYED_IN_LITTLE_MEMORY = 64
 _MAX_KNOWN_PEERS = 4096
 _MAX_ADDRESSES_PER_PEER = 8
 
@@ -78,6 +81,8 @@ class Libp2pTransport(Transport):
         self._known: OrderedDict[PeerId, list[str]] = OrderedDict()
         """Addresses from the records of peers, without the peer id. The peers dialled or updated last are at the
         end."""
+        self._relay_server: dict[PeerId, list[str]] = {}
+        """Its addresses are not in `_known`, because it is not part of the DHT."""
         self._initial: dict[PeerId, list[str]] = {}
         for address in config.initial_peers:
             path, peer = split_address(address)
@@ -93,10 +98,11 @@ class Libp2pTransport(Transport):
             on_respawn=self._reconnect,
             before_call=self._connect_for_call,
         )
-        self._relay_service = Incoming(self.traffic, per_peer=256, in_total=16384 if config.relay_service else 512)
-        """Connections that this node relays. They stay open for long, and each pair of peers behind routers needs one, so
-        the limits are higher. A volunteer relays fewer than the bootstrap node, because each can take 0.5 MB of memory."""
-        self._relay = Relay(self.daemon, self._relay_service)
+        max_relayed = _MAX_RELAYED_IN_LITTLE_MEMORY if config.saves_memory else 16384 if config.relay_service else 512
+        self._relay_service = Incoming(self.traffic, per_peer=256, in_total=max_relayed + MAX_STREAMS)
+        """Connections that this node relays, and requests for reservations. Each pair of peers behind routers needs a
+        connection for long, so the limits are higher. But each can take 0.5 MB of memory."""
+        self._relay = Relay(self.daemon, self._relay_service, max_connections=max_relayed)
         self._relay_service.handlers[HOP] = self._relay.serve
         self.offer_relay(config.relay_service)
         self._reservations = Reservations(self.daemon, self._paths)
@@ -116,9 +122,16 @@ class Libp2pTransport(Transport):
         relayed = [f"{path}/p2p/{self.peer_id}" for path in self._reservations.paths]
         return [*addresses[: _MAX_ADDRESSES_PER_PEER - len(relayed)], *relayed]
 
-    def use_relays(self, candidates: Sequence[PeerId]) -> None:
-        if not all(map(is_loopback, self.daemon.listen)):  # peers on one machine need no relay
-            self._reservations.candidates = candidates
+    def use_relays(self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = ()) -> None:
+        if all(map(is_loopback, self.daemon.listen)):  # peers on one machine need no relay
+            return
+        self._relay_server = {}
+        for address in server:
+            with contextlib.suppress(UserError):
+                _, relay = split_address(address)
+                for each in self._dial_policy.permitted(address):
+                    self._relay_server.setdefault(relay, []).append(each.removesuffix(f"/p2p/{relay}"))
+        self._reservations.groups = [list(self._relay_server), *groups]
 
     def offer_relay(self, is_on: bool) -> None:
         if is_on and not self._relay.is_on:
@@ -165,7 +178,7 @@ class Libp2pTransport(Transport):
         try:
             async with asyncio.timeout(timeout_s):
                 await self._ready()
-                if peer in self._known or self._reservations.relays:
+                if peer in self._known or any(self._reservations.groups):
                     await self._try_connect(peer, timeout_s)
                 return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)
         except TimeoutError:
@@ -230,7 +243,8 @@ class Libp2pTransport(Transport):
 
     def _paths(self, peer: PeerId) -> list[str]:
         """Addresses of a peer. Those that the user gave are included, because a record may be out of date."""
-        return list(dict.fromkeys([*self._known.get(peer, []), *self._initial.get(peer, [])]))
+        sources = self._relay_server, self._known, self._initial
+        return list(dict.fromkeys(path for source in sources for path in source.get(peer, [])))
 
     async def _try_connect(self, peer: PeerId, timeout_s: float) -> bool:
         try:

@@ -33,6 +33,10 @@ MAX_MIRRORS = 4
 MAX_MIRROR_CHARS = 200
 MIRROR_PATTERN = r"^https?://([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[A-Za-z0-9_.~%+=,:@/-]*)?$"
 MirrorUrl = Annotated[str, Field(max_length=MAX_MIRROR_CHARS, pattern=MIRROR_PATTERN)]
+MAX_RELAY_ADDRESSES = 2
+MAX_RELAY_CHARS = 177
+"""A path of 120 characters and a peer id. With the id of a peer added, it fits into that peer's record."""
+RelayAddress = Annotated[str, Field(max_length=MAX_RELAY_CHARS)]
 _DOMAIN = "control"
 
 
@@ -86,6 +90,8 @@ class Control(Message):
     """A blob that lists the shards which the bootstrap node has lost. Peers read other shards in their place."""
     mirrors: list[MirrorUrl] = Field(default=[], max_length=MAX_MIRRORS)
     """Web servers with the run's files (protocol/blobs/mirrors.py)."""
+    relay: list[RelayAddress] = Field(default=[], max_length=MAX_RELAY_ADDRESSES)
+    """The addresses of the run's relay server (protocol/libp2p/relay_server.py), if it has one."""
     open_ticket: Ticket | None = None
     """In an open run, the public invitation that every node hands out."""
     rate_changes: list[RateChange] = Field(default=[], max_length=MAX_RATE_CHANGES)

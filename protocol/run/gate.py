@@ -17,7 +17,7 @@ from pydantic import Field
 from protocol.errors import LlmNodeError, ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.run.invitations import Certificate
-from protocol.run.membership import Membership
+from protocol.run.membership import AdmittedPeers, Membership
 from protocol.run.records import unpack_record
 from protocol.wire.messages import Message, PeerIdText, decode_message, encode_message, read_message, write_message
 from protocol.wire.slots import Member
@@ -53,9 +53,10 @@ class Gate(Gatekeeper):
 
     Args:
         membership: None while a joining node does not know the run yet. Then every peer is refused.
+            A relay server has no run either, but admits peers (protocol/run/relay_users.py).
     """
 
-    def __init__(self, transport: Transport, membership: Membership | None = None) -> None:
+    def __init__(self, transport: Transport, membership: AdmittedPeers | None = None) -> None:
         self._transport = transport
         self._membership = membership
         self._identity: Identity | None = None
@@ -74,7 +75,7 @@ class Gate(Gatekeeper):
 
     @property
     def knows_run(self) -> bool:
-        return self._membership is not None
+        return isinstance(self._membership, Membership)
 
     @property
     def is_trusted(self) -> bool:
@@ -110,7 +111,7 @@ class Gate(Gatekeeper):
         )
 
     def refusal(self, credentials: bytes, *, caller: PeerId) -> str:
-        if self._membership is None:
+        if not isinstance(self._membership, Membership):
             return "that node has not joined a run yet"
         if self._membership.facts.control.admits_strangers:
             return ""
@@ -122,7 +123,7 @@ class Gate(Gatekeeper):
         return "this run needs an invitation"
 
     def author_of(self, record: bytes) -> Member | None:
-        if self._membership is None:
+        if not isinstance(self._membership, Membership):
             return None
         try:
             found = unpack_record(record, run=self._membership.facts.run)
@@ -130,7 +131,7 @@ class Gate(Gatekeeper):
         except ProtocolError:
             return None
 
-    async def _ask(self, peer: PeerId, membership: Membership) -> None:
+    async def _ask(self, peer: PeerId, membership: AdmittedPeers) -> None:
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with asyncio.timeout(ASK_TIMEOUT_S), await self._transport.open(peer, CERTIFICATE_PROTOCOL) as stream:
                 try:

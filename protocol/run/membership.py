@@ -1,11 +1,12 @@
 """Decides which peers belong to a run, from their certificates and the newest control record."""
 
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from protocol.errors import ProtocolError
 from protocol.identity import PeerId
-from protocol.run.invitations import Certificate, is_genuine, member_of
+from protocol.run.invitations import Certificate, Invitation, is_genuine, member_of
 from protocol.run.run_facts import RunFacts
 from protocol.wire.slots import Member
 
@@ -13,36 +14,29 @@ MAX_REMEMBERED = 2048
 """Certificates that are remembered per invitation. A forgotten one is asked for again."""
 
 
-class Membership:
+class AdmittedPeers(ABC):
     """The certificates of the peers that one node has admitted.
 
     Args:
-        facts: has the organiser's key and the revocations.
+        organisers: their nodes need no certificate.
         unix_time: returns the time of the machine's clock.
     """
 
-    def __init__(self, facts: RunFacts, *, unix_time: Callable[[], float]) -> None:
-        self.facts = facts
+    def __init__(self, organisers: Collection[PeerId], *, unix_time: Callable[[], float]) -> None:
         self.has_public_peers = False
         """Whether a peer with a public invitation has been admitted."""
+        self._organisers = organisers
         self._unix_time = unix_time
         self._certificates: dict[PeerId, Certificate] = {}
         self._num_peers: Counter[str] = Counter()
 
+    @abstractmethod
     def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
-        """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""
-        if peer == self.facts.bootstrap_node:
-            return ""
-        if certificate is None:
-            return "this run needs an invitation"
-        invitation = certificate.invitation
-        if not is_genuine(certificate, peer=peer, organiser=self.facts.manifest.organiser):
-            return "the invitation is not from the organiser of this run"
-        if invitation.run not in (None, self.facts.run):
-            return "the invitation is for another run"
-        if invitation.kind == "public" and (reason := self.facts.manifest.why_only_trusted):
-            return f"this run accepts no public invitations, because {reason}"
-        return self._lapse(peer, certificate)
+        """Why a peer is not admitted, as a clause for its owner; empty if it is."""
+
+    @abstractmethod
+    def _revoked(self, invitation: Invitation) -> Collection[str]:
+        """The keys that the organiser of this invitation has revoked."""
 
     def admit(self, peer: PeerId, certificate: Certificate | None) -> Member:
         """Check a certificate that `peer` itself has presented, and remember it.
@@ -58,7 +52,7 @@ class Membership:
 
     def member(self, peer: PeerId) -> Member | None:
         """What is known about a peer; None if it was never admitted, or no longer belongs to the run."""
-        if peer == self.facts.bootstrap_node:
+        if peer in self._organisers:
             return member_of(peer, None)
         certificate = self._certificates.get(peer)
         return None if certificate is None or self._lapse(peer, certificate) else member_of(peer, certificate)
@@ -66,17 +60,15 @@ class Membership:
     def trusted_peers(self) -> list[PeerId]:
         """The bootstrap node, and all remembered peers with a trusted invitation that is still valid."""
         members = ((peer, self.member(peer)) for peer in self._certificates)
-        return [
-            self.facts.bootstrap_node,
-            *(peer for peer, member in members if member is not None and member.is_trusted),
-        ]
+        return [*self._organisers, *(peer for peer, member in members if member is not None and member.is_trusted)]
 
     def _lapse(self, peer: PeerId, certificate: Certificate) -> str:
         """Why a genuine certificate no longer counts; empty if it does."""
         invitation = certificate.invitation
-        if invitation.key in self.facts.revoked:
+        revoked = self._revoked(invitation)
+        if invitation.key in revoked:
             return "the organiser has revoked the invitation"
-        if peer in self.facts.revoked:
+        if peer in revoked:
             return "the organiser has excluded this peer"
         if 0 < invitation.expires_at_s < self._unix_time():
             return "the invitation has expired"
@@ -94,3 +86,33 @@ class Membership:
     def _forget(self, peer: PeerId) -> None:
         if (known := self._certificates.pop(peer, None)) is not None:
             self._num_peers[known.invitation.key] -= 1
+
+
+class Membership(AdmittedPeers):
+    """The members of one run.
+
+    Args:
+        facts: has the organiser's key and the revocations.
+    """
+
+    def __init__(self, facts: RunFacts, *, unix_time: Callable[[], float]) -> None:
+        super().__init__([facts.bootstrap_node], unix_time=unix_time)
+        self.facts = facts
+
+    def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
+        """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""
+        if peer == self.facts.bootstrap_node:
+            return ""
+        if certificate is None:
+            return "this run needs an invitation"
+        invitation = certificate.invitation
+        if not is_genuine(certificate, peer=peer, organiser=self.facts.manifest.organiser):
+            return "the invitation is not from the organiser of this run"
+        if invitation.run not in (None, self.facts.run):
+            return "the invitation is for another run"
+        if invitation.kind == "public" and (reason := self.facts.manifest.why_only_trusted):
+            return f"this run accepts no public invitations, because {reason}"
+        return self._lapse(peer, certificate)
+
+    def _revoked(self, invitation: Invitation) -> Collection[str]:
+        return self.facts.revoked

@@ -212,8 +212,13 @@ class Transport(ABC):
     async def join_dht(self) -> None:  # noqa: B027  # a simulated node is always part of the DHT
         """Enter the DHT through the known nodes. Call this when the gate knows the run."""
 
-    def use_relays(self, candidates: Sequence[PeerId]) -> None:  # noqa: B027  # a simulated network has no routers
-        """Name the nodes that offer to relay, best first. `addresses` then also lead through two of them."""
+    def use_relays(self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = ()) -> None:  # noqa: B027
+        """Name the relays. `addresses` then also lead through two of them. A simulated network needs none.
+
+        Args:
+            groups: the nodes that offer to relay, in groups of equally good ones. The best group comes first.
+            server: the unchecked addresses of a relay server, which is preferred to all nodes.
+        """
 
     def offer_relay(self, is_on: bool) -> None:  # noqa: B027
         """Begin or end relaying for other members. Relayed bytes count as this node's `traffic`."""

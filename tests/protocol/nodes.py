@@ -4,6 +4,7 @@ import asyncio
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,7 +15,9 @@ import psutil
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
 from protocol.libp2p.process import DaemonConfig
+from protocol.libp2p.relay_server import relay_server
 from protocol.libp2p.transport import Libp2pTransport
+from protocol.run.relay_users import RelayUsers
 from protocol.wire.transport import Stream, Validator
 
 ECHO = "/llm-node/echo/1"
@@ -46,6 +49,13 @@ def transport_in(folder: Path, *, validator: Validator | None = validate, **conf
     )
     transport.handle(ECHO, echo)
     return transport
+
+
+def relay_server_in(folder: Path, organiser: PeerId) -> Libp2pTransport:
+    """A relay server for one organiser, with its files in `folder`."""
+    config = DaemonConfig(runtime_dir=folder / "run", listen=["/ip4/127.0.0.1/tcp/0"])
+    users = RelayUsers([organiser], admits_public=False, file=folder / "revocations.json", unix_time=time.time)
+    return relay_server(Identity.load_or_create(folder / "key"), config, users)
 
 
 async def answers(transport: Libp2pTransport, peer: PeerId) -> bool:

@@ -25,6 +25,7 @@ from llm_node.cli.options import (
     ModelOption,
     NameOption,
     PortMappingOption,
+    RelayOption,
     RunOption,
     SettingsOption,
     TextFieldOption,
@@ -34,6 +35,7 @@ from llm_node.cli.options import (
     host_port,
     link_and_addresses,
     network_options,
+    relay_addresses,
     setting,
 )
 from llm_node.cli.output import say
@@ -201,6 +203,7 @@ def bootstrap(
     ] = None,
     listen: ListenOption = None,
     announce: AnnounceOption = None,
+    relay: RelayOption = None,
     port_mapping: PortMappingOption = True,
     peer: Annotated[
         list[str] | None,
@@ -245,6 +248,7 @@ def bootstrap(
         raise UserError("--new-run needs a manifest; name the file")
     link, peers = link_and_addresses(peer)
     addresses = network_options(peers, listen, announce, port=free_node_port() if script and not listen else NODE_PORT)
+    relay = relay_addresses(relay, listen=addresses["listen"])
     page = host_port(http or (free_page_address() if script else None))
     if tensorboard is not None:
         require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
@@ -262,6 +266,7 @@ def bootstrap(
         budget_bytes=int(keep_gb * 1e9),
         tensorboard=tensorboard,
         is_new_run=new_run,
+        relay=relay,
     )
     terminal.run_bootstrap(place, source, config, options, as_json=events, script=script)
 

@@ -13,7 +13,8 @@ import typer
 
 from llm_node.cli.commands.join import ENVIRONMENT_PREFIX
 from llm_node.cli.commands.limits import save_limit_options
-from llm_node.cli.options import HomeOption, host_port, link_and_addresses, network_options
+from llm_node.cli.commands.relay import organiser_ids
+from llm_node.cli.options import HomeOption, host_port, link_and_addresses, network_options, relay_addresses
 from llm_node.cli.output import say
 from llm_node.service.launchd import Launchd
 from llm_node.service.manager import Job, ServiceManager, Step, apply_steps
@@ -31,12 +32,14 @@ def service_install(
     context: typer.Context,
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND...", help="`join` or `bootstrap` with its options, such as: join --peer LINK"),
+        typer.Argument(
+            metavar="COMMAND...", help="`join`, `bootstrap` or `relay` with its options, such as: join --peer LINK"
+        ),
     ],
     dry_run: DryRunOption = False,
     home: HomeOption = None,
 ) -> None:
-    """Run `join` or `bootstrap` in the background: now, after each start of the machine, and after a failure."""
+    """Run `join`, `bootstrap` or `relay` in the background: now, after each start of the machine, and after a failure."""
     from node.runtime.home import Home
     from protocol.identity import hold_identity
 
@@ -90,10 +93,10 @@ def _installed(home: Path | None) -> ServiceManager:
 
 
 def _parse(context: typer.Context, command: list[str]) -> Any:
-    """The context that `join` or `bootstrap` would get. Their own parsers report wrong options."""
+    """The context that the command would get. Their own parsers report wrong options."""
     name, *arguments = command
-    if name not in ("join", "bootstrap"):
-        raise UserError("a service runs join or bootstrap, as in `llm-node service install join --peer LINK`")
+    if name not in ("join", "bootstrap", "relay"):
+        raise UserError("a service runs join, bootstrap or relay, as in `llm-node service install join --peer LINK`")
     root: Any = context.find_root()
     return root.command.commands[name].make_context(name, arguments, parent=root)
 
@@ -101,9 +104,11 @@ def _parse(context: typer.Context, command: list[str]) -> Any:
 def _job(parsed: Any, home: Home) -> Job:
     """Check the options, and make the job. It has no limits, because `join` would write them over later changes."""
     values = parsed.params
-    link, addresses = link_and_addresses(values["peer"])
+    link, addresses = link_and_addresses(values.get("peer"))
     network_options(addresses, None, values["announce"], port=0)
-    host_port(values["http"])
+    host_port(values.get("http"))
+    relay_addresses(values.get("relay"), listen=values["listen"])
+    organiser_ids(values.get("organiser", []))
     if parsed.info_name == "join" and not addresses and link is None and not home.runs():
         raise UserError(f"{home.root} holds no run to continue; name one with --peer LINK")
     continues = not values.get("manifest") and bool(home.runs())

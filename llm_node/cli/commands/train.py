@@ -22,6 +22,7 @@ from llm_node.cli.options import (
     MemoryOption,
     ModelOption,
     PortMappingOption,
+    RelayOption,
     SettingsOption,
     TextFieldOption,
     ThreadsOption,
@@ -32,6 +33,7 @@ from llm_node.cli.options import (
     folder_option,
     host_port,
     network_options,
+    relay_addresses,
     setting,
 )
 from model.data.reading.options import ReadOptions
@@ -99,6 +101,7 @@ def train(
         ),
     ] = None,
     announce: AnnounceOption = None,
+    relay: RelayOption = None,
     port_mapping: PortMappingOption = True,
     home: HomeOption = None,
 ) -> None:
@@ -111,6 +114,7 @@ def train(
     if "local" in data or overrides.get("pipeline.stages", 1) != 1:
         raise UserError("runs with --data local or with stages need other peers; use `llm-node init` for them")
     addresses = network_options(None, listen, announce, port=0 if listen else free_node_port())
+    relay = relay_addresses(relay, listen=addresses["listen"])
     http = http or free_page_address()
     host_port(http)
     from bootstrap.creation.new_run import RunRequest
@@ -135,7 +139,9 @@ def train(
         must_end=True,
         overrides=overrides,
     )
-    hosting = Hosting(listen=addresses["listen"], announce=addresses["announce"], port_mapping=port_mapping, http=http)
+    hosting = Hosting(
+        listen=addresses["listen"], announce=addresses["announce"], relay=relay, port_mapping=port_mapping, http=http
+    )
     peer = PeerOptions(
         name="organiser",
         device=device,

@@ -62,6 +62,7 @@ class Hosting:
     listen: Sequence[str]
     http: str
     announce: Sequence[str] = ()
+    relay: Sequence[str] = ()
     port_mapping: bool = True
 
 
@@ -113,6 +114,7 @@ class LocalRun:
             f"--http={hosting.http}",
             *(f"--listen={address}" for address in hosting.listen),
             *(f"--announce={address}" for address in hosting.announce),
+            *(f"--relay={address}" for address in hosting.relay),
             "--port-mapping" if hosting.port_mapping else "--no-port-mapping",
         ]
         self.say("Starting the bootstrap node")

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import logging
+from collections import Counter
+from itertools import islice
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
@@ -12,6 +14,8 @@ from node.events import LogToEvents, NodeEvent
 from node.swarm.swarm_node import HEARTBEAT_S, PATIENCE_S, Contact, ranked_relays
 from protocol.errors import TransportError
 from protocol.identity import PeerId
+from protocol.libp2p.reservations import NUM_RELAYS, relay_order
+from protocol.run.records import PeerRecord
 from tests.events import recording
 from tests.node.runs import Run
 from tests.node.swarm.scenes import scene
@@ -208,16 +212,31 @@ def test_a_peer_that_is_alone_does_not_report_others_when_the_network_fails() ->
     assert heart.beat(60.0, None, 1) == ["swarm_reachable", "no_longer_alone"]
 
 
-def test_the_bootstrap_node_comes_first_then_trusted_peers_with_both_ip_versions_and_no_rate_limit() -> None:
+def test_relays_with_public_addresses_come_first_and_of_those_the_trusted_ones_with_both_ip_versions() -> None:
     public = ticket("all", kind="public").certify(identity(5).peer_id)
     ranked = [
-        record(ORGANISER, role="bootstrap", state="serving", addresses=[IPV4]),
         record(identity(1), is_relay=True, addresses=[IPV4, IPV6]),
         record(identity(2), is_relay=True, addresses=[IPV4]),
         record(identity(3), is_relay=True, addresses=[IPV4], is_throttled=True),
-        record(identity(4), is_relay=True, addresses=[f"{IPV4}/p2p/{ORGANISER.peer_id}/p2p-circuit"]),
         record(identity(5), is_relay=True, addresses=[IPV4, IPV6], certificate=public),
+        record(ORGANISER, role="bootstrap", state="serving", addresses=["/ip4/192.168.0.2/tcp/1"]),
+        record(identity(4), is_relay=True, addresses=[f"{IPV4}/p2p/{ORGANISER.peer_id}/p2p-circuit"]),
     ]
     unwilling = record(identity(6), addresses=[IPV4, IPV6])
     records = {PeerId(each.peer): each for each in [unwilling, *reversed(ranked)]}
-    assert ranked_relays(records) == [each.peer for each in ranked]
+    assert ranked_relays(records) == [[each.peer] for each in ranked]
+
+
+def test_the_peers_spread_over_all_equally_good_relays_and_few_move_when_one_leaves() -> None:
+    relays = [record(identity(n), is_relay=True, addresses=[IPV4]) for n in range(1, 8)]
+    relays.append(record(ORGANISER, role="bootstrap", state="serving", addresses=[IPV4]))
+
+    def choices(relays: list[PeerRecord]) -> list[set[PeerId]]:
+        groups = ranked_relays({PeerId(each.peer): each for each in relays})
+        return [set(islice(relay_order(PeerId(f"peer {n}"), groups), NUM_RELAYS)) for n in range(800)]
+
+    before = choices(relays)
+    load = Counter(relay for chosen in before for relay in chosen)
+    assert len(load) == 8
+    assert all(150 < num_peers < 250 for num_peers in load.values()), "200 would be even"
+    assert all(old - {relays[0].peer} <= new for old, new in zip(before, choices(relays[1:]), strict=True))

@@ -30,7 +30,7 @@ async def behind_a_router(folder: Path, relays: list[Libp2pTransport]) -> Libp2p
     node = transport_in(folder, listen=[f"/ip4/0.0.0.0/tcp/{free_port()}"], announce=NOWHERE, port_mapping=False)
     for relay in relays:
         await node.learn(relay.peer_id, await relay.addresses())
-    node.use_relays([relay.peer_id for relay in relays])
+    node.use_relays([[relay.peer_id] for relay in relays])
     return node
 
 
@@ -97,4 +97,16 @@ async def test_a_node_whose_record_is_unknown_is_found_at_a_common_relay(tmp_pat
         await eventually(lambda: uses(a, relay))
         await eventually(lambda: uses(b, relay))
         assert await a.dht.clock_difference_s(b.peer_id) is not None, "calls of the DHT must find it, too"
+        assert await answers(a, b.peer_id)
+
+
+@pytest.mark.slow
+async def test_a_node_whose_record_is_unknown_is_found_at_relays_that_the_caller_does_not_use(tmp_path: Path) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        a, b = [await stack.enter_async_context(await behind_a_router(tmp_path / name, [])) for name in "ab"]
+        relay = await stack.enter_async_context(transport_in(tmp_path / "relay", relay_service=True))
+        b.use_relays([], server=await relay.addresses())
+        await eventually(lambda: uses(b, relay))
+        a._reservations._retries.is_due = lambda peer: False  # type: ignore[method-assign]  # so it reserves nowhere
+        a.use_relays([], server=await relay.addresses())
         assert await answers(a, b.peer_id)

@@ -21,6 +21,8 @@ from protocol.run.amendments import (
 from protocol.run.control import (
     MAX_MIRROR_CHARS,
     MAX_MIRRORS,
+    MAX_RELAY_ADDRESSES,
+    MAX_RELAY_CHARS,
     MAX_REVOKED,
     Approved,
     Control,
@@ -85,6 +87,7 @@ def test_the_largest_record_fits_into_a_message() -> None:
     largest = {
         "run": split.run_id,
         "mirrors": ["https://".ljust(MAX_MIRROR_CHARS, "a")] * MAX_MIRRORS,
+        "relay": ["a" * MAX_RELAY_CHARS] * MAX_RELAY_ADDRESSES,
         "revoked": [STRANGER.peer_id] * MAX_REVOKED,
         "approved": Approved(parts=[REF.model_copy(update={"ledger": LARGEST_LEDGER})] * 64, loss=3.3),
         "length_changes": [

@@ -116,7 +116,7 @@ def test_a_bootstrap_node_gets_the_absolute_path_of_its_manifest(machine: Machin
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        (["export"], "runs join or bootstrap"),
+        (["export"], "runs join, bootstrap or relay"),
         (["join"], "no run to continue"),
         (["join", "--peer", "llmnode1abc"], "link"),
         (["join", "--peer", ADDRESS, "--name", "a\nExecStop=x"], "printable"),
