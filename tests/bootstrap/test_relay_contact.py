@@ -1,7 +1,8 @@
-"""A bootstrap node that cannot be dialled, with a relay server."""
+"""A bootstrap node that cannot be dialled, with a relay server or with a member that relays."""
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,13 +11,18 @@ import pytest
 from bootstrap.controls import Controls
 from bootstrap.relay_contact import relay_command
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
-from node.runtime.home import Home
-from protocol.identity import Identity
+from node.runtime.home import Home, blobs_of
+from node.swarm.announcement import Announcement
+from node.swarm.progress import Progress
+from node.swarm.swarm_node import LocalResources, SwarmNode
+from protocol.discovery.directory import validate_entry
+from protocol.identity import Identity, PeerId
 from protocol.libp2p.addresses import is_relayed
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest_transfer import fetch_manifest
+from protocol.run.run_facts import RunFacts
 from tests.bootstrap.test_serve import home_and_manifest
 from tests.events import Recorded, recording
 from tests.node.runs import Run
@@ -81,3 +87,46 @@ async def test_the_organiser_gets_the_right_command_if_the_relay_serves_another_
     ):
         (text,) = recorded.texts("relay_down")
         assert text.endswith(relay_command(Identity.load(home.identity).peer_id))
+
+
+async def test_a_member_uses_the_relay_server_and_the_bootstrap_node_reserves_at_that_member(
+    tmp_path: Path, run: Run
+) -> None:
+    home, path = home_and_manifest(tmp_path, run)
+    listen = [f"/ip4/0.0.0.0/tcp/{(port := free_port())}"]
+    network = {"listen": listen, "announce": [f"/ip4/127.0.0.1/tcp/{port}"], "port_mapping": False}
+    async with (
+        relay_server_in(tmp_path / "server", Identity.load(home.identity).peer_id) as server,
+        serving(home, path, await server.addresses()) as recorded,
+        transport_in(tmp_path / "member", validator=validate_entry, relay_service=True, **network) as transport,
+    ):
+        (fields,) = recorded.fields("serving")
+        own = Identity.load(tmp_path / "member" / "key")
+        certificate = InvitationLink.decode(fields["link"]).ticket.certify(own.peer_id)
+        Gate(transport).present(own, certificate)
+        bootstrap_node = await transport.connect(next(filter(is_relayed, fields["addresses"])))
+        signed = await fetch_manifest(transport, bootstrap_node)
+        facts = RunFacts(signed.manifest)
+        announcement = Announcement(
+            run=facts.run,
+            peer=own.peer_id,
+            name="",
+            certificate=certificate,
+            facts=facts,
+            progress=Progress(traffic=transport.traffic),
+            verdicts=list,
+            unix_time=time.time,
+            is_relay=True,
+        )
+        resources = LocalResources(
+            identity=own, certificate=certificate, transport=transport, store=blobs_of(tmp_path), events=recording()[0]
+        )
+        node = SwarmNode(signed, resources, facts=facts, record=announcement.record)
+
+        def relays_of(peer: PeerId) -> set[str]:
+            record = node.directory.all_records.get(peer)
+            return {each.split("/")[6] for each in record.addresses if is_relayed(each)} if record else set()
+
+        async with node.running():
+            await eventually(lambda: relays_of(own.peer_id) == {server.peer_id})
+            await eventually(lambda: relays_of(bootstrap_node) == {server.peer_id, own.peer_id})

@@ -69,6 +69,8 @@ def invite(
     )
     if public and (limits := audit_limit_lines(controls.manifest)):
         say(*limits)
+    if public and controls.file.read().relay:
+        say("The run's relay serves this link only if the relay was started with --public.")
 
 
 def _list_invitations(controls: Controls) -> None:

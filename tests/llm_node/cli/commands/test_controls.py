@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from bootstrap.controls import ADDRESSES_FILE
+from llm_node.cli.commands.controls import controls_of
 from node.data.shard_supply import listed_shards
 from node.runtime.home import Home, load_run
 from node.swarm.control_file import ControlFile
@@ -60,6 +61,12 @@ def link_in(shown: str) -> str:
 def test_only_a_public_invitation_names_the_limits_of_audits(at: str) -> None:
     assert "audit" in done("invite", "--public", at).partition("ends it.")[2]
     assert "audit" not in done("invite", at)
+
+
+def test_a_public_invitation_names_the_option_that_the_relay_needs(at: str, home: Path) -> None:
+    assert "relay" not in done("invite", "--public", at)
+    controls_of(home, None).publish(relay=[f"/ip4/192.0.2.1/tcp/1/p2p/{ORGANISER.peer_id}"])
+    assert "relay was started with --public" in done("invite", "--public", at)
 
 
 def test_invite_prints_a_link_and_the_list_shows_invitations_with_their_peers(at: str) -> None:
