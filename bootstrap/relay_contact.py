@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 
+from bootstrap.status.reach import relay_command
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import LlmNodeError
 from protocol.libp2p.addresses import split_address
@@ -13,19 +14,6 @@ RESERVATION_WAIT_S = 15.0
 _POLL_S = 0.2
 _REPEAT_S = 60.0
 """Unchanged revocations are sent again after this time, because the server may have lost them."""
-
-
-def relay_command(organiser: str) -> str:
-    """The command that starts a relay server for this organiser. It is for another machine, so print it without backticks."""
-    return f"llm-node relay --organiser {organiser}"
-
-
-def relay_remedy(organiser: str) -> str:
-    """What an organiser whom friends cannot reach can do, as a clause."""
-    return (
-        "start a relay on a server with an open port (docs/network.md), and add the --relay option that it prints: "
-        f"{relay_command(organiser)}"
-    )
 
 
 class RelayContact:

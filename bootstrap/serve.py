@@ -30,6 +30,7 @@ from bootstrap.relay_contact import RelayContact
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, published_runs
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
+from bootstrap.status.reach import ReachWatch
 from bootstrap.timekeeper import Timekeeper
 from model.data.shards import Tokens, decode_tokens
 from model.training.initial_model import model_shapes
@@ -56,8 +57,8 @@ from protocol.discovery.directory import validate_entry
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import BlobId, Identity, PeerId, hold_identity
-from protocol.libp2p.addresses import is_loopback, is_public, is_relayed, one_per_ip_version
-from protocol.libp2p.process import DaemonConfig
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router, is_public, is_relayed, one_per_ip_version
+from protocol.libp2p.process import ROUTER_S, DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink
@@ -70,10 +71,8 @@ logger = logging.getLogger(__name__)
 
 CHECKED_PARAMETERS = 200_000_000
 """Up to this model size, the hash of the initial weights is checked before publishing, which takes a few seconds."""
-NUM_OWN_ADDRESSES = 2
-"""Addresses of this node in an invitation link."""
-ROUTER_S = 12
-"""p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
+NUM_DIRECT_ADDRESSES = 2
+"""Addresses of this node in an invitation link, besides those through relays."""
 
 RunSource = Path | SignedManifest | InvitationLink | None
 """The organiser's manifest file, or the manifest of a run in this home. Otherwise the peers must send it: that of the
@@ -113,7 +112,12 @@ async def serve_run(
         identity = Identity.load_or_create(home.identity)
         repair_small_files(home)
         signed = _local_manifest(home, source, identity, is_new_run=options.is_new_run)
-        transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
+        transport = Libp2pTransport(
+            identity=identity,
+            config=config,
+            validator=validate_entry,
+            report=lambda text: events.info("public_relays", text),
+        )
         Gate(transport)  # refuses all peers until the node has its own gate
         # If this node has moved, its peers do not know the new address. The transport dials them in the background.
         cached = [] if signed is None else read_list(home.run(signed.manifest.run_id) / "peers.json")
@@ -130,16 +134,10 @@ async def serve_run(
                 await _compare_with_peers(source, signed.manifest, ask())
             folder = _open_run(home, signed, source, asks_peers=asks_peers)
             events.write_to(folder / "events.jsonl")
-            for _ in range(ROUTER_S):
-                if config.announce or any(is_public(a) or is_loopback(a) for a in await transport.addresses()):
+            for _ in range(ROUTER_S if config.port_mapping and not (config.announce or options.relay) else 0):
+                if not is_behind_router(await transport.addresses()):
                     break
                 await asyncio.sleep(1.0)
-            else:
-                events.warn(
-                    "no_public_address",
-                    "This machine has no public address, so volunteers outside its network cannot join. If one leads here, "
-                    "for example that of a cloud server, name it: --announce /ip4/ADDRESS/tcp/PORT",
-                )
             resources = LocalResources(
                 identity=identity,
                 certificate=None,
@@ -278,6 +276,7 @@ def _start_callbacks(
     if not manifest.custom and manifest.data.kind != "local":  # the model could recite the volunteers' private text
         node.on_heartbeat(Sampler(node, folder=controls.folder, compute=compute).poll)
     node.on_heartbeat(_SwarmWatch(node).poll)
+    node.on_heartbeat(ReachWatch(node).poll)
     node.on_heartbeat(lambda: _store_link_addresses(node, controls))
     if not manifest.custom and manifest.data.expected_tokens:
         node.on_heartbeat(LaterParts(node, controls, private=home.organiser_folder()).poll)
@@ -327,19 +326,32 @@ def _announce_approved(announcement: Announcement, node: StatusNode) -> None:
 
 
 def _for_links(own: list[str]) -> list[str]:
-    """This node's addresses for an invitation link. A private one would make volunteers dial private addresses in records, too."""
+    """This node's addresses for an invitation link.
+
+    Private ones are for friends in the same network. They are left out if there is a public IPv4 address, because they make
+    volunteers dial private addresses in records, too.
+    """
     direct = [address for address in own if not is_relayed(address)]
-    usable = [address for address in direct if is_public(address)] or direct
-    return list(dict.fromkeys([*one_per_ip_version(usable), *usable]))[:NUM_OWN_ADDRESSES]
+    usable = direct if is_behind_router(direct) else [address for address in direct if is_public(address)] or direct
+    relayed = [address for address in own if is_relayed(address) and is_public(address)]
+    return [
+        *list(dict.fromkeys([*one_per_ip_version(usable), *usable]))[:NUM_DIRECT_ADDRESSES],
+        *relayed[:1],
+        *(address for address in own if address.startswith(PUBLIC_RELAYS)),
+    ]
+
+
+def _is_on_internet(address: str) -> bool:
+    return is_public(address) or address.startswith(PUBLIC_RELAYS)
 
 
 async def _store_link_addresses(node: StatusNode, controls: Controls) -> None:
     """Store addresses for new invitation links: this node's, then those of trusted peers, for when this node is offline."""
     addresses = _for_links(await node.transport.addresses())
-    is_on_internet = any(map(is_public, addresses))
+    is_on_internet = any(map(_is_on_internet, addresses))
     for peer, record in sorted(node.directory.trusted_trainers.items()):
         usable = await node.transport.learn(peer, record.addresses)
-        addresses += [a for a in usable if not is_relayed(a) and is_public(a) == is_on_internet][:1]
+        addresses += [address for address in usable if _is_on_internet(address) == is_on_internet][:1]
     path = controls.folder / ADDRESSES_FILE
     if addresses[:MAX_ADDRESSES] != read_list(path):
         with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones

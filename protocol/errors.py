@@ -77,6 +77,18 @@ class PeerUnreachableError(TransportError):
     """No connection could be made, or the peer does not serve the requested protocol."""
 
 
+class NoWayError(PeerUnreachableError):
+    """A peer without an open port cannot be reached. The message names the side that is at fault, and the remedy.
+
+    Args:
+        may_pass: whether the same attempt may work a little later.
+    """
+
+    def __init__(self, message: str, *, may_pass: bool = False) -> None:
+        super().__init__(message)
+        self.may_pass = may_pass
+
+
 class StreamClosedError(TransportError):
     """The stream ended or was reset before all data was sent or received."""
 

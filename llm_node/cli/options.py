@@ -85,6 +85,15 @@ PortMappingOption = Annotated[
         "--port-mapping/--no-port-mapping", help="Ask the router to forward a port to this node (UPnP, NAT-PMP)."
     ),
 ]
+PublicRelaysOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--public-relays/--no-public-relays",
+        show_default=False,
+        help="Meet peers through public libp2p relays, which learn IP addresses but get no data. Turn it on behind a "
+        "firewall [default: only behind a router, or if the organiser is behind one]",
+    ),
+]
 HttpOption = Annotated[
     str | None,
     typer.Option(

@@ -17,9 +17,9 @@ from node.peer.peer import newer_run, report_run_not_joined, warn_of_unreadable_
 from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
-from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
+from protocol.errors import LlmNodeError, NoWayError, ProtocolError, TransportError, UserError
 from protocol.identity import PeerId
-from protocol.libp2p.addresses import split_address
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, relay_of, split_address
 from protocol.libp2p.proxy import proxy_problem
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate
@@ -31,6 +31,9 @@ from protocol.wire.transport import Transport
 
 ORGANISER_S = 3.0
 """How long to wait for the bootstrap node, which may be offline, to ask whether there is a new run."""
+PATIENCE_S = 45.0
+"""How long a new peer calls a node that is not at its public relays. After a change of its address, it needs to find new ones."""
+_AGAIN_S = 2.0
 
 
 class Wanted:
@@ -147,12 +150,35 @@ async def find_manifest(
     transport: Transport, wanted: Wanted, *, events: EventLog
 ) -> tuple[SignedManifest, PeerId | None]:
     """The manifest of the wanted run, and the node that has sent it; None if it is the stored one."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + PATIENCE_S
+    has_told = False
+    while True:
+        try:
+            return await _ask_for_manifest(transport, wanted, events=events)
+        except NoWayError as error:
+            if not error.may_pass or loop.time() >= deadline_s:
+                raise UserError(f"cannot join the organiser: {error}") from None
+        if not has_told:
+            has_told = True
+            events.info("still_connecting", "The organiser's machine has not answered yet; trying for up to a minute")
+        await asyncio.sleep(_AGAIN_S)
+
+
+async def _ask_for_manifest(
+    transport: Transport, wanted: Wanted, *, events: EventLog
+) -> tuple[SignedManifest, PeerId | None]:
+    """Try each address once. Raises NoWayError if the only trouble is that a node without an open port cannot be reached."""
+    no_way: dict[str, NoWayError] = {}
     failures: list[str] = []
     wrong_clock: UserError | None = None
     has_connected = False
     # Without a certificate, a volunteer behind a router cannot be reached. The relay in its address has the manifest too.
-    relays = [address.partition("/p2p-circuit/")[0] for address in wanted.given]
-    for address in dict.fromkeys([*wanted.addresses, *relays]):
+    addresses = dict.fromkeys([*wanted.addresses, *filter(None, map(relay_of, wanted.given))])
+    # While the transport calls a node through public relays, it also dials the node's other addresses.
+    for address in sorted(addresses, key=lambda each: not each.startswith(PUBLIC_RELAYS)):
+        if (node := address.rpartition("/")[2]) in no_way and not is_public(address):
+            continue
         try:
             peer = await transport.connect(address)
             has_connected = True
@@ -163,6 +189,8 @@ async def find_manifest(
             failures += [f"{address} (it is in another run)"] * (address in wanted.given)
         except UserError as error:
             wrong_clock = error  # the clock of that node may be the wrong one, so try the next
+        except NoWayError as error:
+            no_way[node] = error
         except TransportError as error:
             failures += [f"{address} ({error})"] * (address in wanted.given)
         except LlmNodeError as error:
@@ -188,15 +216,26 @@ async def find_manifest(
         if proxy:
             events.warn("proxy", f"This peer trains alone: {proxy}")
         return kept_manifest(wanted.folder), None
+    if no_way and not has_connected and not proxy:
+        raise next(iter(no_way.values()))
     raise UserError(proxy or _not_found(wanted, failures))
 
 
 def _not_found(wanted: Wanted, failures: list[str]) -> str:
     if wanted.link is not None:
-        return (
-            f"no node of the run answers at {', '.join(failures)}; try later, or add a running peer's address "
-            "with another --peer"
+        problem = f"no node of the run answers at {', '.join(failures)}"
+        other = "You can also add a running peer's address with another --peer"
+        if any(map(is_public, wanted.link.addresses)):
+            return (
+                f"{problem}; either the organiser's machine is offline, or its firewall blocks that port and it must "
+                f"start with --public-relays. {other}"
+            )
+        place = (
+            "on the organiser's machine"
+            if all(map(is_loopback, wanted.link.addresses))
+            else "in the organiser's network"
         )
+        return f"{problem}; this link works only {place}, and only while the organiser is online. {other}"
     if wanted.given:
         return (
             f"no peer answers at {', '.join(failures)}; check the address, and whether that node is running and its "

@@ -63,7 +63,12 @@ async def join(
         given = tuple(config.initial_peers)
         wanted = Wanted(home, given, link, peer_options)
         config = replace(config, initial_peers=wanted.addresses, cached_peers=wanted.cached_addresses)
-        transport = Libp2pTransport(identity=identity, config=config, validator=validate_entry)
+        transport = Libp2pTransport(
+            identity=identity,
+            config=config,
+            validator=validate_entry,
+            report=lambda text: events.info("public_relays", text),
+        )
         monitor.watch(transport.traffic)
         events.info("connecting", "Connecting to the swarm")
         gate = Gate(transport)

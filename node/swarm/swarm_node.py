@@ -40,7 +40,7 @@ from protocol.errors import LlmNodeError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
 from protocol.identity import Identity, PeerId
-from protocol.libp2p.addresses import is_public, is_relayed, one_per_ip_version
+from protocol.libp2p.addresses import is_public, is_relayed, one_per_ip_version, relay_of
 from protocol.run.gate import Gate
 from protocol.run.invitations import Certificate, member_of
 from protocol.run.manifest_transfer import publish_manifest
@@ -266,6 +266,17 @@ class SwarmNode:
             addresses += await self.transport.learn(peer, record.addresses)
         self._cache(addresses)
         self.transport.use_relays(ranked_relays(records), server=self.facts.control.relay)
+        await self.transport.use_public_relays(self._lacks_relay(await self.transport.addresses()))
+
+    def _lacks_relay(self, own: Sequence[str]) -> bool:
+        """Whether this node has no relay that all members can reach. Those who have only a link know no relay of the
+        bootstrap node."""
+        usable = [
+            each
+            for each in filter(None, map(relay_of, own))
+            if is_public(each) or each.endswith(self.facts.bootstrap_node)
+        ]
+        return not usable or self.transport.peer_id == self.facts.bootstrap_node
 
     async def _read_directory(self) -> None:
         await self.directory.refresh()

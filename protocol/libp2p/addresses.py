@@ -16,6 +16,8 @@ _HOST = r"/(?P<kind>ip4|ip6|dns|dns4|dns6)/(?P<host>[0-9A-Za-z.:_-]{1,253})/tcp/
 _LISTEN = re.compile(_HOST)
 _FULL = re.compile(rf"(?P<path>{_HOST}(?:/p2p/(?P<relay>\w{{52}})/p2p-circuit)?)/p2p/(?P<peer>\w{{52}})")
 _MAX_ADDRESS_CHARS = 512
+PUBLIC_RELAYS = "/p2p-circuit"
+"""The path of a peer that is called through whichever public relays it has at the moment (rendezvous.py)."""
 
 
 def _host_is_valid(match: re.Match[str]) -> bool:
@@ -45,6 +47,9 @@ def split_address(address: str) -> tuple[str, PeerId]:
     Raises:
         UserError: `address` is malformed.
     """
+    path, _, peer = address.rpartition("/p2p/")
+    if path == PUBLIC_RELAYS and is_peer_id(peer):
+        return path, PeerId(peer)
     match = _full_match(address)
     if match is None or int(match["port"]) == 0:
         raise UserError(f"{address[:100]!a} is not an address; copy it as the other node shows it: /ip4/…/tcp/…/p2p/…")
@@ -76,6 +81,21 @@ def is_public(address: str) -> bool:
 def is_relayed(address: str) -> bool:
     """Whether an address leads through a relay."""
     return "/p2p-circuit" in address
+
+
+def relay_of(address: str) -> str | None:
+    """The full address of the relay that an address names; None if it names none."""
+    relay, separator, _ = address.partition("/p2p-circuit/")
+    return relay if relay and separator else None
+
+
+def is_behind_router(own: Sequence[str]) -> bool:
+    """Whether a node with these addresses has IPv4, but no public address of it. A public IPv6 address does not help,
+    because home routers block incoming connections to it."""
+    ipv4 = [
+        address for address in own if address.startswith("/ip4/") and not (is_loopback(address) or is_relayed(address))
+    ]
+    return bool(ipv4) and not any(map(is_public, ipv4))
 
 
 def ip_and_port(path: str) -> tuple[str, int] | None:

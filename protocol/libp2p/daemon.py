@@ -99,6 +99,11 @@ class Daemon(RestartableP2P):
         """The addresses that p2pd listens on."""
         return self._process.listen
 
+    @property
+    def own_id(self) -> PeerId:
+        """The peer id of p2pd, once it has started."""
+        return PeerId(self.peer_id.to_base58())
+
     def has_streams(self, peer: PeerId) -> bool:
         """Whether a stream to or from `peer` is open. DHT calls do not count."""
         return any(stream.peer == peer and not stream.is_closed for stream in self._streams)
@@ -209,7 +214,7 @@ class Daemon(RestartableP2P):
         """
         try:
             connect = p2pd_pb2.ConnectRequest(
-                peer=PeerID.from_base58(peer).to_bytes(),
+                peer=binary_id(peer),
                 addrs=[Multiaddr(address).to_bytes() for address in addresses],
                 timeout=max(1, round(timeout_s)),
             )
@@ -221,18 +226,22 @@ class Daemon(RestartableP2P):
 
     async def disconnect(self, peer: PeerId) -> None:
         """Close all connections to a peer, with their streams."""
-        request = p2pd_pb2.DisconnectRequest(peer=PeerID.from_base58(peer).to_bytes())
+        request = p2pd_pb2.DisconnectRequest(peer=binary_id(peer))
         with contextlib.suppress(*_CONTROL_ERRORS):
             await self._ask(Request(type=Request.DISCONNECT, disconnect=request))
 
-    async def relayed_peers(self) -> list[PeerId]:
-        """The connected peers to which there is no direct connection."""
+    async def connected_peers(self) -> dict[PeerId, bool]:
+        """The connected peers, each with whether one of its connections is direct."""
         try:
             connections = (await self._ask(Request(type=Request.LIST_PEERS))).peers
         except _CONTROL_ERRORS:
-            return []
+            return {}
         direct = {each.id for each in connections if not each.addrs[0].endswith(_CIRCUIT)}
-        return [PeerId(PeerID(peer).to_base58()) for peer in {each.id for each in connections} - direct]
+        return {PeerId(PeerID(each.id).to_base58()): each.id in direct for each in connections}
+
+    async def relayed_peers(self) -> list[PeerId]:
+        """The connected peers to which there is no direct connection."""
+        return [peer for peer, is_direct in (await self.connected_peers()).items() if not is_direct]
 
     def _new_stream(self, peer: PeerId, reader: DirectReader, writer: asyncio.StreamWriter) -> Libp2pStream:
         stream = Libp2pStream(peer, reader, writer, self._traffic)
@@ -247,7 +256,7 @@ class Daemon(RestartableP2P):
         """
         try:
             stream_open = p2pd_pb2.StreamOpenRequest(
-                peer=PeerID.from_base58(peer).to_bytes(), proto=[protocol], timeout=max(1, round(timeout_s))
+                peer=binary_id(peer), proto=[protocol], timeout=max(1, round(timeout_s))
             )
             async with self._control() as (reader, writer):
                 await _exchange(Request(type=Request.STREAM_OPEN, streamOpen=stream_open), reader, writer)
@@ -260,7 +269,7 @@ class Daemon(RestartableP2P):
         with contextlib.suppress(*_CONTROL_ERRORS):
             identify = (await self._ask(Request(type=Request.IDENTIFY))).identify
             self._addresses = [str(Multiaddr(raw)) for raw in identify.addrs]
-        return dialable(self._addresses, PeerId(self.peer_id.to_base58()))
+        return dialable(self._addresses, self.own_id)
 
     # ---- incoming streams ----
 
@@ -300,6 +309,11 @@ class Daemon(RestartableP2P):
         except BaseException:
             abort(writer)
             raise
+
+
+def binary_id(peer: PeerId) -> bytes:
+    """A peer id as libp2p sends it. Raises ValueError if it is not base58."""
+    return bytes(PeerID.from_base58(peer).to_bytes())
 
 
 async def _exchange(request: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Any:

@@ -22,7 +22,7 @@ from enum import IntEnum
 
 import psutil
 
-from protocol.libp2p.addresses import has_valid_host
+from protocol.libp2p.addresses import PUBLIC_RELAYS, has_valid_host
 from protocol.libp2p.process import DaemonConfig
 
 _NAME_LIFETIME_S = 300.0
@@ -67,8 +67,8 @@ class DialPolicy:
             self.add_given(address)
 
     def add_given(self, address: str) -> None:
-        """Note an address that the user gave. A cached one is ignored."""
-        if address not in self._cached:
+        """Note an address that the user gave. A cached one is ignored, and so is one without a host."""
+        if address not in self._cached and not address.startswith(PUBLIC_RELAYS):
             self._given.add(_endpoint(address))
 
     def set_own(self, addresses: Sequence[str]) -> None:
@@ -80,7 +80,7 @@ class DialPolicy:
         """What may be dialled for an address from a record. This never waits: a new host name gives nothing at first."""
         kind, host, rest = _split(address)
         innermost = self._innermost_scope()
-        if innermost is Scope.LOOPBACK or _endpoint(address) in self._given:
+        if innermost is Scope.LOOPBACK or _endpoint(address) in self._given or address.startswith(PUBLIC_RELAYS):
             return [address]
         ips = [ip for ip in self._ips(kind, host) if scope_of(ip) <= innermost]
         return [address] * len(ips) if _is_ip(kind) else [_address_at(ip, rest) for ip in ips]

@@ -8,6 +8,7 @@
     measures the round trip          ◄────────  one byte
     one byte, then waits half of it  ────────►
     connects to the peer                        connects to the caller
+                                     ◄────────  one byte: whether it is connected
 
 The two attempts meet and become one connection (protocol/libp2p/tunnel.py). p2pd does not dial a peer to which it is
 connected, so the relayed connection has to be closed first. That is done only when the direct path is known to work, and no
@@ -20,8 +21,8 @@ same public address, and many runs have only one public node.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
-from typing import Annotated
+from collections.abc import Callable, Coroutine
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -29,21 +30,21 @@ from protocol.errors import LlmNodeError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.libp2p import tunnel
-from protocol.libp2p.addresses import ip_and_port, is_relayed
+from protocol.libp2p.addresses import ip_and_port
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dial_back import answering
 from protocol.libp2p.dial_policy import DialPolicy
+from protocol.libp2p.public_network import observed_path
 from protocol.libp2p.retries import Retries
-from protocol.libp2p.streams import Libp2pStream
 from protocol.wire.messages import Message, read_message, write_message
 from protocol.wire.slots import Member, Slots
 from protocol.wire.transport import Stream
 
 logger = logging.getLogger(__name__)
 
-ORIGIN_PROTOCOL = "/llm-node/origin/1"
 PUNCH_PROTOCOL = "/llm-node/punch/1"
 MAX_PATHS = 6
+_CONNECTED = b"\1"
 _TIMEOUT_S = 30.0
 _STEP_TIMEOUT_S = 5.0
 _MAX_ATTEMPTS = 4
@@ -53,12 +54,6 @@ _MAX_TUNNELS_PER_PEER = 2
 """Limits for the tunnels, which other peers can cause. They outlast their streams, so the limits of streams do not cover them."""
 
 PathText = Annotated[str, Field(max_length=64)]
-
-
-class OriginReply(Message):
-    """The address that the caller's connection came from; empty if it is relayed."""
-
-    path: PathText
 
 
 class PunchMessage(Message):
@@ -100,29 +95,63 @@ class HolePunching:
 
     async def serve(self, stream: Stream) -> None:
         """Tell the caller our addresses, and connect to it if it asks for that."""
-        if stream.peer in self._calling and stream.peer > self._daemon.peer_id.to_base58():
+        if stream.peer in self._calling and stream.peer > self._daemon.own_id:
             return  # both have called at the same time, and the call of the lower id goes on
         self._called_by.add(stream.peer)
         try:
             async with asyncio.timeout(_TIMEOUT_S):
-                paths = self._permitted(await read_message(stream, PunchMessage))
+                paths = (await read_message(stream, PunchMessage)).paths
                 await write_message(stream, PunchMessage(paths=await self._own_paths()))
-                await stream.read_exactly(1)
-                await stream.write(b"\0")
-                await stream.read_exactly(1)
-                self.tunnels.spawn(self._accept_tunnel(stream.peer, paths))
+                await self.answer(stream, stream.peer, paths, listen=self._daemon.listen)
         finally:
             self._called_by.discard(stream.peer)
 
-    async def _accept_tunnel(self, peer: PeerId, paths: list[str]) -> None:
+    async def punch(self, stream: Stream, peer: PeerId, paths: list[str], *, listen: list[str]) -> str | None:
+        """Punch a hole to `paths` while the other end of `stream` runs `answer`.
+
+        Args:
+            listen: the local addresses to connect from.
+
+        Returns:
+            The address at which p2pd can dial `peer` through the new tunnel; None if none comes about.
+        """
+        with contextlib.ExitStack() as without_tunnel:
+            if not self._take_slot(peer, without_tunnel):
+                return None
+            await _agree_on_moment(stream)
+            if remote := await tunnel.connect_to_any(self._permitted(paths), listen=listen):
+                without_tunnel.enter_context(remote)
+            # Another program may have accepted our connection, if the peer's router let it in too early.
+            if await stream.read_exactly(1) != _CONNECTED or remote is None:
+                return None
+            entrance, path = tunnel.open_entrance()
+            self._keep(tunnel.pass_from_daemon(remote, entrance), without_tunnel)
+        return path
+
+    async def answer(self, stream: Stream, peer: PeerId, paths: list[str], *, listen: list[str]) -> bool:
+        """The other side of `punch`; returns whether there is a tunnel now."""
+        await stream.read_exactly(1)
+        await stream.write(b"\0")
+        await stream.read_exactly(1)
+        with contextlib.ExitStack() as without_tunnel:
+            remote = None
+            if self._take_slot(peer, without_tunnel):
+                remote = await tunnel.connect_to_any(self._permitted(paths), listen=listen)
+            if remote is not None:
+                self._keep(tunnel.pass_to_daemon(remote, listen=self._daemon.listen), without_tunnel)
+        await stream.write(b"\0" if remote is None else _CONNECTED)
+        return remote is not None
+
+    def _take_slot(self, peer: PeerId, clean_up: contextlib.ExitStack) -> bool:
         member = self._member(peer)
-        if not self._slots.take(peer, member):
-            return
-        try:
-            if remote := await tunnel.connect_to_any(paths, listen=self._daemon.listen):
-                await tunnel.pass_to_daemon(remote)
-        finally:
-            self._slots.release(peer, member)
+        if has_slot := self._slots.take(peer, member):
+            clean_up.callback(self._slots.release, peer, member)
+        return has_slot
+
+    def _keep(self, passing: Coroutine[Any, Any, None], clean_up: contextlib.ExitStack) -> None:
+        """Run a tunnel in the background, and put off `clean_up` until it ends."""
+        later = clean_up.pop_all()
+        self.tunnels.spawn(passing).add_done_callback(lambda _: later.close())
 
     async def _attempt(self, peer: PeerId) -> None:
         self._retries.postpone(peer)
@@ -154,45 +183,19 @@ class HolePunching:
             return None
         async with await self._daemon.open_stream(peer, PUNCH_PROTOCOL, timeout_s=_STEP_TIMEOUT_S) as stream:
             await write_message(stream, own)
-            paths = self._permitted(await read_message(stream, PunchMessage))
-            if tested := await answering(paths):
+            paths = (await read_message(stream, PunchMessage)).paths
+            if tested := await answering(self._permitted(paths)):
                 return tested[0]
-            await _agree_on_moment(stream)
-        return await self._open_tunnel(peer, paths)
+            return await self.punch(stream, peer, paths, listen=self._daemon.listen)
 
-    async def _open_tunnel(self, peer: PeerId, paths: list[str]) -> str | None:
-        """The address of a new tunnel to `peer`; None if none comes about."""
-        member = self._member(peer)
-        if not self._slots.take(peer, member):
-            return None
-        with contextlib.ExitStack() as without_tunnel:
-            without_tunnel.callback(self._slots.release, peer, member)
-            remote = await tunnel.connect_to_any(paths, listen=self._daemon.listen)
-            if remote is None:
-                return None
-            without_tunnel.enter_context(remote)
-            entrance, path = tunnel.open_entrance()
-            clean_up = without_tunnel.pop_all()
-        self.tunnels.spawn(tunnel.pass_from_daemon(remote, entrance)).add_done_callback(lambda _: clean_up.close())
-        return path
-
-    def _permitted(self, message: PunchMessage) -> list[str]:
-        return [path for path in message.paths if ip_and_port(path) and self._policy.permitted(path)]
+    def _permitted(self, paths: list[str]) -> list[str]:
+        return [path for path in paths if ip_and_port(path) and self._policy.permitted(path)]
 
     async def _own_paths(self) -> list[str]:
         """Our addresses as the relays see them, then those of this machine."""
-        seen = await asyncio.gather(*map(self._origin_at, self._relays()))
+        seen = await asyncio.gather(*(observed_path(self._daemon, relay) for relay in self._relays()))
         own = [address.rpartition("/p2p/")[0] for address in await self._daemon.host_addresses()]
         return [path for path in dict.fromkeys([*seen, *own]) if ip_and_port(path)][:MAX_PATHS]
-
-    async def _origin_at(self, relay: PeerId) -> str:
-        with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with (
-                asyncio.timeout(_STEP_TIMEOUT_S),
-                await self._daemon.open_stream(relay, ORIGIN_PROTOCOL, timeout_s=_STEP_TIMEOUT_S) as stream,
-            ):
-                return (await read_message(stream, OriginReply)).path
-        return ""
 
 
 async def _agree_on_moment(stream: Stream) -> None:
@@ -204,10 +207,3 @@ async def _agree_on_moment(stream: Stream) -> None:
     round_trip_s = loop.time() - started_s
     await stream.write(b"\0")
     await asyncio.sleep(round_trip_s / 2)
-
-
-async def serve_origin(stream: Stream) -> None:
-    """Tell the caller which address its connection came from."""
-    assert isinstance(stream, Libp2pStream)
-    async with asyncio.timeout(_STEP_TIMEOUT_S):
-        await write_message(stream, OriginReply(path="" if is_relayed(stream.origin) else stream.origin))

@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 
 
 MAX_MESSAGE_BYTES = 4 << 20
+ROUTER_S = 12
+"""p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
 _START_TIMEOUT_S = 15.0
 _STOP_TIMEOUT_S = 1.0
 _MAX_SOCKET_PATH_BYTES = 100  # the kernel's limit is 108
@@ -45,10 +47,11 @@ class DaemonConfig:
         announce: addresses to tell other peers instead of the machine's own, for port forwarding.
         initial_peers: full addresses of peers through which this node joins the network. Some may be offline.
         cached_peers: those of `initial_peers` that came from records in an earlier session, and not from the user.
-        relay_service: whether to relay from the start (see `Transport.offer_relay`). Only for machines that can be reached
-            from everywhere.
+        relay_service: whether to relay from the start (see `Transport.offer_relay`). For the bootstrap node.
         port_mapping: whether to ask the router to forward our ports, with UPnP or NAT-PMP.
         saves_memory: whether to relay fewer connections and collect garbage more often, for a small server.
+        public_relays: whether to meet peers through the public network (rendezvous.py); None for only if that is needed.
+        routes: whether p2pd tells other peers where to find each other, and whether they can be reached.
     """
 
     runtime_dir: Path
@@ -59,12 +62,14 @@ class DaemonConfig:
     relay_service: bool = False
     port_mapping: bool = True
     saves_memory: bool = False
+    public_relays: bool | None = None
+    routes: bool = True
 
 
 class DaemonProcess:
-    """At most one running p2pd, in its own directory."""
+    """At most one running p2pd, in its own directory. Without a `key_file`, it makes a temporary key."""
 
-    def __init__(self, key_file: Path, config: DaemonConfig) -> None:
+    def __init__(self, key_file: Path | None, config: DaemonConfig) -> None:
         self.listen = list(config.listen)
         """Listen addresses for the next start. After the first start they contain the real ports instead of zeros."""
         self.control_socket = config.runtime_dir.absolute() / "control.sock"
@@ -159,7 +164,7 @@ class DaemonProcess:
         config = self._config
         options = {
             "listen": f"/unix{self.control_socket}",
-            "id": self._key_file,
+            "id": self._key_file or "",
             "hostAddrs": ",".join(self.listen),
             "announceAddrs": ",".join(config.announce),
             "autoRelay": 0,  # see protocol/libp2p/reservations.py
@@ -167,11 +172,11 @@ class DaemonProcess:
             "relay": 1,
             "relayService": 0,  # see protocol/libp2p/relay.py
             "forceReachabilityPublic": int(config.relay_service),
-            "autonat": 1,
+            "autonat": int(config.routes),
             "natPortMap": int(config.port_mapping and not all(map(is_loopback, self.listen))),
             "connManager": 1,
             "connGrace": "10s",
-            "dhtServer": 1,
+            "dhtServer": int(config.routes),
             "tls": 1,
             "noise": 0,
             "idleTimeout": "30s",

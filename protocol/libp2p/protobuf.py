@@ -2,7 +2,7 @@
 
 They are built from `_SCHEMA`, so that no protoc and no generated code are needed. Only the fields that we use are listed;
 protobuf skips the others. Enums are declared as int32, which has the same encoding. The specifications are at
-https://github.com/libp2p/specs, in relay/circuit-v2.md, kad-dht/README.md and identify/README.md.
+https://github.com/libp2p/specs: circuit relay v2, Kademlia and identify.
 """
 
 from typing import Any

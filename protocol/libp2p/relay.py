@@ -17,7 +17,7 @@ from typing import Any
 from protocol.errors import PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
 from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
-from protocol.libp2p.daemon import Daemon
+from protocol.libp2p.daemon import Daemon, binary_id
 from protocol.libp2p.hivemind import PeerID
 from protocol.libp2p.protobuf import HopMessage, StopMessage, read_protobuf, write_protobuf
 from protocol.libp2p.streams import Libp2pStream
@@ -79,7 +79,7 @@ class Relay:
 
     async def _reserve(self, stream: Stream) -> None:
         now_s = unix_time()
-        peer = _binary_id(stream.peer)
+        peer = binary_id(stream.peer)
         expired = takewhile(lambda each: self._reservations[each] <= now_s, self._reservations)
         for ended in {*expired, peer} & self._reservations.keys():
             del self._reservations[ended]
@@ -136,7 +136,7 @@ async def can_relay_to(daemon: Daemon, target: PeerId) -> bool:
     """Whether `target` accepts a connection that this node relays. The connection is closed again at once."""
     try:
         async with await daemon.open_stream(target, _STOP, timeout_s=_TIMEOUT_S) as stream:
-            return await _accepts(stream, source=PeerId(daemon.peer_id.to_base58()))
+            return await _accepts(stream, source=daemon.own_id)
     except (TransportError, TimeoutError):
         return False
 
@@ -145,7 +145,7 @@ async def _accepts(target: Stream, *, source: PeerId) -> bool:
     """Ask the peer at the other end of `target` whether it accepts a connection from `source`."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            await write_protobuf(target, StopMessage(type=StopType.CONNECT, peer={"id": _binary_id(source)}))
+            await write_protobuf(target, StopMessage(type=StopType.CONNECT, peer={"id": binary_id(source)}))
             answer = await read_relay_message(target, StopMessage)
     except ProtocolError:
         return False
@@ -154,10 +154,6 @@ async def _accepts(target: Stream, *, source: PeerId) -> bool:
 
 async def _answer(stream: Stream, status: RelayStatus, *, reservation: dict[str, int] | None = None) -> None:
     await write_protobuf(stream, HopMessage(type=HopType.STATUS, status=status, reservation=reservation))
-
-
-def _binary_id(peer: PeerId) -> bytes:
-    return bytes(PeerID.from_base58(peer).to_bytes())
 
 
 class HopType(IntEnum):

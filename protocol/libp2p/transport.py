@@ -4,6 +4,7 @@ Each `Libp2pTransport` has its own p2pd process and exchanges the bytes of each 
 The streams are plain libp2p streams, so any libp2p implementation can open them. Peers are reached at the addresses in
 their signed records, at the addresses given at the start, or through libp2p's own routing. A peer that
 cannot be dialled is reached through its relays (reservations.py), and then directly if possible (hole_punching.py).
+If the run has no relay, the two meet through public ones (rendezvous.py).
 
 The transport regularly dials known peers that are missing in its routing table. So it stays connected after p2pd was
 restarted, and finds the other peers again after a split network has healed.
@@ -20,15 +21,16 @@ from typing import Self
 from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import Identity, PeerId
-from protocol.libp2p.addresses import is_loopback, is_relayed, split_address
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, is_relayed, split_address
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
 from protocol.libp2p.dial_back import accepts_connections
 from protocol.libp2p.dial_policy import DialPolicy
-from protocol.libp2p.hole_punching import ORIGIN_PROTOCOL, PUNCH_PROTOCOL, HolePunching, serve_origin
+from protocol.libp2p.hole_punching import PUNCH_PROTOCOL, HolePunching
 from protocol.libp2p.launch import allow_many_files
 from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from protocol.libp2p.relay import HOP, Relay, can_relay_to
+from protocol.libp2p.rendezvous import Rendezvous
 from protocol.libp2p.reservations import Reservations
 from protocol.libp2p.streams import Libp2pStream
 from protocol.wire.transport import (
@@ -41,6 +43,7 @@ from protocol.wire.transport import (
     Traffic,
     Transport,
     Validator,
+    Way,
     check_clock_difference,
 )
 
@@ -66,6 +69,7 @@ class Libp2pTransport(Transport):
     Args:
         identity: this peer's key. It must be stored in a file, because p2pd reads it, too.
         validator: checks DHT records; None accepts all.
+        report: tells the owner that public relays are used, and that a peer has failed to connect.
 
     Raises:
         UserError: an address is malformed.
@@ -73,7 +77,14 @@ class Libp2pTransport(Transport):
 
     dht: Libp2pDht
 
-    def __init__(self, *, identity: Identity, config: DaemonConfig, validator: Validator | None) -> None:
+    def __init__(
+        self,
+        *,
+        identity: Identity,
+        config: DaemonConfig,
+        validator: Validator | None,
+        report: Callable[[str], None] = logger.info,
+    ) -> None:
         assert identity.path is not None, "p2pd reads the key from its file"
         self.peer_id = identity.peer_id
         self.traffic = Traffic()
@@ -109,7 +120,18 @@ class Libp2pTransport(Transport):
         self._hole_punching = HolePunching(
             self.daemon, policy=self._dial_policy, relays=lambda: self._reservations.relays, member=self.incoming.member
         )
-        self.incoming.handlers |= {PUNCH_PROTOCOL: self._hole_punching.serve, ORIGIN_PROTOCOL: serve_origin}
+        self.incoming.handlers[PUNCH_PROTOCOL] = self._hole_punching.serve
+        self.rendezvous = Rendezvous(
+            self.daemon,
+            key_file=identity.path,
+            config=config,
+            policy=self._dial_policy,
+            punching=self._hole_punching,
+            incoming=self.incoming,
+            traffic=self.traffic,
+            addresses=self.addresses,
+            report=report,
+        )
         self.dht = Libp2pDht(self.daemon, validator)
         self._tasks = BackgroundTasks()
         self._registrations = BackgroundTasks()
@@ -119,7 +141,8 @@ class Libp2pTransport(Transport):
         await self._ready()
         addresses = await self.daemon.host_addresses()
         self._dial_policy.set_own(addresses)
-        relayed = [f"{path}/p2p/{self.peer_id}" for path in self._reservations.paths]
+        paths = [*self._reservations.paths, *[PUBLIC_RELAYS] * self.rendezvous.is_listening]
+        relayed = [f"{path}/p2p/{self.peer_id}" for path in paths]
         return [*addresses[: _MAX_ADDRESSES_PER_PEER - len(relayed)], *relayed]
 
     def use_relays(self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = ()) -> None:
@@ -132,6 +155,19 @@ class Libp2pTransport(Transport):
                 for each in self._dial_policy.permitted(address):
                     self._relay_server.setdefault(relay, []).append(each.removesuffix(f"/p2p/{relay}"))
         self._reservations.groups = [list(self._relay_server), *groups]
+
+    async def use_public_relays(self, is_needed: bool) -> None:
+        await self.rendezvous.set_needed(is_needed)
+
+    async def way(self) -> Way | None:
+        if not self.rendezvous.is_listening:
+            if all(map(is_loopback, self.daemon.listen)):
+                return "local"
+            if not self.rendezvous.needs_way_in(await self.daemon.host_addresses()):
+                return "direct"
+        if any(map(is_public, self._reservations.paths)):
+            return "relay"
+        return "none" if self.rendezvous.obstacle else self.rendezvous.way
 
     def offer_relay(self, is_on: bool) -> None:
         if is_on and not self._relay.is_on:
@@ -157,9 +193,11 @@ class Libp2pTransport(Transport):
         if peer == self.peer_id:
             raise PeerUnreachableError(f"{address} is this peer's own address")
         try:
-            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+            async with asyncio.timeout(
+                None if path == PUBLIC_RELAYS else _CONNECT_TIMEOUT_S
+            ):  # a call has its own limit
                 await self._ready()
-                await self.daemon.connect(peer, [path], timeout_s=_CONNECT_TIMEOUT_S)
+                await self._connect(peer, [path], timeout_s=_CONNECT_TIMEOUT_S)
         except TimeoutError:
             raise PeerUnreachableError(f"{peer} does not answer at {path}") from None
         self._dial_policy.add_given(address)
@@ -220,6 +258,7 @@ class Libp2pTransport(Transport):
             await self.__aexit__()
             raise
         self._tasks.spawn(self._upkeep())
+        self._tasks.spawn(self.rendezvous.run())
         self._tasks.spawn(self._repeat(self._reservations.update))
         self._tasks.spawn(self._repeat(self._leave_relays))
         return self
@@ -228,6 +267,7 @@ class Libp2pTransport(Transport):
         self._is_running = False
         for tasks in (self._tasks, self._registrations, self.incoming.tasks, self._relay_service.tasks):
             await tasks.end()
+        await self.rendezvous.tasks.end()
         await self._hole_punching.tunnels.end()
         await self.daemon.shutdown()
         for _ in range(10):  # hivemind's tasks fail without p2pd; let the event loop run until they have ended
@@ -246,10 +286,29 @@ class Libp2pTransport(Transport):
         sources = self._relay_server, self._known, self._initial
         return list(dict.fromkeys(path for source in sources for path in source.get(peer, [])))
 
+    async def _connect(self, peer: PeerId, paths: list[str], *, timeout_s: float) -> None:
+        """Connect at any of these paths. Raises PeerUnreachableError."""
+        if PUBLIC_RELAYS not in paths:
+            return await self.daemon.connect(peer, paths, timeout_s=timeout_s)
+        if peer in await self.daemon.connected_peers():
+            return None
+        attempts = [asyncio.create_task(self.rendezvous.connect(peer))]
+        if others := [path for path in paths if path != PUBLIC_RELAYS]:
+            attempts.append(asyncio.create_task(self.daemon.connect(peer, others, timeout_s=timeout_s)))
+        try:
+            for attempt in asyncio.as_completed(attempts):
+                with contextlib.suppress(PeerUnreachableError):
+                    return await attempt
+            return attempts[0].result()  # raises the error that says most
+        finally:
+            for task in attempts:
+                task.cancel()
+            await asyncio.gather(*attempts, return_exceptions=True)
+
     async def _try_connect(self, peer: PeerId, timeout_s: float) -> bool:
         try:
             paths = self._paths(peer) or self._reservations.likely_paths(peer)
-            await self.daemon.connect(peer, paths, timeout_s=timeout_s)
+            await self._connect(peer, paths, timeout_s=timeout_s)
         except PeerUnreachableError as error:
             logger.debug("%s", error)
             return False

@@ -22,7 +22,7 @@ async def connect_to_any(paths: Sequence[str], *, listen: Sequence[str]) -> sock
     """The first connection to one of these IP addresses that comes about within TIMEOUT_S; None if there is none.
 
     Args:
-        listen: p2pd's listen addresses.
+        listen: of these addresses, the first one of the same IP version is the source.
     """
     sockets = []
     for path in paths:
@@ -70,10 +70,14 @@ def _is_connected(candidate: socket.socket) -> bool:
     return True
 
 
-async def pass_to_daemon(remote: socket.socket) -> None:
-    """Connect `remote` to p2pd, which listens at the same local address. Returns when either side has closed."""
+async def pass_to_daemon(remote: socket.socket, *, listen: Sequence[str]) -> None:
+    """Connect `remote` to the p2pd that listens at these addresses. Returns when either side has closed."""
     with remote, contextlib.suppress(OSError):
-        await _join(remote, await asyncio.open_connection(*remote.getsockname()[:2]))
+        own_ip = remote.getsockname()[0]
+        places = sorted(filter(None, map(ip_and_port, listen)), key=lambda each: (":" in each[0]) != (":" in own_ip))
+        for host, port in places[:1]:
+            host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+            await _join(remote, await asyncio.open_connection(host, port))
 
 
 def open_entrance() -> tuple[socket.socket, str]:

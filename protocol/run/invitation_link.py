@@ -20,7 +20,7 @@ from protocol.wire.messages import Value, pack, unpack
 
 PREFIX = "llmnode1"
 _ANY_PREFIX = re.compile(r"llmnode[1-9]")
-MAX_ADDRESSES = 4
+MAX_ADDRESSES = 5
 _MAX_CHARS = 4096
 """Also protects the decoder of base58, whose time is quadratic in the length."""
 _CHECKSUM_BYTES = 4

@@ -43,6 +43,10 @@ NUM_TRUSTED_HOLDERS = 2
 
 Reach = Literal["direct", "relay", "none"]
 """How a new connection to a peer can be made."""
+Way = Literal["local", "direct", "relay", "hole", "random_ports", "none"]
+"""How peers in other networks reach this node. local: it listens only on loopback. direct: at an open port. relay: through a
+relay of the run. hole: public relays introduce them, and they punch a hole. random_ports: likewise, but the router allows no
+hole, so only peers with an open port get through. none: not at all."""
 
 
 class Stream(ABC):
@@ -219,6 +223,14 @@ class Transport(ABC):
             groups: the nodes that offer to relay, in groups of equally good ones. The best group comes first.
             server: the unchecked addresses of a relay server, which is preferred to all nodes.
         """
+
+    async def use_public_relays(self, is_needed: bool) -> None:  # noqa: B027
+        """Say whether other members lack a way to this node. If it has no open port either, it then listens at public
+        relays, and `addresses` include that."""
+
+    async def way(self) -> Way | None:
+        """How peers in other networks reach this node; None while that is not known."""
+        return None
 
     def offer_relay(self, is_on: bool) -> None:  # noqa: B027
         """Begin or end relaying for other members. Relayed bytes count as this node's `traffic`."""

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from bootstrap.controls import Controls
-from bootstrap.relay_contact import relay_command
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
+from bootstrap.status.reach import relay_command
 from node.runtime.home import Home, blobs_of
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress

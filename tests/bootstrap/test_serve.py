@@ -13,6 +13,7 @@ from bootstrap.serve import ServeOptions, read_manifest, serve_run
 from node.runtime.home import Home
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
+from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.events import recording
 from tests.node.runs import Run
@@ -21,11 +22,10 @@ from tests.protocol.samples import ORGANISER, virtual
 from tests.waiting import eventually
 
 CASES = [
-    (["10.0.0.5"], [], True),
-    (["10.0.0.5"], ["/x"], False),
-    (["8.8.8.8"], [], False),
-    (["127.0.0.1"], [], False),
-    (["10.0.0.5", "10.0.0.5", "8.8.8.8"], [], False),  # the router has opened a port
+    (["10.0.0.5"], "10.0.0.5"),
+    (["8.8.8.8"], "8.8.8.8"),
+    (["127.0.0.1"], "127.0.0.1"),
+    (["10.0.0.5", "10.0.0.5", "8.8.8.8"], "8.8.8.8"),  # the router has opened a port
 ]
 
 
@@ -37,10 +37,10 @@ def home_and_manifest(folder: Path, run: Run) -> tuple[Home, Path]:
     return home, path
 
 
-@pytest.mark.parametrize(("hosts", "announce", "is_warned"), CASES)
+@pytest.mark.parametrize(("hosts", "linked"), CASES)
 @virtual
-async def test_the_organiser_is_warned_if_only_the_local_network_can_reach_the_node(
-    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, hosts: list[str], announce: list[str], is_warned: bool
+async def test_the_link_is_printed_after_the_router_has_had_time_to_open_a_port(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, hosts: list[str], linked: str
 ) -> None:
     transport = MemoryTransport(MemoryNetwork(), ORGANISER.peer_id)
     events, recorded = recording()
@@ -48,10 +48,11 @@ async def test_the_organiser_is_warned_if_only_the_local_network_can_reach_the_n
     addresses = ([f"/ip4/{host}/tcp/1/p2p/{ORGANISER.peer_id}"] for host in each_time)
     monkeypatch.setattr(transport, "addresses", AsyncMock(side_effect=addresses))
     monkeypatch.setattr("bootstrap.serve.Libp2pTransport", lambda **_: transport)
-    node = *home_and_manifest(tmp_path, run), DaemonConfig(runtime_dir=tmp_path, announce=announce)
+    node = *home_and_manifest(tmp_path, run), DaemonConfig(runtime_dir=tmp_path)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(serve_run(*node, ServeOptions(), events=events), timeout=30)
-    assert bool(recorded.named("no_public_address")) == is_warned
+    (address,) = InvitationLink.decode(recorded.fields("serving")[0]["link"]).addresses
+    assert address.startswith(f"/ip4/{linked}/")
 
 
 @pytest.mark.net

@@ -169,7 +169,7 @@ def strings(*parts: ast.AST) -> Iterator[str]:
 def test_every_event_that_code_waits_for_is_reported_somewhere(code: list[tuple[str, ast.AST]]) -> None:
     """This includes what ends a lasting warning, and the slow tests and benchmarks, which seldom run."""
     read = [(place, name) for place, part in code for name in names_read_by(part)]
-    assert {"swarm_reachable", "serving", "no_public_address"} <= {name for _, name in read}
+    assert {"swarm_reachable", "serving", "reach"} <= {name for _, name in read}
     assert [(place, name) for place, name in read if name not in event_names()] == []
 
 

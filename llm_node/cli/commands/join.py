@@ -19,6 +19,7 @@ from llm_node.cli.options import (
     MemoryOption,
     NameOption,
     PortMappingOption,
+    PublicRelaysOption,
     TextFieldOption,
     ThreadsOption,
     TrainingDeviceOption,
@@ -95,6 +96,7 @@ def join(
     listen: ListenOption = None,
     announce: AnnounceOption = None,
     port_mapping: PortMappingOption = True,
+    public_relays: PublicRelaysOption = None,
     threads: ThreadsOption = 0,
     memory: MemoryOption = 0.0,
     rounds: Annotated[
@@ -190,5 +192,7 @@ def join(
         limits_home=owners,
         script=ScriptChannel(*map(int, script.split(","))) if script else None,
     )
-    config = DaemonConfig(runtime_dir=place.runtime, port_mapping=port_mapping, **addresses)
+    config = DaemonConfig(
+        runtime_dir=place.runtime, port_mapping=port_mapping, public_relays=public_relays, **addresses
+    )
     terminal.run_join(place, config, options, link=link, as_json=events)

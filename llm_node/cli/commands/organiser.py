@@ -25,6 +25,7 @@ from llm_node.cli.options import (
     ModelOption,
     NameOption,
     PortMappingOption,
+    PublicRelaysOption,
     RelayOption,
     RunOption,
     SettingsOption,
@@ -205,6 +206,7 @@ def bootstrap(
     announce: AnnounceOption = None,
     relay: RelayOption = None,
     port_mapping: PortMappingOption = True,
+    public_relays: PublicRelaysOption = None,
     peer: Annotated[
         list[str] | None,
         typer.Option(
@@ -258,7 +260,13 @@ def bootstrap(
     from protocol.libp2p.process import DaemonConfig
 
     place = Home.at(home)
-    config = DaemonConfig(runtime_dir=place.runtime, relay_service=True, port_mapping=port_mapping, **addresses)
+    config = DaemonConfig(
+        runtime_dir=place.runtime,
+        relay_service=True,
+        port_mapping=port_mapping,
+        public_relays=public_relays,
+        **addresses,
+    )
     source = manifest or _own_run(place, run, link, has_peers=bool(peer))
     options = ServeOptions(
         http=page,

@@ -22,6 +22,7 @@ from llm_node.cli.options import (
     MemoryOption,
     ModelOption,
     PortMappingOption,
+    PublicRelaysOption,
     RelayOption,
     SettingsOption,
     TextFieldOption,
@@ -103,6 +104,7 @@ def train(
     announce: AnnounceOption = None,
     relay: RelayOption = None,
     port_mapping: PortMappingOption = True,
+    public_relays: PublicRelaysOption = None,
     home: HomeOption = None,
 ) -> None:
     """Train a model on your data, and export it. Friends can join with the invitation link that this prints.
@@ -140,7 +142,12 @@ def train(
         overrides=overrides,
     )
     hosting = Hosting(
-        listen=addresses["listen"], announce=addresses["announce"], relay=relay, port_mapping=port_mapping, http=http
+        listen=addresses["listen"],
+        announce=addresses["announce"],
+        relay=relay,
+        port_mapping=port_mapping,
+        public_relays=public_relays,
+        http=http,
     )
     peer = PeerOptions(
         name="organiser",

@@ -50,7 +50,16 @@ from protocol.identity import BlobId, hold_identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.manifest import Manifest
 
-_BOOTSTRAP_EVENTS = ("web_page", "no_public_address", "not_approved", "earlier_model", "notice", "disk_error", "log")
+_BOOTSTRAP_EVENTS = (
+    "web_page",
+    "public_relays",
+    "reach",
+    "not_approved",
+    "earlier_model",
+    "notice",
+    "disk_error",
+    "log",
+)
 """The events of the bootstrap node that the user sees."""
 _PROMPT_CHARS = 200
 
@@ -64,6 +73,7 @@ class Hosting:
     announce: Sequence[str] = ()
     relay: Sequence[str] = ()
     port_mapping: bool = True
+    public_relays: bool | None = None
 
 
 class LocalRun:
@@ -116,6 +126,7 @@ class LocalRun:
             *(f"--announce={address}" for address in hosting.announce),
             *(f"--relay={address}" for address in hosting.relay),
             "--port-mapping" if hosting.port_mapping else "--no-port-mapping",
+            *{None: [], True: ["--public-relays"], False: ["--no-public-relays"]}[hosting.public_relays],
         ]
         self.say("Starting the bootstrap node")
         node = ChildNode(arguments, listener=self._show)
@@ -152,6 +163,7 @@ class LocalRun:
             ],
             listen=[*{f"{address.rpartition('/')[0]}/0": None for address in self._hosting.listen}],
             port_mapping=self._hosting.port_mapping,
+            public_relays=False,  # the bootstrap node on this machine relays for it
         )
         link = own_peer_link(self._home, published.fields["link"])
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
@@ -188,7 +200,7 @@ def run_training(
         if not has_ended(home, run.manifest):
             published = run.publish()
             run.say(
-                "Friends can join at any time with this private invitation link:",
+                "This private invitation link lets friends join:",
                 f"  {join_command(published.fields['link'], is_custom=False)}",
                 "",
             )

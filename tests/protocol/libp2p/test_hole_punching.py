@@ -3,10 +3,10 @@
 import asyncio
 import socket
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
-from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
 from protocol.libp2p.hole_punching import PUNCH_PROTOCOL, PunchMessage
 from protocol.libp2p.transport import Libp2pTransport
@@ -16,53 +16,56 @@ from tests.protocol.nodes import transport_in
 pytestmark = pytest.mark.net
 
 
-async def ask_for_tunnel(caller: Libp2pTransport, peer: PeerId) -> None:
-    async with await caller.open(peer, PUNCH_PROTOCOL) as stream:
-        await write_message(stream, PunchMessage(paths=["/ip4/127.0.0.1/tcp/1"]))
-        await read_message(stream, PunchMessage)
-        await stream.write(b"\0\0")
-        await stream.read_exactly(1)
-        with pytest.raises(StreamClosedError):
-            await stream.read_exactly(1)
-
-
-async def test_one_peer_gets_only_two_tunnels_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts = []
-    may_end = asyncio.Event()
-
-    async def connect_to_any(paths: list[str], *, listen: list[str]) -> None:
-        attempts.append(paths)
-        await may_end.wait()
-
-    monkeypatch.setattr("protocol.libp2p.tunnel.connect_to_any", connect_to_any)
-    async with transport_in(tmp_path / "node") as node, transport_in(tmp_path / "caller") as caller:
-        await caller.dial((await node.addresses())[0])
-        for _ in range(5):
-            await ask_for_tunnel(caller, node.peer_id)
-        assert len(attempts) == 2
-        may_end.set()
-        await ask_for_tunnel(caller, node.peer_id)
-        assert len(attempts) == 3
-
-
-async def test_tunnels_that_a_node_opens_itself_are_limited_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    may_end = asyncio.Event()
+@pytest.fixture
+def may_end(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Every hole is punched at once, and its tunnel lasts until this event is set."""
+    event = asyncio.Event()
 
     async def connect_to_any(paths: list[str], *, listen: list[str]) -> socket.socket:
         return socket.socket()
 
-    async def pass_from_daemon(remote: socket.socket, entrance: socket.socket) -> None:
-        with entrance:
-            await may_end.wait()
+    async def pass_on(remote: socket.socket, entrance: socket.socket | None = None, **_: object) -> None:
+        with remote, entrance or remote:
+            await event.wait()
 
     monkeypatch.setattr("protocol.libp2p.tunnel.connect_to_any", connect_to_any)
-    monkeypatch.setattr("protocol.libp2p.tunnel.pass_from_daemon", pass_from_daemon)
-    async with transport_in(tmp_path / "node") as node:
-        punching, peer = node._hole_punching, PeerId("other")
-        assert [bool(await punching._open_tunnel(peer, [])) for _ in range(3)] == [True, True, False]
+    monkeypatch.setattr("protocol.libp2p.tunnel.pass_from_daemon", pass_on)
+    monkeypatch.setattr("protocol.libp2p.tunnel.pass_to_daemon", pass_on)
+    return event
+
+
+async def ask_for_tunnel(caller: Libp2pTransport, peer: PeerId) -> bool:
+    async with await caller.open(peer, PUNCH_PROTOCOL) as stream:
+        await write_message(stream, PunchMessage(paths=["/ip4/127.0.0.1/tcp/1"]))
+        await read_message(stream, PunchMessage)
+        await stream.write(b"\0\0")
+        return await stream.read_exactly(2) == b"\0\1"
+
+
+async def test_one_peer_gets_only_two_tunnels_at_a_time(tmp_path: Path, may_end: asyncio.Event) -> None:
+    async with transport_in(tmp_path / "node") as node, transport_in(tmp_path / "caller") as caller:
+        await caller.dial((await node.addresses())[0])
+        assert [await ask_for_tunnel(caller, node.peer_id) for _ in range(3)] == [True, True, False]
         may_end.set()
-        await asyncio.gather(*punching.tunnels)
-        assert await punching._open_tunnel(peer, [])
-        await asyncio.gather(*punching.tunnels)
+        await asyncio.gather(*node._hole_punching.tunnels)
+        assert await ask_for_tunnel(caller, node.peer_id)
+
+
+async def punch(node: Libp2pTransport, *, answer: bytes = b"\1") -> bool:
+    stream = AsyncMock(**{"read_exactly.return_value": answer})
+    return bool(await node._hole_punching.punch(stream, PeerId("other"), [], listen=[]))
+
+
+async def test_tunnels_that_a_node_opens_itself_are_limited_too(tmp_path: Path, may_end: asyncio.Event) -> None:
+    async with transport_in(tmp_path / "node") as node:
+        assert [await punch(node) for _ in range(3)] == [True, True, False]
+        may_end.set()
+        await asyncio.gather(*node._hole_punching.tunnels)
+        assert await punch(node)
+        await asyncio.gather(*node._hole_punching.tunnels)
+
+
+@pytest.mark.usefixtures("may_end")
+async def test_a_connection_that_the_other_peer_does_not_confirm_is_not_used(tmp_path: Path) -> None:
+    async with transport_in(tmp_path / "node") as node:
+        assert not await punch(node, answer=b"\0")

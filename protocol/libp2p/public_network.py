@@ -1,0 +1,230 @@
+"""A visit to the public libp2p network, which the nodes of IPFS form. Most of them relay a few kilobytes for any peer.
+
+Each visit has a p2pd of its own. So strangers never get a connection to the node's p2pd, and no data and no weights can
+pass a public relay. It stores nothing in the public DHT, and does not serve it.
+
+Why not p2pd's DHT client: it sends queries in the background for as long as it runs, and it dials every address that a
+stranger names, also private ones and those of its outdated QUIC. The lookup here dials only public IPv4 addresses, with TCP.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import os
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from protocol.errors import LlmNodeError, UserError
+from protocol.identity import PeerId
+from protocol.libp2p.addresses import ip_and_port, is_public
+from protocol.libp2p.daemon import Daemon, binary_id
+from protocol.libp2p.hivemind import Multiaddr, MultiaddrError, PeerID
+from protocol.libp2p.process import DaemonConfig, DaemonProcess
+from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage, read_protobuf, write_protobuf
+from protocol.libp2p.relay import HOP
+from protocol.wire.transport import Stream, Traffic
+
+BOOTSTRAP_VARIABLE = "LIBP2P_BOOTSTRAP_PEERS"
+"""An environment variable that replaces the addresses below: others with commas between them, or none."""
+_BOOTSTRAP_ADDRESSES = (
+    "/dnsaddr/bootstrap.libp2p.io/p2p/QmNnooDu7bfjPFoTZYxMNLWUQJyrVwtbZg5gBMjTezGAJN",
+    "/dnsaddr/bootstrap.libp2p.io/p2p/QmQCU2EcMqAqQPR2i9bChDtGNJchTbq5TbXJJ16u19uLTa",
+    "/dnsaddr/bootstrap.libp2p.io/p2p/QmbLHAnMoJPWSCR5Zhtx6BHJX9KiKNN6tpvbUcqanj75Nb",
+    "/dnsaddr/bootstrap.libp2p.io/p2p/QmcZf59bWwK5XFi76CZX8cbJ4BhTzzA3gU1ZjYZcYW3dwt",
+    "/ip4/104.131.131.82/tcp/4001/p2p/QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ",
+)
+"""The nodes through which IPFS programs enter the network."""
+
+NUM_NEAREST = 16
+QUERY_TIMEOUT_S = 6.0
+LOOKUP_TIMEOUT_S = 20.0
+_MAX_PARALLEL_QUERIES = 6
+_MAX_QUERIES = 100
+_MAX_PEERS_PER_ANSWER = 20
+_MAX_PATHS_PER_PEER = 2
+_NUM_OBSERVERS = 4
+_MAX_ANSWER_BYTES = 256 << 10
+_KADEMLIA = "/ipfs/kad/1.0.0"
+_FIND_NODE = 4
+_IDENTIFY = "/ipfs/id/1.0.0"
+_PING = "/ipfs/ping/1.0.0"
+_PING_BYTES = 32
+
+Nodes = dict[PeerId, list[str]]
+"""The addresses of public nodes, without their peer ids."""
+
+
+def bootstrap_nodes() -> Nodes:
+    """The nodes at which a lookup begins.
+
+    Raises:
+        UserError: BOOTSTRAP_VARIABLE has a malformed address.
+    """
+    given = os.environ.get(BOOTSTRAP_VARIABLE)
+    nodes: Nodes = {}
+    for address in _BOOTSTRAP_ADDRESSES if given is None else given.replace(",", " ").split():
+        path, _, peer = address.rpartition("/p2p/")
+        try:
+            Multiaddr(address)
+            binary_id(PeerId(peer))
+        except (ValueError, MultiaddrError):
+            path = ""
+        if not path:
+            raise UserError(f"{BOOTSTRAP_VARIABLE} has {address[:100]!a}; use addresses like /ip4/…/tcp/…/p2p/…")
+        nodes.setdefault(PeerId(peer), []).append(path)
+    return nodes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutsideView:
+    """How a port of this machine looks from the internet.
+
+    Attributes:
+        path: its public IP address and port; empty if no node has told them.
+        has_random_ports: whether the router gives each connection another port (a symmetric NAT). Then no hole can be punched.
+    """
+
+    path: str = ""
+    has_random_ports: bool = False
+
+
+class PublicNetwork:
+    """The queries of one visit. `visit` makes it."""
+
+    def __init__(self, daemon: Daemon, bootstrap: Nodes) -> None:
+        self.daemon = daemon
+        self._bootstrap = bootstrap
+
+    async def nearest(self, target: PeerId) -> list[PeerId]:
+        """The live nodes whose ids are nearest to `target`, the nearest one first. They are connected afterwards."""
+        goal = _position(target)
+        nodes = dict(self._bootstrap)
+        queries: dict[PeerId, asyncio.Task[Nodes | None]] = {}
+
+        def nearest_unless_failed() -> list[PeerId]:
+            failed = {node for node, query in queries.items() if query.done() and query.result() is None}
+            return sorted(nodes.keys() - failed - {target}, key=lambda node: _position(node) ^ goal)
+
+        running: set[asyncio.Task[Nodes | None]] = set()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                    while True:
+                        unasked = [node for node in nearest_unless_failed()[:NUM_NEAREST] if node not in queries]
+                        for node in unasked[: min(_MAX_PARALLEL_QUERIES - len(running), _MAX_QUERIES - len(queries))]:
+                            queries[node] = asyncio.create_task(self._ask_for_nearer(node, nodes[node], target))
+                            running.add(queries[node])
+                        if not running:
+                            break
+                        done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+                        for query in done:
+                            nodes = (query.result() or {}) | nodes
+            return [node for node in nearest_unless_failed() if node in queries and queries[node].done()][:NUM_NEAREST]
+        finally:
+            for query in running:
+                query.cancel()
+
+    async def _ask_for_nearer(self, node: PeerId, paths: list[str], target: PeerId) -> Nodes | None:
+        """The nodes near `target` that `node` knows; None if it does not answer."""
+        try:
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                await self.daemon.connect(node, paths, timeout_s=QUERY_TIMEOUT_S)
+                async with await self.daemon.open_stream(node, _KADEMLIA, timeout_s=QUERY_TIMEOUT_S) as stream:
+                    await write_protobuf(stream, KademliaMessage(type=_FIND_NODE, key=binary_id(target)))
+                    answer = await read_protobuf(stream, KademliaMessage, max_bytes=_MAX_ANSWER_BYTES)
+        except (LlmNodeError, TimeoutError):
+            return None
+        named = {
+            PeerId(PeerID(peer.id).to_base58()): [path for path in map(_path_of, peer.addresses) if _may_dial(path)]
+            for peer in answer.closer_peers[:_MAX_PEERS_PER_ANSWER]
+            if 0 < len(peer.id) <= 64  # encoding a long one would take seconds
+        }
+        return {peer: paths[:_MAX_PATHS_PER_PEER] for peer, paths in named.items() if paths}
+
+    async def outside_view(self, nodes: Sequence[PeerId]) -> OutsideView:
+        """How some of these connected nodes see the port of this visit. The majority counts, because a node can lie."""
+        seen = await asyncio.gather(*(observed_path(self.daemon, node) for node in nodes[:_NUM_OBSERVERS]))
+        counts = Counter(filter(_may_dial, seen))
+        if not counts:
+            return OutsideView()
+        ((path, count),) = counts.most_common(1)
+        return OutsideView(path=path, has_random_ports=count == 1 and len(counts) > 1)
+
+    async def is_alive(self, node: PeerId) -> bool:
+        """Whether the existing connection to a node still works. This also keeps the port open in the router."""
+        with contextlib.suppress(LlmNodeError, TimeoutError):
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                if node in await self.daemon.connected_peers():
+                    async with await self.daemon.open_stream(node, _PING, timeout_s=QUERY_TIMEOUT_S) as stream:
+                        await stream.write(bytes(_PING_BYTES))
+                        return await stream.read_exactly(_PING_BYTES) == bytes(_PING_BYTES)
+        return False
+
+    async def keep_only(self, nodes: Collection[PeerId]) -> None:
+        """Close the connections to all other nodes."""
+        for node in await self.daemon.connected_peers():
+            if node not in nodes:
+                await self.daemon.disconnect(node)
+
+
+@contextlib.asynccontextmanager
+async def visit(
+    bootstrap: Nodes,
+    *,
+    runtime_dir: Path,
+    traffic: Traffic,
+    key_file: Path | None = None,
+    on_stream: Callable[[str, Stream], None],
+) -> AsyncIterator[PublicNetwork]:
+    """Run a p2pd for the public network inside the block.
+
+    Args:
+        key_file: None for a temporary key.
+
+    Raises:
+        UserError: p2pd does not start.
+    """
+
+    async def do_nothing(*_: object) -> None:
+        pass
+
+    process = DaemonProcess(key_file, DaemonConfig(runtime_dir=runtime_dir, port_mapping=False, routes=False))
+    daemon = Daemon(process, traffic=traffic, on_stream=on_stream, on_respawn=do_nothing, before_call=do_nothing)
+    await daemon.start()
+    try:
+        await daemon.serve(HOP)  # or p2pd would relay for strangers
+        yield PublicNetwork(daemon, bootstrap)
+    finally:
+        await daemon.shutdown()
+
+
+async def observed_path(daemon: Daemon, peer: PeerId) -> str:
+    """The IP address and port from which a connected peer sees us connect; empty if it does not say."""
+    with contextlib.suppress(LlmNodeError, TimeoutError):
+        async with (
+            asyncio.timeout(QUERY_TIMEOUT_S),
+            await daemon.open_stream(peer, _IDENTIFY, timeout_s=QUERY_TIMEOUT_S) as stream,
+        ):
+            answer = await read_protobuf(stream, IdentifyMessage, max_bytes=_MAX_ANSWER_BYTES)
+        return _path_of(answer.observed_address)
+    return ""
+
+
+def _path_of(binary: bytes) -> str:
+    """The text of a binary multiaddress that has only an IP address and a TCP port; empty for any other."""
+    path = ""
+    if len(binary) in (8, 20):  # IPv4, IPv6
+        with contextlib.suppress(ValueError, MultiaddrError):
+            path = str(Multiaddr(binary))
+    return path if ip_and_port(path) else ""
+
+
+def _may_dial(path: str) -> bool:
+    return path.startswith("/ip4/") and is_public(path)
+
+
+def _position(peer: PeerId) -> int:
+    """The place of a peer id in Kademlia's space."""
+    return int.from_bytes(hashlib.sha256(binary_id(peer)).digest())
