@@ -26,11 +26,10 @@ from bootstrap.creation.new_run import with_initial_state
 from bootstrap.creation.run_data import private_text_file
 from bootstrap.data.blob_repair import BlobRepair
 from bootstrap.data.later_parts import LaterParts
-from bootstrap.relay_contact import RelayContact
+from bootstrap.reach import ReachWatch, RelayContact
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, published_runs
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
-from bootstrap.status.reach import ReachWatch
 from bootstrap.timekeeper import Timekeeper
 from model.data.shards import Tokens, decode_tokens
 from model.training.initial_model import model_shapes

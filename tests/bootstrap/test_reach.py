@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from bootstrap.controls import Controls
+from bootstrap.reach import relay_command
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
-from bootstrap.status.reach import relay_command
 from node.runtime.home import Home, blobs_of
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
@@ -79,7 +79,7 @@ async def test_a_friend_reaches_the_node_through_the_relay_until_the_invitation_
 async def test_the_organiser_gets_the_right_command_if_the_relay_serves_another_organiser(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bootstrap.relay_contact.RESERVATION_WAIT_S", 1.5)
+    monkeypatch.setattr("bootstrap.reach.RESERVATION_WAIT_S", 1.5)
     home, path = home_and_manifest(tmp_path, run)
     async with (
         relay_server_in(tmp_path / "server", identity(7).peer_id) as server,
