@@ -1,0 +1,187 @@
+"""Calls through a public relay, which here is one of our own nodes on loopback. The tests in tests/net have routers and kubo."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from protocol.errors import NoWayError, UserError
+from protocol.identity import PeerId
+from protocol.libp2p import public_network
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router
+from protocol.libp2p.daemon import binary_id
+from protocol.libp2p.hivemind import Multiaddr
+from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage
+from protocol.libp2p.public_network import BOOTSTRAP_VARIABLE, OutsideView, PublicNetwork, bootstrap_nodes
+from protocol.libp2p.transport import Libp2pTransport
+from protocol.run.gate import Gate
+from protocol.run.membership import Membership
+from protocol.run.run_facts import RunFacts
+from tests.protocol.nodes import answers, transport_in
+from tests.protocol.samples import ORGANISER, identity, manifest, ticket
+from tests.waiting import eventually
+
+MANIFEST = manifest(ORGANISER)
+
+
+@contextlib.asynccontextmanager
+async def public_node(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Libp2pTransport]:
+    monkeypatch.setattr("protocol.libp2p.rendezvous.HEAD_START_S", 0.0)
+    async with transport_in(folder / "p", relay_service=True) as node:
+        monkeypatch.setenv(BOOTSTRAP_VARIABLE, (await node.addresses())[0])
+        yield node
+
+
+async def listen(node: Libp2pTransport) -> str:
+    await node.use_public_relays(True)
+    await eventually(lambda: node.rendezvous.way == "hole")
+    return (await node.addresses())[-1]
+
+
+@pytest.mark.net
+async def test_only_an_invited_caller_gets_a_connection_and_it_does_not_pass_the_relay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with (
+        public_node(tmp_path, monkeypatch) as relay,
+        transport_in(tmp_path / "n", public_relays=True, relay_service=True) as node,
+        transport_in(tmp_path / "f", public_relays=True) as friend,
+        transport_in(tmp_path / "s", public_relays=True) as stranger,
+    ):
+        Gate(node, Membership(RunFacts(MANIFEST), unix_time=lambda: 0.0))
+        Gate(friend).present(identity(1), ticket().certify(identity(1).peer_id))
+        address = await listen(node)
+        assert address == f"{PUBLIC_RELAYS}/p2p/{node.peer_id}"
+        with pytest.raises(NoWayError, match="this run needs an invitation"):
+            await stranger.dial(address)
+        assert await friend.dial(address) == node.peer_id
+        assert await friend.daemon.connected_peers() == {node.peer_id: True}
+        assert await stranger.daemon.connected_peers() == {}
+        assert relay.peer_id not in await node.daemon.connected_peers()
+
+
+@pytest.mark.net
+async def test_the_error_says_whether_the_relays_or_the_peer_are_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        async with public_node(tmp_path, monkeypatch):
+            caller = await stack.enter_async_context(transport_in(tmp_path / "c", public_relays=True))
+            with pytest.raises(NoWayError, match="that machine is not connected to them") as caught:
+                await caller.dial(f"{PUBLIC_RELAYS}/p2p/{identity(1).peer_id}")
+            assert caught.value.may_pass
+        with pytest.raises(NoWayError, match="this machine cannot reach the public relays"):
+            await caller.dial(f"{PUBLIC_RELAYS}/p2p/{identity(2).peer_id}")
+
+
+@pytest.mark.net
+@pytest.mark.parametrize(("option", "reason"), [(None, "only loopback"), (False, "--no-public-relays")])
+async def test_a_node_that_may_not_use_public_relays_contacts_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: bool | None, reason: str
+) -> None:
+    async with (
+        public_node(tmp_path, monkeypatch) as relay,
+        transport_in(tmp_path / "n", public_relays=option, relay_service=True) as node,
+    ):
+        await node.use_public_relays(True)
+        with pytest.raises(NoWayError, match=reason):
+            await node.dial(f"{PUBLIC_RELAYS}/p2p/{identity(1).peer_id}")
+        assert not node.rendezvous.is_listening
+        assert await relay.daemon.connected_peers() == {}
+
+
+@pytest.mark.net
+async def test_no_relay_is_asked_if_another_address_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with (
+        public_node(tmp_path, monkeypatch) as relay,
+        transport_in(tmp_path / "n") as node,
+        transport_in(tmp_path / "c", public_relays=True) as caller,
+    ):
+        monkeypatch.setattr("protocol.libp2p.rendezvous.HEAD_START_S", 3600.0)
+        await caller.learn(node.peer_id, [f"{PUBLIC_RELAYS}/p2p/{node.peer_id}", *await node.addresses()])
+        assert await answers(caller, node.peer_id)
+        assert await relay.daemon.connected_peers() == {}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [
+        (["/ip4/192.168.0.2"], True),
+        (["/ip4/100.64.0.2", "/ip6/2a00:177::2"], True),
+        (["/ip4/192.168.0.2", "/ip4/11.0.0.2"], False),
+        (["/ip6/2a00:177::2"], False),
+        (["/ip4/127.0.0.1"], False),
+    ],
+)
+def test_a_node_is_behind_a_router_if_all_its_ipv4_addresses_are_private(hosts: list[str], expected: bool) -> None:
+    assert is_behind_router([f"{host}/tcp/1/p2p/{ORGANISER.peer_id}" for host in hosts]) == expected
+
+
+def test_the_addresses_of_the_public_network_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(BOOTSTRAP_VARIABLE)
+    assert len(bootstrap_nodes()) == 5
+    for wrong in ("example.org", "/ip4/11.0.0.2/tcp/1", "/ip4/11.0.0.2/tcp/1/p2p/0"):
+        monkeypatch.setenv(BOOTSTRAP_VARIABLE, wrong)
+        with pytest.raises(UserError, match=BOOTSTRAP_VARIABLE):
+            bootstrap_nodes()
+
+
+def network_that_answers(monkeypatch: pytest.MonkeyPatch, answer: Any) -> tuple[PublicNetwork, AsyncMock]:
+    """A visit in which `answer(node)` gives each reply. Also returns the mock that notes the connections."""
+
+    async def open_stream(peer: PeerId, *_: object, **__: object) -> AsyncMock:
+        return AsyncMock(**{"__aenter__.return_value": AsyncMock(peer=peer)})
+
+    monkeypatch.setattr(public_network, "read_protobuf", AsyncMock(side_effect=lambda s, *_, **__: answer(s.peer)))
+    daemon = Mock(connect=AsyncMock(), open_stream=open_stream)
+    return PublicNetwork(daemon, {identity(0).peer_id: ["/ip4/11.0.0.1/tcp/1"]}), daemon.connect
+
+
+def naming(nodes: dict[PeerId, list[str]]) -> Any:
+    peers = [{"id": binary_id(n), "addresses": [Multiaddr(p).to_bytes() for p in paths]} for n, paths in nodes.items()]
+    return KademliaMessage(closer_peers=peers)
+
+
+async def test_a_lookup_dials_only_public_tcp_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    unwanted = ["/ip4/192.168.0.1/tcp/80", "/ip4/127.0.0.1/tcp/22", "/ip4/11.0.0.2/udp/4001", "/dns4/example.org/tcp/1"]
+    named = {identity(1).peer_id: unwanted, identity(2).peer_id: [*unwanted, "/ip4/11.0.0.2/tcp/1"]}
+    network, connect = network_that_answers(monkeypatch, lambda _: naming(named))
+    assert set(await network.nearest(ORGANISER.peer_id)) == {identity(0).peer_id, identity(2).peer_id}
+    assert [call.args[1] for call in connect.call_args_list] == [["/ip4/11.0.0.1/tcp/1"], ["/ip4/11.0.0.2/tcp/1"]]
+
+
+async def test_a_lookup_finds_the_nearest_nodes_of_a_large_network_with_few_queries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    positions = {peer: public_network._position(peer) for peer in (identity(number).peer_id for number in range(250))}
+    goal = public_network._position(ORGANISER.peer_id)
+
+    def by_distance(peers: Any, to: int) -> list[PeerId]:
+        return sorted(peers, key=lambda peer: positions[peer] ^ to)
+
+    def answer(node: PeerId) -> Any:
+        buckets: dict[int, list[PeerId]] = {}
+        for peer, position in positions.items():
+            buckets.setdefault((position ^ positions[node]).bit_length(), []).append(peer)
+        known = [peer for bucket in buckets.values() for peer in bucket[:20]]
+        return naming({peer: ["/ip4/11.0.0.2/tcp/1"] for peer in by_distance(known, goal)[:20]})
+
+    network, connect = network_that_answers(monkeypatch, answer)
+    expected = by_distance(positions.keys() - {ORGANISER.peer_id}, goal)[: public_network.NUM_NEAREST]
+    assert await network.nearest(ORGANISER.peer_id) == expected
+    assert connect.call_count < 50
+
+
+@pytest.mark.parametrize(
+    ("ports", "is_random"), [([1, 1, 1], False), ([2, 1, 1], False), ([1, 2, 3], True), ([1], False)]
+)
+async def test_one_lying_node_does_not_make_the_ports_look_random(
+    monkeypatch: pytest.MonkeyPatch, ports: list[int], is_random: bool
+) -> None:
+    seen = {identity(number).peer_id: Multiaddr(f"/ip4/11.9.0.2/tcp/{port}") for number, port in enumerate(ports)}
+    network, _ = network_that_answers(monkeypatch, lambda node: IdentifyMessage(observed_address=seen[node].to_bytes()))
+    expected = OutsideView(path="/ip4/11.9.0.2/tcp/1", has_random_ports=is_random)
+    assert await network.outside_view(list(seen)) == expected
