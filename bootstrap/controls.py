@@ -20,7 +20,7 @@ from bootstrap.amendments.amending import (
 from bootstrap.amendments.length_change import Reached, reached_by
 from bootstrap.invitation_book import InvitationBook, opened_book
 from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
-from node.runtime.home import Home, blobs_of, kept_manifest, read_list
+from node.runtime.home import ADDRESSES_FILE, Home, blobs_of, kept_manifest, read_list
 from node.status.store import SeenRecord, stored_records
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
@@ -37,8 +37,6 @@ from protocol.run.run_time import run_time, unpaused_s
 
 logger = logging.getLogger(__name__)
 
-ADDRESSES_FILE = "addresses.json"
-"""The addresses for new invitation links. The bootstrap node keeps them up to date."""
 DEFAULT_NAME = "default"
 """Name of the invitation that `llm-node bootstrap` prints."""
 OWN_NAME = "own-peer"

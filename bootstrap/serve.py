@@ -21,7 +21,7 @@ from bootstrap.amendments.pace_setter import PaceSetter
 from bootstrap.checkpoints.approval import DEFAULT_BUDGET_BYTES, Approval
 from bootstrap.checkpoints.auditing import checkpoint_weights
 from bootstrap.checkpoints.sampler import Sampler
-from bootstrap.controls import ADDRESSES_FILE, Controls
+from bootstrap.controls import Controls
 from bootstrap.creation.new_run import with_initial_state
 from bootstrap.creation.run_data import private_text_file
 from bootstrap.data.blob_repair import BlobRepair
@@ -41,9 +41,17 @@ from node.events import EventLog
 from node.learners.pipeline.planning.plan_book import PlanBook
 from node.learners.script.custom_weights import fetch_custom_weights
 from node.runtime.compute import Compute, ThreadCompute
-from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, read_list
+from node.runtime.home import (
+    ADDRESSES_FILE,
+    Home,
+    blobs_of,
+    keep_manifest,
+    kept_manifest,
+    read_list,
+)
 from node.status.document import StatusDocument, SwarmStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
+from node.status.page_address import PageAddress
 from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
 from node.swarm.control_file import ControlFile
@@ -83,7 +91,7 @@ class ServeOptions:
     """Choices of the organiser.
 
     Args:
-        http: host and port of the status page, or None.
+        http: the address of the status page, or None.
         name: shown on the status page.
         budget_bytes: disk space for approved checkpoints.
         tensorboard: the folder for the run's curves, or None.
@@ -91,7 +99,7 @@ class ServeOptions:
         relay: the addresses of a relay server for the run.
     """
 
-    http: tuple[str, int] | None = None
+    http: PageAddress | None = None
     name: str = ""
     budget_bytes: int = DEFAULT_BUDGET_BYTES
     tensorboard: Path | None = None
@@ -117,7 +125,7 @@ async def serve_run(
             validator=validate_entry,
             report=lambda text: events.info("public_relays", text),
         )
-        Gate(transport)  # refuses all peers until the node has its own gate
+        Gate(transport).present(identity, None)  # refuses all peers until the node has its own gate
         # If this node has moved, its peers do not know the new address. The transport dials them in the background.
         cached = [] if signed is None else read_list(home.run(signed.manifest.run_id) / "peers.json")
         for peer, known in groupby(cached, lambda address: address.rpartition("/")[2]):

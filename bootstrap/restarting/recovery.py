@@ -22,6 +22,7 @@ from node.runtime.home import Home
 from node.status.status_node import StatusNode
 from protocol.errors import UserError
 from protocol.run.invitation_link import InvitationLink
+from protocol.run.private_streams import NotInvitedError
 from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.transport import Transport
 
@@ -42,12 +43,13 @@ async def manifest_of_peers(
         raise UserError(
             "--peer has only the address of the lost machine; add --peer with the address that `join` prints for a volunteer"
         )
-    signed, _ = await find_manifest(transport, Wanted(home, others, link, PeerOptions()), events=events)
+    remedy = "restore the organiser's key into an empty home with: llm-node identity restore FILE --home FOLDER"
+    try:
+        signed, _ = await find_manifest(transport, Wanted(home, others, link, PeerOptions()), events=events)
+    except NotInvitedError:
+        raise UserError(f"the key in {home.root} is not that of the organiser of that run; {remedy}") from None
     if signed.manifest.organiser != transport.peer_id:
-        raise UserError(
-            f"the key in {home.root} is not that of the organiser of {signed.manifest.name}; restore the organiser's key "
-            "into an empty home with: llm-node identity restore FILE --home FOLDER"
-        )
+        raise UserError(f"the key in {home.root} is not that of the organiser of {signed.manifest.name}; {remedy}")
     return signed
 
 

@@ -1,7 +1,7 @@
 """The addresses of a bootstrap node that `llm-node train` or a user's script starts on this machine."""
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from protocol.errors import UserError
 from protocol.libp2p.addresses import check_port_is_free, on_all_interfaces
@@ -19,13 +19,6 @@ def free_node_port() -> int:
 def free_page_address() -> str:
     """A value for `--http`."""
     return f"127.0.0.1:{_free_port(PAGE_PORT, lambda port: [f'/ip4/127.0.0.1/tcp/{port}'])}"
-
-
-def local_addresses(listen: Sequence[str], node: str) -> list[str]:
-    """Where a peer on this machine reaches the node. Many routers do not let a machine reach its own public address."""
-    known = [address for address in listen if not address.endswith("/0")]
-    local = [address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/") for address in known]
-    return [f"{address}/p2p/{node}" for address in local]
 
 
 def _free_port(first: int, addresses: Callable[[int], list[str]]) -> int:

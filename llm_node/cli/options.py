@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from llm_node.cli.pasting import repeat_option
+from node.status.page_address import PageAddress
 from protocol.errors import ProtocolError, UserError
 from protocol.libp2p.addresses import (
     check_announced,
@@ -99,7 +100,9 @@ HttpOption = Annotated[
     typer.Option(
         "--http",
         metavar="HOST:PORT",
-        help="Serve the status page at this address, such as 0.0.0.0:8080 for everybody, or 127.0.0.1:8080.",
+        help="Serve the status page: 127.0.0.1:8080 for this machine. 0.0.0.0:8080 shows the run's names and samples to "
+        "everybody; a peer of a run that is not open answers only private networks. Add host names of the page with "
+        "commas: 0.0.0.0:8080,status.example.org.",
     ),
 ]
 NameOption = Annotated[str, typer.Option("--name", help="Name shown on the status page, at most 32 characters.")]
@@ -291,11 +294,6 @@ def relay_addresses(relay: list[str] | None, *, listen: list[str]) -> list[str]:
     return addresses
 
 
-def host_port(text: str | None) -> tuple[str, int] | None:
-    """`127.0.0.1:8080` → ("127.0.0.1", 8080)."""
-    if text is None:
-        return None
-    host, _, port = text.rpartition(":")
-    if not host or not port.isdecimal() or not 0 <= int(port) < 65536:
-        raise UserError(f"--http {text!r} is not HOST:PORT, such as 127.0.0.1:8080")
-    return host.strip("[]"), int(port)
+def page_address(text: str | None) -> PageAddress | None:
+    """The checked value of `--http`."""
+    return None if text is None else PageAddress.parse(text)

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Literal
 
 from llm_node.doctor.finding import Finding
@@ -12,9 +11,8 @@ from node.peer.pausing import run_needs
 from node.units import rate
 from protocol.discovery.checkup import CHECKUP_PROTOCOL, WINDOW_S, CheckupReply, begin_checkup, measure_bytes_per_s
 from protocol.errors import LlmNodeError, PeerUnreachableError
-from protocol.identity import Identity
-from protocol.run.invitations import Certificate
 from protocol.run.manifest import Manifest
+from protocol.run.private_streams import NotInvitedError, open_private
 from protocol.wire.transport import Transport
 
 CHECKUP_S = 25.0
@@ -25,24 +23,17 @@ _FORWARD = "forward a TCP port such as 4001 in your router and firewall, and joi
 Direction = Literal["upload", "download"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Applicant:
-    """The member that asks for the checkup, and the ports at which it expects connections."""
-
-    identity: Identity
-    certificate: Certificate | None
-    ports: list[int]
-
-
 async def check_connection(
-    transport: Transport, node: RunNode, applicant: Applicant, *, measures_speed: bool
+    transport: Transport, node: RunNode, *, ports: list[int], measures_speed: bool
 ) -> list[Finding]:
-    """The findings `reachable`, `upload` and `download`, as far as the checkup gets."""
+    """The findings `reachable`, `upload` and `download`, as far as the checkup gets. The node dials back at `ports`."""
     found: list[Finding] = []
     try:
         async with asyncio.timeout(CHECKUP_S):
-            async for finding in _checkup(transport, node, applicant, measures_speed=measures_speed):
+            async for finding in _checkup(transport, node, ports=ports, measures_speed=measures_speed):
                 found.append(finding)
+    except NotInvitedError as error:
+        found.append(Finding.of_problem("reachable", "failure", error))
     except PeerUnreachableError:
         text = "the bootstrap node does not offer this test"
         found.append(Finding("reachable", "warning", text, "ask the organiser to update llm-node"))
@@ -54,16 +45,10 @@ async def check_connection(
 
 
 async def _checkup(
-    transport: Transport, node: RunNode, applicant: Applicant, *, measures_speed: bool
+    transport: Transport, node: RunNode, *, ports: list[int], measures_speed: bool
 ) -> AsyncIterator[Finding]:
-    async with await transport.open(node.peer, CHECKUP_PROTOCOL) as stream:
-        reply = await begin_checkup(
-            stream,
-            caller=transport.peer_id,
-            member=applicant.identity,
-            certificate=applicant.certificate,
-            ports=applicant.ports,
-        )
+    async with open_private(transport, node.peer, CHECKUP_PROTOCOL) as stream:
+        reply = await begin_checkup(stream, ports=ports)
         yield _reach_finding(reply)
         if reply.status != "ok" or not measures_speed:
             return
@@ -76,10 +61,6 @@ async def _checkup(
 
 
 def _reach_finding(reply: CheckupReply) -> Finding:
-    if reply.status == "refused":
-        return Finding(
-            "reachable", "failure", "the bootstrap node refuses the invitation", "ask for a new invitation link"
-        )
     if reply.status == "busy":
         text = "not tested, because your invitation was used for many tests"
         return Finding("reachable", "warning", text, f"try again in {WINDOW_S / 60:.0f} minutes")

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from bootstrap.creation.new_run import planned_run
-from llm_node.doctor.connection import Applicant, check_connection
+from llm_node.doctor.connection import check_connection
 from llm_node.doctor.finding import Finding
 from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.machine import (
@@ -57,10 +57,12 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
         yield finding
         link = InvitationLink.decode(request.link) if request.link else None
         wanted = Wanted(home, tuple(request.addresses), link, PeerOptions())
+        member = identity or visitor
         node = None
         if not wanted.given and wanted.folder is None:
             yield Finding("run", "ok", "none joined yet; give an invitation link to test the network too")
         elif transport is not None:
+            Gate(transport).present(member, next(iter(wanted.certificates(member.peer_id)), None))
             finding, node = await check_run(transport, wanted)
             yield finding
         manifest = node.membership.facts.manifest if node else wanted.remembered.manifest if wanted.remembered else None
@@ -71,7 +73,6 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
         finding, monitor = await check_limits(home, manifest)
         yield finding
         if transport is not None and node is not None:
-            member = identity or visitor
             async for finding in _with_node(transport, node, wanted, member, monitor, port=request.port):
                 yield finding
 
@@ -115,7 +116,7 @@ async def _with_node(
         monitor.watch(transport.traffic)  # applies the owner's rates
     own_ports = [int(address.split("/")[4]) for address in await transport.addresses()]
     ports = [port] if port else list(dict.fromkeys(own_ports))
-    applicant = Applicant(identity=member, certificate=certificate, ports=ports)
+    Gate(transport).present(member, certificate)  # in an open run, it is known only now
     has_quota = monitor is None or not monitor.is_out_of_quota
-    for finding in await check_connection(transport, node, applicant, measures_speed=has_quota):
+    for finding in await check_connection(transport, node, ports=ports, measures_speed=has_quota):
         yield finding

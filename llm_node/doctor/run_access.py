@@ -5,11 +5,10 @@ import contextlib
 import time
 from dataclasses import dataclass
 
-from bootstrap.controls import ADDRESSES_FILE
 from llm_node.doctor.finding import Finding
 from node.peer.certificates import choose_certificate
 from node.peer.find_run import Wanted
-from node.runtime.home import read_list
+from node.runtime.home import ADDRESSES_FILE, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration
@@ -21,13 +20,15 @@ from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.invitations import Certificate
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_transfer import fetch_manifest
-from protocol.run.membership import Membership
+from protocol.run.membership import OTHER_ORGANISER, OTHER_RUN, Membership
+from protocol.run.private_streams import NotInvitedError
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import UnreadableRunError
 from protocol.wire.transport import MAX_CLOCK_DIFFERENCE_S
 
 SEARCH_S = 12.0
 NOTICEABLE_DIFFERENCE_S = 10.0
+_MOVED_ON = "the node is now in another run; ask the organiser for a new invitation link"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +45,15 @@ class RunNode:
 
 
 async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding, RunNode | None]:
-    """Ask all known addresses at the same time. Also returns the bootstrap node, or else another node that has answered."""
+    """Ask all known addresses at the same time, with the credentials of the transport's gate.
+
+    Returns:
+        The finding `run`, or `invitation` if the nodes refuse it. Also the bootstrap node, or else another node that has answered.
+    """
     own = [] if wanted.folder is None else read_list(wanted.folder / ADDRESSES_FILE)  # in the organiser's home
     relays = [address.partition("/p2p-circuit/")[0] for address in wanted.given]
     problems: list[str] = []
+    refusal: NotInvitedError | None = None
     found: RunNode | None = None
     addresses = dict.fromkeys([*wanted.addresses, *relays, *own])
     tasks = [asyncio.create_task(_ask(transport, address, wanted)) for address in addresses]
@@ -55,6 +61,8 @@ async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding
         for answer in asyncio.as_completed(tasks, timeout=SEARCH_S):
             try:
                 found = await answer
+            except NotInvitedError as error:
+                refusal = error
             except (UserError, ProtocolError) as error:
                 problems.append(escaped(str(error), max_chars=1000))
             except LlmNodeError:
@@ -64,6 +72,8 @@ async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+    if found is None and refusal is not None:
+        return Finding.of_problem("invitation", "failure", refusal), None
     return _run_finding(found, problems, addresses=list(addresses)), found
 
 
@@ -74,7 +84,11 @@ async def _ask(transport: Libp2pTransport, address: str, wanted: Wanted) -> RunN
     except UnreadableRunError as error:
         if wanted.run in (None, error.run):
             raise
-        raise UserError("the node is now in another run; ask the organiser for a new invitation link") from None
+        raise UserError(_MOVED_ON) from None
+    except NotInvitedError as error:
+        if error.problem in (OTHER_RUN, OTHER_ORGANISER):
+            raise UserError(_MOVED_ON) from None
+        raise
     if wanted.run not in (None, manifest.run_id):
         raise UserError(f"the node is now in another run, {manifest.name}; ask the organiser for a new invitation link")
     membership = _stored_membership(manifest, wanted)

@@ -1,7 +1,8 @@
 """Fetches one document from a peer without joining its run. `llm-node status` and `llm-node plan --peer` use it.
 
-There are two clients. light_client.py uses py-libp2p, and is chosen if the extra `status` is installed. Otherwise
-daemon_client.py uses the transport of the peers. Only the chosen one is imported: py-libp2p and hivemind define the same
+There are two clients. light_client.py uses py-libp2p, and is chosen if the extra `status` is installed. Otherwise,
+and for a node behind public relays, daemon_client.py uses the transport of the peers.
+Only the chosen one is imported: py-libp2p and hivemind define the same
 protobuf symbols and cannot be loaded into the same process.
 """
 
@@ -10,17 +11,21 @@ from collections.abc import Callable
 from importlib.util import find_spec
 
 from llm_node.status_client.fetch_request import FetchFailure, FetchRequest
+from llm_node.status_client.inquiry import Inquiry
 from node.status.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, StatusDocument, parse_document
-from protocol.errors import UserError
-from protocol.libp2p.addresses import is_relayed, split_address
+from protocol.errors import NoWayError, UserError
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_relayed, split_address
 from protocol.libp2p.without_torch import keep_torch_out
+from protocol.run.private_streams import NotInvitedError
+
+MAX_ASKED = 3
+"""Addresses that are tried, besides one through the public relays."""
 
 
-def fetch_status(address: str, *, timeout_s: float = 15.0) -> StatusDocument:
-    """Fetch and check the status document of the peer at `address`.
+def fetch_status(inquiry: Inquiry, *, timeout_s: float = 15.0) -> StatusDocument:
+    """Fetch and check the status document of a run.
 
     Args:
-        address: multiaddress, as peers print it.
         timeout_s: limit for connecting and transfer together, in each attempt.
 
     Raises:
@@ -28,32 +33,62 @@ def fetch_status(address: str, *, timeout_s: float = 15.0) -> StatusDocument:
         ProtocolError: the peer answered with something that is not a status document.
     """
     return parse_document(
-        fetch_frame(address, STATUS_PROTOCOL, what="status", max_bytes=MAX_DOCUMENT_BYTES, timeout_s=timeout_s)
+        fetch_frame(inquiry, STATUS_PROTOCOL, what="status", max_bytes=MAX_DOCUMENT_BYTES, timeout_s=timeout_s)
     )
 
 
-def fetch_frame(address: str, protocol: str, *, what: str, max_bytes: int, timeout_s: float = 15.0) -> bytes:
-    """Open a stream of `protocol` to the peer at `address`, and return the frame that the peer sends.
+def fetch_frame(inquiry: Inquiry, protocol: str, *, what: str, max_bytes: int, timeout_s: float = 15.0) -> bytes:
+    """Open a private stream of `protocol` to a few addresses in turn, and return the first frame that a peer sends.
 
-    If the stream breaks, it tries once more on a new connection. This function runs its own event loop, so it must not be
+    If a stream breaks, it tries once more on a new connection. This function runs its own event loop, so it must not be
     called from another one.
 
     Args:
-        address: TCP multiaddress ending in `/p2p/<peer id>`, as peers print it.
         what: name of the requested document, for error messages.
         max_bytes: longest frame to accept.
         timeout_s: limit for connecting and transfer together, in each attempt.
 
     Raises:
-        UserError: the address is malformed, no peer or a wrong peer answers, or the peer does not serve the protocol.
+        UserError: a peer refuses the member. Or, for the first address: it is malformed, no peer or a wrong peer
+            answers, or the peer does not serve the protocol.
         ProtocolError: the frame is longer than `max_bytes`.
     """
+    errors: list[UserError] = []
+    for address in _in_order(inquiry.addresses):
+        try:
+            return _fetch_at(address, inquiry, protocol=protocol, what=what, max_bytes=max_bytes, timeout_s=timeout_s)
+        except NotInvitedError as error:
+            remedy = "only members see this run, so use --peer with a valid invitation link, or --home of a member"
+            errors.insert(0, UserError(f"{error.problem}; {remedy}"))
+        except UserError as error:
+            errors.append(error)
+        except NoWayError as error:
+            errors.insert(0, UserError(f"cannot reach the node: {error}"))
+    raise errors[0] if errors else UserError("no address of this run is known; start its node, or add --peer ADDRESS")
+
+
+def _in_order(addresses: list[str]) -> list[str]:
+    """The addresses to try. A call through the public relays comes last, because it is slow and contacts third parties."""
+    public = [address for address in addresses if address.startswith(PUBLIC_RELAYS)]
+    others = sorted(dict.fromkeys(address for address in addresses if address not in public), key=is_relayed)
+    return [*others[:MAX_ASKED], *public[:1]]
+
+
+def _fetch_at(address: str, inquiry: Inquiry, *, protocol: str, what: str, max_bytes: int, timeout_s: float) -> bytes:
     address = address.strip()
     path, peer = split_address(address)
-    if is_relayed(path):
+    if is_relayed(path) and path != PUBLIC_RELAYS:
         raise UserError(f"{address} leads through a relay; ask a peer that can be dialled directly")
-    request = FetchRequest(path=_resolved(path), peer=peer, protocol=protocol, max_bytes=max_bytes, timeout_s=timeout_s)
-    fetch = _client()
+    request = FetchRequest(
+        path=_resolved(path),
+        peer=peer,
+        member=inquiry.member,
+        certificate=inquiry.certificate,
+        protocol=protocol,
+        max_bytes=max_bytes,
+        timeout_s=timeout_s,
+    )
+    fetch = _client(needs_p2pd=any(each.startswith(PUBLIC_RELAYS) for each in inquiry.addresses))
     outcome = fetch(request)
     if outcome is FetchFailure.CUT_SHORT:  # for instance, a busy peer's p2pd resets a new stream after 10 s
         outcome = fetch(request)
@@ -62,8 +97,8 @@ def fetch_frame(address: str, protocol: str, *, what: str, max_bytes: int, timeo
     return outcome
 
 
-def _client() -> Callable[[FetchRequest], bytes | FetchFailure]:
-    if find_spec("libp2p") is not None:
+def _client(*, needs_p2pd: bool) -> Callable[[FetchRequest], bytes | FetchFailure]:
+    if not needs_p2pd and find_spec("libp2p") is not None:
         from llm_node.status_client.light_client import fetch_with_py_libp2p
 
         return fetch_with_py_libp2p
@@ -75,9 +110,9 @@ def _client() -> Callable[[FetchRequest], bytes | FetchFailure]:
 
 def _resolved(path: str) -> str:
     """`path` with a host name replaced by its IP address, because py-libp2p cannot resolve names."""
-    _, kind, host, tcp, port = path.split("/")
-    if not kind.startswith("dns"):
+    if not path.startswith("/dns"):
         return path
+    _, kind, host, tcp, port = path.split("/")
     family = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}.get(kind, socket.AF_UNSPEC)
     try:
         found = socket.getaddrinfo(host, int(port), family, socket.SOCK_STREAM)[0]

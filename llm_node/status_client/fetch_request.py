@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 from enum import Enum
 
-from protocol.identity import PeerId
+from protocol.identity import Identity, PeerId
+from protocol.run.invitations import Certificate
 
 PROTOCOL_REFUSED = "protocols not supported"
 """Part of the error of go-libp2p and py-libp2p if the peer has refused a stream. Other errors mean that the stream broke."""
@@ -11,11 +12,13 @@ PROTOCOL_REFUSED = "protocols not supported"
 
 @dataclass(frozen=True, kw_only=True)
 class FetchRequest:
-    """Open a stream of `protocol` to a peer, and read one frame of at most `max_bytes`."""
+    """Open a private stream of `protocol` in the name of `member`, and read one frame of at most `max_bytes`."""
 
     path: str
-    """The peer's IP address and TCP port, as a multiaddress."""
+    """The peer's IP address and TCP port, as a multiaddress; or PUBLIC_RELAYS."""
     peer: PeerId
+    member: Identity
+    certificate: Certificate | None
     protocol: str
     max_bytes: int
     timeout_s: float

@@ -25,6 +25,10 @@ from multiaddr import Multiaddr
 
 from llm_node.status_client.fetch_request import PROTOCOL_REFUSED, FetchFailure, FetchRequest
 from protocol.errors import LlmNodeError, ProtocolError
+from protocol.identity import PeerId
+from protocol.run.gate import sign_credentials
+from protocol.run.private_streams import Admission
+from protocol.wire.messages import MAX_MESSAGE_BYTES, decode_message
 
 _READ_BYTES = 1 << 16
 
@@ -35,6 +39,7 @@ def fetch_with_py_libp2p(request: FetchRequest) -> bytes | FetchFailure:
     """The frame, or why there is none.
 
     Raises:
+        NotInvitedError: the peer refuses the member.
         ProtocolError: the frame is too long.
     """
     # py-libp2p logs every failed attempt to stderr. Our own error is enough.
@@ -63,11 +68,19 @@ async def _fetch(request: FetchRequest) -> bytes | Exception:
             try:
                 await host.connect(peer)
                 stream = await host.new_stream(peer.peer_id, [TProtocol(request.protocol)])
+                await _show_credentials(stream, request, caller=PeerId(host.get_id().to_base58()))
                 outcome = await _read_frame(stream, request.max_bytes)
             except (LlmNodeError, *_NETWORK_ERRORS) as error:
                 outcome = error
             await host.close()  # leaving `host.run` does not close the socket
     return outcome
+
+
+async def _show_credentials(stream: INetStream, request: FetchRequest, *, caller: PeerId) -> None:
+    """The beginning of a private stream (protocol/run/private_streams.py)."""
+    credentials = sign_credentials(request.member, request.certificate, caller=caller, called=request.peer)
+    await stream.write(len(credentials).to_bytes(4, "big") + credentials)
+    decode_message(await _read_frame(stream, MAX_MESSAGE_BYTES), Admission).check()
 
 
 async def _read_frame(stream: INetStream, max_bytes: int) -> bytes:

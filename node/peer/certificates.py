@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable
 
-from protocol.errors import UserError
 from protocol.identity import PeerId
 from protocol.run.invitations import Certificate
 from protocol.run.membership import Membership
+from protocol.run.private_streams import NotInvitedError
 
 
 def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certificate | None]) -> Certificate | None:
@@ -26,9 +26,4 @@ def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certi
     for certificate in candidates:
         if not membership.problem(peer, certificate):
             return certificate
-    raise not_invited(membership.problem(peer, candidates[0] if candidates else None))
-
-
-def not_invited(problem: str) -> UserError:
-    """The error for a result of `Membership.problem`."""
-    return UserError(f"{problem}; ask the organiser for an invitation link, and join with --peer LINK")
+    raise NotInvitedError(membership.problem(peer, candidates[0] if candidates else None))

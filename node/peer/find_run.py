@@ -1,8 +1,8 @@
 """Finds the run that the owner wants to join, through an invitation link or the address of any of its nodes.
 
-That node sends the signed manifest, which describes everything else. The addresses of all peers of the run are cached, so
-that joining again works even if the first address does not. The same command always leads into the same run, whatever the
-nodes send, unless the owner allows this peer to follow the organiser to a new one.
+That node checks the invitation, and sends the signed manifest, which describes everything else. The addresses of all peers
+of the run are cached, so that joining again works even if the first address does not. The same command always leads into the
+same run, whatever the nodes send, unless the owner allows this peer to follow the organiser to a new one.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from pathlib import Path
 from node.events import EventLog
 from node.peer.certificates import choose_certificate
 from node.peer.options import PeerOptions
-from node.peer.peer import newer_run, report_run_not_joined, warn_of_unreadable_run
+from node.peer.peer import newer_run, report_run_not_invited, report_run_not_joined, warn_of_unreadable_run
 from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
@@ -24,7 +24,8 @@ from protocol.libp2p.proxy import proxy_problem
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate
 from protocol.run.manifest_transfer import fetch_manifest
-from protocol.run.membership import Membership
+from protocol.run.membership import OTHER_ORGANISER, OTHER_RUN, Membership
+from protocol.run.private_streams import NotInvitedError
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
@@ -34,6 +35,7 @@ ORGANISER_S = 3.0
 PATIENCE_S = 45.0
 """How long a new peer calls a node that is not at its public relays. After a change of its address, it needs to find new ones."""
 _AGAIN_S = 2.0
+_REPLACED = "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
 
 
 class Wanted:
@@ -113,7 +115,7 @@ async def enter_run(
         UserError: no node of the run answers, this peer is not invited, or the run needs another version.
     """
     signed, source = await find_manifest(transport, wanted, events=events)
-    if (newer := await _ask_organiser(transport, signed)) is not None:
+    if (newer := await _ask_organiser(transport, signed, events=events)) is not None:
         if wanted.options.may_follow(newer.manifest):
             signed, source = newer, PeerId(newer.manifest.organiser)
         else:
@@ -134,13 +136,15 @@ async def enter_run(
     return signed, certificate
 
 
-async def _ask_organiser(transport: Transport, signed: SignedManifest) -> SignedManifest | None:
+async def _ask_organiser(transport: Transport, signed: SignedManifest, *, events: EventLog) -> SignedManifest | None:
     """The organiser's new run, if there is one that this version can join."""
     try:
         async with asyncio.timeout(ORGANISER_S):
             return await newer_run(transport, signed.manifest)
     except UnreadableRunError as error:
         warn_of_unreadable_run(error)
+    except NotInvitedError:
+        report_run_not_invited(events)
     except TimeoutError:
         pass
     return None
@@ -149,7 +153,11 @@ async def _ask_organiser(transport: Transport, signed: SignedManifest) -> Signed
 async def find_manifest(
     transport: Transport, wanted: Wanted, *, events: EventLog
 ) -> tuple[SignedManifest, PeerId | None]:
-    """The manifest of the wanted run, and the node that has sent it; None if it is the stored one."""
+    """The manifest of the wanted run, and a node that has answered, if there is one.
+
+    The transport's gate must have the credentials. If they are refused, a stored manifest is still returned, because a node
+    could refuse falsely. Its control stream then proves a revocation.
+    """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + PATIENCE_S
     has_told = False
@@ -171,6 +179,7 @@ async def _ask_for_manifest(
     """Try each address once. Raises NoWayError if the only trouble is that a node without an open port cannot be reached."""
     no_way: dict[str, NoWayError] = {}
     failures: list[str] = []
+    refusals: dict[PeerId, NotInvitedError] = {}
     wrong_clock: UserError | None = None
     has_connected = False
     # Without a certificate, a volunteer behind a router cannot be reached. The relay in its address has the manifest too.
@@ -187,6 +196,13 @@ async def _ask_for_manifest(
             if wanted.run in (None, error.run) or wanted.is_replaced_by(peer, organiser=error.organiser):
                 raise
             failures += [f"{address} (it is in another run)"] * (address in wanted.given)
+        except NotInvitedError as error:
+            if error.problem == OTHER_RUN and wanted.is_replaced_by(peer, organiser=peer):
+                raise UserError(_REPLACED) from None
+            if error.problem in (OTHER_RUN, OTHER_ORGANISER):
+                failures += [f"{address} (it is in another run: {error.problem})"] * (address in wanted.given)
+            else:
+                refusals[peer] = error
         except UserError as error:
             wrong_clock = error  # the clock of that node may be the wrong one, so try the next
         except NoWayError as error:
@@ -205,9 +221,7 @@ async def _ask_for_manifest(
             if wanted.is_replaced_by(peer, organiser=signed.manifest.organiser):
                 if wanted.options.may_follow(signed.manifest):
                     return signed, peer
-                raise UserError(
-                    "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
-                )
+                raise UserError(_REPLACED)
             failures += [f"{address} (it is in another run)"] * (address in wanted.given)
     if wrong_clock is not None:
         raise wrong_clock
@@ -215,7 +229,9 @@ async def _ask_for_manifest(
     if wanted.folder is not None:  # continue alone until others come back
         if proxy:
             events.warn("proxy", f"This peer trains alone: {proxy}")
-        return kept_manifest(wanted.folder), None
+        return kept_manifest(wanted.folder), next(iter(refusals), None)
+    if refusals:
+        raise next(iter(refusals.values()))
     if no_way and not has_connected and not proxy:
         raise next(iter(no_way.values()))
     raise UserError(proxy or _not_found(wanted, failures))

@@ -73,7 +73,7 @@ async def join(
         events.info("connecting", "Connecting to the swarm")
         gate = Gate(transport)
         if certificates := wanted.certificates(identity.peer_id):
-            gate.present(identity, certificates[0])  # now, because a relay asks for it before the run is known
+            gate.present(identity, certificates[0])  # now, because nodes and relays ask for it first
         async with transport:
             signed, certificate = await enter_run(transport, wanted, events=events)
             gate.present(identity, certificate)

@@ -14,6 +14,7 @@ from node.learners.cluster.commands import Cluster
 from node.learners.cluster.memory import ClusterEstimate
 from node.learners.script.channel import ScriptChannel
 from node.runtime.home import Home
+from node.status.page_address import PageAddress
 from protocol.run.manifest import Manifest
 
 
@@ -23,7 +24,7 @@ class PeerOptions:
 
     Args:
         name: shown on the status page.
-        http: host and port at which this peer serves the status page; None for no page.
+        http: the address at which this peer serves the status page; None for no page.
         local_data: file or folder with the volunteer's local data, for runs whose data is of kind `local`.
         reading: the text column and the filter for `local_data`.
         threads: number of threads for training; 0 for one per CPU core.
@@ -43,7 +44,7 @@ class PeerOptions:
     """
 
     name: str = ""
-    http: tuple[str, int] | None = None
+    http: PageAddress | None = None
     local_data: Path | None = None
     reading: ReadOptions = DEFAULT_READING
     threads: int = 0

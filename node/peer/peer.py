@@ -20,7 +20,6 @@ from node.data.disk_estimate import check_free_disk
 from node.events import EventLog, divergence_remedy
 from node.learners.pipeline.assignment import Assignment
 from node.limits.monitor import LimitsMonitor
-from node.peer.certificates import not_invited
 from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.little_change import little_change_warning
@@ -40,6 +39,8 @@ from protocol.errors import LlmNodeError, TransportError, UserError, is_out_of_m
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_transfer import fetch_manifest
+from protocol.run.membership import OTHER_RUN
+from protocol.run.private_streams import NotInvitedError
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
 
@@ -244,6 +245,11 @@ class Peer:
                 self._offered_run = error.run
                 warn_of_unreadable_run(error)
             return
+        except NotInvitedError:
+            if self._offered_run != OTHER_RUN:  # the run's id is not known
+                self._offered_run = OTHER_RUN
+                report_run_not_invited(self.session.events)
+            return
         if found is None:
             return
         if self._options.may_follow(found.manifest):
@@ -291,7 +297,7 @@ class Peer:
     def _check_membership(self) -> None:
         self.session.run.facts.control.check_understood()
         if problem := self.node.membership.problem(self.session.run.peer, self.node.resources.certificate):
-            raise not_invited(problem)
+            raise NotInvitedError(problem)
         if self._exceeds_privacy():
             raise UserError(
                 "this peer has trained for the run's whole original length, and more steps would raise your ε, so with "
@@ -307,11 +313,16 @@ async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest 
 
     Raises:
         UnreadableRunError: there is a new run, but this version cannot join it.
+        NotInvitedError: there is a new run, but this peer's public invitation is only for the old one.
     """
     try:
         found = await fetch_manifest(transport, PeerId(manifest.organiser))
     except UnreadableRunError as error:
         if error.organiser == manifest.organiser:
+            raise
+        return None
+    except NotInvitedError as error:
+        if error.problem == OTHER_RUN:
             raise
         return None
     except LlmNodeError:
@@ -323,6 +334,16 @@ async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest 
 def warn_of_unreadable_run(error: UnreadableRunError) -> None:
     """Tell the owner about the error of `newer_run`. This peer stays in its run."""
     logger.warning("the organiser has started a new run; %s", error)
+
+
+def report_run_not_invited(events: EventLog) -> None:
+    """Warn the owner that the organiser has replaced this run by one whose name this peer may not see."""
+    events.warn(
+        "new_run_not_joined",
+        "The organiser has started a new run, for which your public invitation is not valid. This peer stays in the old "
+        "one. To change, ask the organiser for a new invitation link",
+        name="",
+    )
 
 
 def report_run_not_joined(events: EventLog, name: str) -> None:

@@ -33,6 +33,10 @@ from protocol.run.signed_manifest import SignedManifest, format_of
 from protocol.version import FORMAT, upgrade_here
 from protocol.wire.messages import decode_message, encode_message
 
+ADDRESSES_FILE = "addresses.json"
+"""In the organiser's folder of a run: the addresses for new invitation links."""
+LOCAL_FILE = "local.json"
+"""In the folder of a run: where programs on this machine reach the home's node."""
 _MAX_RUNTIME_BYTES = 80
 """Leaves room for the name of a socket. On macOS, its whole path may have only 103 bytes."""
 _STRINGS = TypeAdapter(list[str])
@@ -245,6 +249,12 @@ def read_certificate(folder: Path) -> Certificate | None:
         )
     except OSError:
         return None
+
+
+def keep_local_addresses(folder: Path, addresses: list[str]) -> None:
+    """Write LOCAL_FILE. If that fails, `llm-node status` asks other nodes."""
+    with contextlib.suppress(OSError):
+        write_state(folder / LOCAL_FILE, _STRINGS.dump_json(addresses), is_cache=True)
 
 
 def read_list(path: Path) -> list[str]:

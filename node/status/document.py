@@ -17,6 +17,7 @@ from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
+from protocol.run.private_streams import open_private, serve_private
 from protocol.run.records import ExchangeOutcome, Loss, PauseReason, Standing
 from protocol.version import FORMAT, checked_version, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
@@ -376,7 +377,7 @@ def _check_format(data: bytes) -> None:
 
 
 def serve_status(transport: Transport, get_document: Callable[[], StatusDocument]) -> None:
-    """Send the current document as one frame on each stream `STATUS_PROTOCOL`. The other side sends nothing."""
+    """Send the current document as one frame to each member that opens a stream `STATUS_PROTOCOL`."""
 
     async def handle(stream: Stream) -> None:
         payload = encode_document(get_document())
@@ -386,17 +387,17 @@ def serve_status(transport: Transport, get_document: Callable[[], StatusDocument
         except TimeoutError:
             raise DeadlineError(f"the peer did not read the status document within {_TIMEOUT_S:.0f} s") from None
 
-    transport.handle(STATUS_PROTOCOL, handle, is_open=True)
+    serve_private(transport, STATUS_PROTOCOL, handle)
 
 
 async def ask_for_status(transport: Transport, peer: PeerId) -> StatusDocument:
     """The checked status document of another node.
 
     Raises:
-        LlmNodeError: the node cannot be reached, is too slow, or has sent an invalid document.
+        LlmNodeError: the node cannot be reached, refuses us, is too slow, or has sent an invalid document.
     """
     try:
-        async with asyncio.timeout(_TIMEOUT_S), await transport.open(peer, STATUS_PROTOCOL) as stream:
+        async with asyncio.timeout(_TIMEOUT_S), open_private(transport, peer, STATUS_PROTOCOL) as stream:
             return parse_document(await read_frame(stream, max_bytes=MAX_DOCUMENT_BYTES))
     except TimeoutError:
         raise DeadlineError(f"the peer did not send its status document within {_TIMEOUT_S:.0f} s") from None

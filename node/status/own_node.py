@@ -72,9 +72,20 @@ def is_from_this_machine(request: web.BaseRequest) -> bool:
         is_loopback = ipaddress.ip_address(request.remote or "").is_loopback
     except ValueError:
         return False
+    return is_loopback and not _is_proxied(request) and bool(_LOCAL_HOST.fullmatch(request.headers.get("Host", "")))
+
+
+def is_from_private_network(request: web.BaseRequest) -> bool:
+    """Whether the request has an address that is not public, and no sign of a proxy. A container's host has such an address."""
+    try:
+        return not ipaddress.ip_address(request.remote or "").is_global and not _is_proxied(request)
+    except ValueError:
+        return False
+
+
+def _is_proxied(request: web.BaseRequest) -> bool:
     # nginx may replace `Host` and add no header. It then often uses HTTP/1.0, which no browser does.
-    is_proxied = request.version < HttpVersion11 or any(n.lower().startswith(_PROXY_HEADERS) for n in request.headers)
-    return is_loopback and not is_proxied and bool(_LOCAL_HOST.fullmatch(request.headers.get("Host", "")))
+    return request.version < HttpVersion11 or any(name.lower().startswith(_PROXY_HEADERS) for name in request.headers)
 
 
 class OwnNodeRoutes:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 from node.status.document import Curve, JoinInstructions, SampleSet, StatusDocument, ask_for_status, serve_status
 from node.status.own_node import OwnNode
+from node.status.page_address import PageAddress
 from node.status.store import STATUS_FILE, StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
@@ -51,7 +52,7 @@ class StatusNode(SwarmNode):
         *,
         facts: RunFacts,
         record: Callable[[Sequence[str]], PeerRecord],
-        http: tuple[str, int] | None = None,
+        http: PageAddress | None = None,
         owner_view: OwnNode | None = None,
     ) -> None:
         super().__init__(signed, resources, facts=facts, record=record)
@@ -109,12 +110,32 @@ class StatusNode(SwarmNode):
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self._close_history)
             if self._http is not None:
-                address = await stack.enter_async_context(
-                    serve_web(*self._http, self._status_for_page, node=self._owner_view)
-                )
-                self.events.info("web_page", f"Status page: {address}", url=address)
+                await self._start_page(stack, self._http)
             await stack.enter_async_context(super().running())
             yield
+
+    async def _start_page(self, stack: contextlib.AsyncExitStack, http: PageAddress) -> None:
+        def is_private() -> bool:
+            """Only the organiser publishes a run."""
+            return self.transport.peer_id != self.facts.bootstrap_node and not self.facts.control.admits_strangers
+
+        url = await stack.enter_async_context(
+            serve_web(
+                http.host,
+                http.port,
+                self._status_for_page,
+                names=http.names,
+                node=self._owner_view,
+                is_private=is_private,
+            )
+        )
+        if http.is_local:
+            audience = ""
+        elif is_private():
+            audience = " (for private networks only, because this run is not open)"
+        else:
+            audience = " (everybody who reaches it sees the run's names, and samples that may repeat its data)"
+        self.events.info("web_page", f"Status page: {url}{audience}", url=url)
 
     async def _read_directory(self) -> None:
         await super()._read_directory()

@@ -1,4 +1,4 @@
-"""The status page and its HTTP interfaces. They need no other server, and can safely be public.
+"""The status page and its HTTP interfaces. They need no other server.
 
     GET /                 the page
     GET /static/*         its scripts, style and chart library
@@ -10,6 +10,9 @@
 No other request can change anything. Headers are limited to 8 KiB and must arrive within 5 s. Peers choose the names in the
 document, and influence the samples. So the page writes them with `textContent` only, and a Content-Security-Policy also
 forbids inline scripts.
+
+The page has no password. It answers only under its own host names (page_address.py). A volunteer should not publish a run by
+mistake, so a peer's page of a run that is not open answers only private networks, and shows samples only to its own machine.
 """
 
 import csv
@@ -30,7 +33,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from node.status.document import Curve, StatusDocument, encode_document
-from node.status.own_node import NODE_PATH, OwnNode, OwnNodeRoutes
+from node.status.own_node import NODE_PATH, OwnNode, OwnNodeRoutes, is_from_private_network, is_from_this_machine
+from node.status.page_address import is_own_host
 from protocol.errors import UserError
 
 MAX_HEADER_BYTES = 8192
@@ -88,14 +92,22 @@ GetDocument = Callable[[], StatusDocument]
 
 @asynccontextmanager
 async def serve_web(
-    host: str, port: int, get_document: GetDocument, *, node: OwnNode | None = None
+    host: str,
+    port: int,
+    get_document: GetDocument,
+    *,
+    names: tuple[str, ...] = (),
+    node: OwnNode | None = None,
+    is_private: Callable[[], bool] = lambda: False,
 ) -> AsyncIterator[str]:
     """Serve the page while the context is open.
 
     Args:
         port: TCP port, 0 for any free one.
         get_document: returns the current status document; called for each request.
+        names: see `PageAddress`.
         node: the peer that serves the page; None on a bootstrap node.
+        is_private: returns whether this node may not publish the run.
 
     Yields:
         The URL of the page.
@@ -104,7 +116,7 @@ async def serve_web(
         UserError: the server cannot listen on this address and port.
     """
     runner = web.AppRunner(
-        _Site(get_document).application(node),
+        _Site(get_document, names=(_host_in_url(host), *names), is_private=is_private).application(node),
         access_log=None,
         logger=_REQUEST_LOG,
         # aiohttp starts this timeout when a connection opens and after each response, and stops it when all headers of
@@ -122,14 +134,16 @@ async def serve_web(
             await web.TCPSite(runner, host, port).start()
         except (OSError, OverflowError) as error:
             raise _listen_error(host, port, error) from None
-        yield _url(host, int(runner.addresses[0][1]))
+        yield _url(_host_in_url(host), int(runner.addresses[0][1]))
     finally:
         await runner.cleanup()
 
 
+def _host_in_url(host: str) -> str:
+    return socket.gethostname() if host in ("", "0.0.0.0", "::") else host  # browsers cannot connect to a wildcard
+
+
 def _url(host: str, port: int) -> str:
-    if host in ("", "0.0.0.0", "::"):
-        host = socket.gethostname()  # browsers cannot connect to a wildcard address
     return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
 
 
@@ -146,13 +160,15 @@ def _listen_error(host: str, port: int, error: OSError | OverflowError) -> UserE
 class _Site:
     """The handlers of all requests."""
 
-    def __init__(self, get_document: GetDocument) -> None:
+    def __init__(self, get_document: GetDocument, *, names: tuple[str, ...], is_private: Callable[[], bool]) -> None:
         self._get_document = get_document
+        self._names = names
+        self._is_private = is_private
         self._document: StatusDocument | None = None
         self._json = b""
 
     def application(self, node: OwnNode | None) -> web.Application:
-        app = web.Application(middlewares=[_refuse_unwanted])
+        app = web.Application(middlewares=[_refuse_unwanted, self._refuse_strangers])
         app.on_response_prepare.append(_add_headers)
         app.router.add_get("/", self._file)
         app.router.add_get("/static/{name:.+}", self._file)
@@ -162,14 +178,30 @@ class _Site:
         OwnNodeRoutes(node).add_to(app.router)
         return app
 
+    @web.middleware
+    async def _refuse_strangers(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if not is_own_host(request.headers.get("Host", "localhost"), self._names):  # browsers always send the header
+            raise web.HTTPForbidden(
+                text="this page does not answer under this host name; use localhost or an IP address, or start the node "
+                "with --http HOST:PORT,NAME to allow the name"
+            )
+        if self._is_private() and not is_from_private_network(request):
+            raise web.HTTPForbidden(
+                text="this run is not open, so a peer shows it only to private networks, and not through a proxy; its "
+                "organiser can publish the page of the bootstrap node"
+            )
+        return await handler(request)
+
     async def _file(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info.get("name", "index.html")
         if name not in _FILES:
             raise web.HTTPNotFound(text="not found")
         return web.FileResponse(_FOLDER / name)
 
-    async def _status(self, _request: web.Request) -> web.StreamResponse:
+    async def _status(self, request: web.Request) -> web.StreamResponse:
         document = self._get_document()
+        if self._is_private() and not is_from_this_machine(request):
+            document = document.model_copy(update={"samples": []})
         if document is not self._document:  # each document is encoded once
             self._document = document
             self._json = encode_document(document)

@@ -1,7 +1,8 @@
 """Spreads the newest control record among the nodes of a run, on streams `/llm-node/control/1`.
 
-Each node announces the number of its record. A node that sees a higher number fetches the record. The stream needs no
-certificate, so that newcomers get the invitation of an open run, and revoked peers learn why they are alone.
+Each node announces the number of its record. A node that sees a higher number fetches the record. The stream is a private
+one (protocol/run/private_streams.py), so that newcomers get the invitation of an open run. A revoked peer gets only the signed
+list of revocations, and so learns why it is alone.
 """
 
 import asyncio
@@ -15,7 +16,8 @@ from node.swarm.control_file import ControlFile
 from protocol.discovery.directory import Directory
 from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.identity import PeerId
-from protocol.run.control import MAX_CONTROL_BYTES
+from protocol.run.control import MAX_CONTROL_BYTES, revocations_in
+from protocol.run.private_streams import NotInvitedError, open_private, serve_private
 from protocol.run.run_facts import RunFacts
 from protocol.wire.messages import read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
@@ -30,14 +32,20 @@ ASK_WHEN_ALONE_S = 15.0
 async def exchange_control(transport: Transport, peer: PeerId, facts: RunFacts, *, offer: bytes = b"") -> None:
     """Fetch the record of `peer`, and use it if it is valid and newer. Failures are ignored.
 
+    If `peer` refuses this node because it is revoked, `facts` gets the revocations.
+
     Args:
         offer: a record for `peer`, which may not have it yet.
     """
-    with contextlib.suppress(LlmNodeError, TimeoutError):
-        async with asyncio.timeout(TIMEOUT_S), await transport.open(peer, CONTROL_PROTOCOL) as stream:
+    try:
+        async with asyncio.timeout(TIMEOUT_S), open_private(transport, peer, CONTROL_PROTOCOL) as stream:
             await write_frame(stream, offer)
             if signed := await read_frame(stream, max_bytes=MAX_CONTROL_BYTES):
                 facts.update(signed)
+    except NotInvitedError as error:
+        facts.add_revocations(error.revocations)
+    except (LlmNodeError, TimeoutError):
+        pass
 
 
 class ControlGossip:
@@ -66,7 +74,9 @@ class ControlGossip:
         self._vanished: set[PeerId] = set()
         self._random = random.Random(transport.peer_id)
         self.read_file()
-        transport.handle(CONTROL_PROTOCOL, self._serve, is_open=True)
+        serve_private(
+            transport, CONTROL_PROTOCOL, self._serve, revocations=lambda: revocations_in(facts.signed_control)
+        )
 
     def read_file(self) -> None:
         """Use the record on the disk if it has changed, as it does after a command of the organiser."""

@@ -7,7 +7,7 @@ of the others, and answers on these protocols:
     /llm-node/time/1       the node's time
     /llm-node/status/5     the status document, which `--http` shows as a web page
 
-So other peers can join a run, download its data and read its status through any node, not only a bootstrap node.
+So members can join a run, download its data and read its status through any node, not only a bootstrap node.
 Each heartbeat also notices whether the swarm can be reached, and chooses the relays.
 """
 
@@ -26,6 +26,7 @@ from typing import Any
 
 from averaging.defence.reputations import Reputations
 from node.events import EventLog
+from node.runtime.home import keep_local_addresses
 from node.runtime.pins import Pins
 from node.swarm.amendment_list import AmendmentWatch
 from node.swarm.control_gossip import ControlGossip
@@ -215,6 +216,8 @@ class SwarmNode:
         Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)
         publish_manifest(self.transport, self._signed)
         serve_blobs(self.transport, self.store)
+        if self._folder is not None and (local := self.transport.local_addresses()):
+            keep_local_addresses(self._folder, local)
         await self.transport.join_dht()
         await self._read_directory()  # first, because the place of our record depends on the size of the swarm
         await self.control_gossip.poll()

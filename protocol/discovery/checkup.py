@@ -6,8 +6,8 @@
     SpeedTest, then the bytes to upload  ─►  any number of times, within the limits
                     ◄──────────────────────  one byte, then the bytes to download
 
-The caller has a temporary key, because the volunteer's peer may be running with the real one. So the gate cannot admit it.
-The stream is open instead, and the request has the signature and the certificate of a member.
+The caller has a temporary key, because the volunteer's peer may be running with the real one. So the stream begins with a
+member's credentials (protocol/run/private_streams.py).
 """
 
 import asyncio
@@ -17,10 +17,12 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from protocol.errors import ProtocolError
-from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
-from protocol.run.invitations import Certificate, member_of
+from protocol.identity import PeerId
+from protocol.run.gate import read_credentials
+from protocol.run.invitations import member_of
 from protocol.run.membership import Membership
-from protocol.wire.messages import Message, PeerIdText, read_bulk, read_message, write_bulk, write_message
+from protocol.run.private_streams import admit
+from protocol.wire.messages import Message, read_bulk, read_message, write_bulk, write_message
 from protocol.wire.transport import Reach, Stream, Transport
 
 CHECKUP_PROTOCOL = "/llm-node/checkup/1"
@@ -38,18 +40,15 @@ _NUM_PINGS = 3
 
 
 class CheckupRequest(Message):
-    """Asks for a checkup in the name of `member`. `ports` are those at which the caller expects connections."""
+    """Asks for a checkup. `ports` are those at which the caller expects connections."""
 
-    member: PeerIdText
-    certificate: Certificate | None
-    signature: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
     ports: Annotated[list[Annotated[int, Field(ge=1, le=65_535)]], Field(max_length=MAX_PORTS)]
 
 
 class CheckupReply(Message):
     """Whether the checkup takes place, and how the caller could be reached."""
 
-    status: Literal["ok", "refused", "busy"]
+    status: Literal["ok", "busy"]
     reach: Reach = "none"
 
 
@@ -71,21 +70,25 @@ class Checkups:
         transport.handle(CHECKUP_PROTOCOL, self._serve, is_open=True)
 
     async def _serve(self, stream: Stream) -> None:
+        if (credentials := await admit(self._transport, stream)) is None:
+            return
         request = await read_message(stream, CheckupRequest)
-        member = PeerId(request.member)
-        is_signed = verify(member, "checkup", _statement(stream.peer, self._transport.peer_id), request.signature)
-        if not is_signed or self._membership.problem(member, request.certificate):
-            await write_message(stream, CheckupReply(status="refused"))
-        elif not self._admit(member, request.certificate):
+        if not self._take_turn(self._invitation_in(credentials, caller=stream.peer)):
             await write_message(stream, CheckupReply(status="busy"))
         else:
             reach = await self._transport.dial_back(stream, request.ports)
             await write_message(stream, CheckupReply(status="ok", reach=reach))
             await _serve_speed_tests(stream)
 
-    def _admit(self, member: PeerId, certificate: Certificate | None) -> bool:
+    def _invitation_in(self, credentials: bytes, *, caller: PeerId) -> str:
+        """The invitation's key. It is empty for the strangers that an open run admits, so they share one limit."""
+        shown = read_credentials(credentials, caller=caller, called=self._transport.peer_id)
+        if shown is None or self._membership.problem(PeerId(shown.member), shown.certificate):
+            return ""
+        return member_of(shown.member, shown.certificate).invitation
+
+    def _take_turn(self, invitation: str) -> bool:
         now_s = asyncio.get_running_loop().time()
-        invitation = member_of(member, certificate).invitation
         times = self._started_at_s.setdefault(invitation, deque(maxlen=MAX_CHECKUPS))
         if len(times) == MAX_CHECKUPS and now_s < times[0] + WINDOW_S:
             return False
@@ -105,19 +108,9 @@ async def _serve_speed_tests(stream: Stream) -> None:
         await write_bulk(stream, bytes(1 + test.download_bytes))
 
 
-async def begin_checkup(
-    stream: Stream, *, caller: PeerId, member: Identity, certificate: Certificate | None, ports: list[int]
-) -> CheckupReply:
-    """Ask for a checkup on a new stream. If the reply is "ok", `measure_bytes_per_s` may follow once per direction.
-
-    Args:
-        caller: the peer id of the transport that has opened the stream.
-    """
-    signature = member.sign("checkup", _statement(caller, stream.peer))
-    request = CheckupRequest(
-        member=member.peer_id, certificate=certificate, signature=signature, ports=ports[:MAX_PORTS]
-    )
-    await write_message(stream, request)
+async def begin_checkup(stream: Stream, *, ports: list[int]) -> CheckupReply:
+    """Ask for a checkup on a stream from `open_private`. After "ok", `measure_bytes_per_s` may follow once per direction."""
+    await write_message(stream, CheckupRequest(ports=ports[:MAX_PORTS]))
     return await read_message(stream, CheckupReply)
 
 
@@ -140,8 +133,3 @@ async def _seconds_for(stream: Stream, test: SpeedTest) -> float:
     await write_bulk(stream, bytes(test.upload_bytes))
     await read_bulk(stream, 1 + test.download_bytes)
     return loop.time() - started_s
-
-
-def _statement(caller: PeerId, called: PeerId) -> bytes:
-    """What the member signs. It names both ends, so that no other peer can use the signature."""
-    return f"{caller} {called}".encode()

@@ -124,6 +124,13 @@ def on_all_interfaces(port: int) -> list[str]:
     return [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"]
 
 
+def on_this_machine(listen: Sequence[str], node: str) -> list[str]:
+    """Where a program on this machine reaches a node. Many routers do not let a machine reach its own public address."""
+    known = [address for address in listen if not address.endswith("/0")]
+    local = [address.replace("/0.0.0.0/", "/127.0.0.1/").replace("/::/", "/::1/") for address in known]
+    return [f"{address}/p2p/{node}" for address in local]
+
+
 def _listen_match(address: str) -> re.Match[str]:
     match = _LISTEN.fullmatch(address)
     if match is None or not _host_is_valid(match):

@@ -21,7 +21,7 @@ from typing import Self
 from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import Identity, PeerId
-from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, is_relayed, split_address
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, is_relayed, on_this_machine, split_address
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
 from protocol.libp2p.dial_back import accepts_connections
@@ -144,6 +144,9 @@ class Libp2pTransport(Transport):
         paths = [*self._reservations.paths, *[PUBLIC_RELAYS] * self.rendezvous.is_listening]
         relayed = [f"{path}/p2p/{self.peer_id}" for path in paths]
         return [*addresses[: _MAX_ADDRESSES_PER_PEER - len(relayed)], *relayed]
+
+    def local_addresses(self) -> list[str]:
+        return on_this_machine(self.daemon.listen, self.peer_id)
 
     def use_relays(self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = ()) -> None:
         if all(map(is_loopback, self.daemon.listen)):  # peers on one machine need no relay

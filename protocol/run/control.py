@@ -19,12 +19,12 @@ from protocol.run.amendments import (
     LengthChange,
     RateChange,
 )
-from protocol.run.invitations import Ticket
+from protocol.run.invitations import Signature, Ticket
 from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
 from protocol.run.round_times import MAX_PACE_CHANGES, PaceChange
 from protocol.version import VERSION, VERSION_PATTERN, is_older, upgrade_here
-from protocol.wire.messages import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, encode_message
+from protocol.wire.messages import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, pack
 
 MAX_REVOKED = 500
 """With this many revoked invitations and peers, a record still fits into one message."""
@@ -38,6 +38,7 @@ MAX_RELAY_CHARS = 177
 """A path of 120 characters and a peer id. With the id of a peer added, it fits into that peer's record."""
 RelayAddress = Annotated[str, Field(max_length=MAX_RELAY_CHARS)]
 _DOMAIN = "control"
+_REVOCATIONS_DOMAIN = "revocations"
 
 
 class Approved(Message):
@@ -140,9 +141,35 @@ class Control(Message):
         return self.open_ticket is not None and self.open_ticket.invitation.key not in self.revoked
 
 
+class SignedRevocations(Message):
+    """The only part of a control record that a revoked peer gets. It has its own signature, so no other node can exclude a peer."""
+
+    revoked: list[PeerIdText] = Field(default=[], max_length=MAX_REVOKED)
+    revoked_signature: Signature
+
+    def is_of(self, manifest: Manifest) -> bool:
+        """Whether the organiser has signed this list for this run."""
+        content = _revocations_content(manifest.run_id, self.revoked)
+        return verify(PeerId(manifest.organiser), _REVOCATIONS_DOMAIN, content, self.revoked_signature)
+
+
+def _revocations_content(run: str, revoked: list[str]) -> bytes:
+    return pack([run, *revoked])
+
+
+def revocations_in(signed_control: bytes) -> SignedRevocations | None:
+    """That part of a signed control record; None if there is no record."""
+    try:
+        return decode_message(signed_control[SIGNATURE_BYTES:], SignedRevocations)
+    except ProtocolError:
+        return None
+
+
 def pack_control(control: Control, organiser: Identity) -> bytes:
-    """The signed record: 64 bytes of signature, then the record as a msgpack map."""
-    body = encode_message(control)
+    """The signed record: 64 bytes of signature, then the record as a msgpack map, with the fields of `SignedRevocations`."""
+    signature = organiser.sign(_REVOCATIONS_DOMAIN, _revocations_content(control.run, control.revoked))
+    body = pack(control.model_dump() | {"revoked_signature": signature})
+    assert len(body) <= MAX_MESSAGE_BYTES
     return organiser.sign(_DOMAIN, body) + body
 
 

@@ -5,7 +5,7 @@ Most certificates arrive in the peers' records. If an unknown peer calls, the ga
 and the relay have no room for it.
 
 A caller that is not a node of the run, such as `llm-node doctor`, has a temporary key. It sends `Credentials` instead, in which
-a member vouches for that key.
+a member vouches for that key (private_streams.py).
 """
 
 import asyncio
@@ -105,22 +105,16 @@ class Gate(Gatekeeper):
     def credentials(self, *, caller: PeerId, called: PeerId) -> bytes:
         if self._identity is None:
             return b""
-        signature = self._identity.sign("credentials", _statement(caller, called))
-        return encode_message(
-            Credentials(member=self._identity.peer_id, certificate=self._certificate, signature=signature)
-        )
+        return sign_credentials(self._identity, self._certificate, caller=caller, called=called)
 
     def refusal(self, credentials: bytes, *, caller: PeerId) -> str:
         if not isinstance(self._membership, Membership):
             return "that node has not joined a run yet"
         if self._membership.facts.control.admits_strangers:
             return ""
-        with contextlib.suppress(ProtocolError):
-            shown = decode_message(credentials, Credentials)
-            member = PeerId(shown.member)
-            if verify(member, "credentials", _statement(caller, self._transport.peer_id), shown.signature):
-                return self._membership.problem(member, shown.certificate)
-        return "this run needs an invitation"
+        if (shown := read_credentials(credentials, caller=caller, called=self._transport.peer_id)) is None:
+            return "this run needs an invitation"
+        return self._membership.problem(PeerId(shown.member), shown.certificate)
 
     def author_of(self, record: bytes) -> Member | None:
         if not isinstance(self._membership, Membership):
@@ -151,6 +145,21 @@ class Gate(Gatekeeper):
         async with asyncio.timeout(ASK_TIMEOUT_S):
             await self._has_certificate.wait()
             await write_message(stream, CertificateReply(certificate=self._certificate))
+
+
+def sign_credentials(member: Identity, certificate: Certificate | None, *, caller: PeerId, called: PeerId) -> bytes:
+    """The encoded `Credentials` with which `caller` can act for `member` towards `called`."""
+    signature = member.sign("credentials", _statement(caller, called))
+    return encode_message(Credentials(member=member.peer_id, certificate=certificate, signature=signature))
+
+
+def read_credentials(data: bytes, *, caller: PeerId, called: PeerId) -> Credentials | None:
+    """Decode credentials; None unless their member has signed them for these two ends. The certificate is not checked."""
+    try:
+        shown = decode_message(data, Credentials)
+    except ProtocolError:
+        return None
+    return shown if verify(PeerId(shown.member), "credentials", _statement(caller, called), shown.signature) else None
 
 
 def _statement(caller: PeerId, called: PeerId) -> bytes:

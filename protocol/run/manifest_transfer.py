@@ -1,9 +1,10 @@
-"""Sending the signed manifest to other peers, on streams `/llm-node/manifest/1`."""
+"""Sending the signed manifest to members, on streams `/llm-node/manifest/1`."""
 
 import asyncio
 
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, UserError
 from protocol.identity import PeerId
+from protocol.run.private_streams import open_private, serve_private
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.messages import MAX_MESSAGE_BYTES, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
@@ -16,19 +17,20 @@ NUM_TRIES = 3
 
 
 def publish_manifest(transport: Transport, signed: SignedManifest) -> None:
-    """Send `signed` to every peer that asks for it."""
+    """Send `signed` to every member that asks for it."""
     data = signed.pack()
 
     async def serve(stream: Stream) -> None:
         await write_frame(stream, data)
 
-    transport.handle(MANIFEST_PROTOCOL, serve, is_open=True)
+    serve_private(transport, MANIFEST_PROTOCOL, serve)
 
 
 async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
     """Get the manifest of the run that `peer` takes part in, and check its signature. Tries again if a stream breaks.
 
     Raises:
+        NotInvitedError: the peer refuses the credentials of the transport's gate.
         UnreadableRunError: another version has made the manifest.
         ProtocolError: the peer sent no valid, signed manifest.
         PeerUnreachableError: the peer cannot be reached or serves no manifest.
@@ -39,7 +41,7 @@ async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
         async with asyncio.timeout(FETCH_TIMEOUT_S):
             for tries_left in reversed(range(NUM_TRIES)):
                 try:
-                    async with await transport.open(peer, MANIFEST_PROTOCOL, timeout_s=FETCH_TIMEOUT_S) as stream:
+                    async with open_private(transport, peer, MANIFEST_PROTOCOL, timeout_s=FETCH_TIMEOUT_S) as stream:
                         data = await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES)
                         break
                 except StreamClosedError:

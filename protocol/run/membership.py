@@ -12,6 +12,11 @@ from protocol.wire.slots import Member
 
 MAX_REMEMBERED = 2048
 """Certificates that are remembered per invitation. A forgotten one is asked for again."""
+OTHER_ORGANISER = "the invitation is not from the organiser of this run"
+OTHER_RUN = "the invitation is for another run"
+REVOKED_INVITATION = "the organiser has revoked the invitation"
+REVOKED_PEER = "the organiser has excluded this peer"
+"""These four results of `Membership.problem` are also sent to other nodes, which compare them."""
 
 
 class AdmittedPeers(ABC):
@@ -67,9 +72,9 @@ class AdmittedPeers(ABC):
         invitation = certificate.invitation
         revoked = self._revoked(invitation)
         if invitation.key in revoked:
-            return "the organiser has revoked the invitation"
+            return REVOKED_INVITATION
         if peer in revoked:
-            return "the organiser has excluded this peer"
+            return REVOKED_PEER
         if 0 < invitation.expires_at_s < self._unix_time():
             return "the invitation has expired"
         return ""
@@ -107,9 +112,9 @@ class Membership(AdmittedPeers):
             return "this run needs an invitation"
         invitation = certificate.invitation
         if not is_genuine(certificate, peer=peer, organiser=self.facts.manifest.organiser):
-            return "the invitation is not from the organiser of this run"
+            return OTHER_ORGANISER
         if invitation.run not in (None, self.facts.run):
-            return "the invitation is for another run"
+            return OTHER_RUN
         if invitation.kind == "public" and (reason := self.facts.manifest.why_only_trusted):
             return f"this run accepts no public invitations, because {reason}"
         return self._lapse(peer, certificate)

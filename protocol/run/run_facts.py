@@ -6,7 +6,7 @@ They are one object, because a new control record can reset the ledgers or chang
 from collections.abc import Iterable
 
 from protocol.identity import PeerId
-from protocol.run.control import Control, unpack_control
+from protocol.run.control import Control, SignedRevocations, unpack_control
 from protocol.run.ledger import Ledger, earliest_end
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import Versions, has_ended, planned_rounds, total_rounds
@@ -34,7 +34,7 @@ class RunFacts:
         self.times = RoundTimes(manifest.sync)
         """Each control record replaces these two objects."""
         self.revoked: frozenset[str] = frozenset()
-        """`control.revoked` as a set."""
+        """`control.revoked` as a set, and the keys from `add_revocations`. A revocation is never taken back."""
 
     @property
     def planned_rounds(self) -> int:
@@ -73,8 +73,13 @@ class RunFacts:
         self.versions = Versions(self.manifest, control)
         self.times = RoundTimes(self.manifest.sync, control.pace_changes)
         self.signed_control = signed_control
-        self.revoked = frozenset(control.revoked)
+        self.revoked |= frozenset(control.revoked)
         return True
+
+    def add_revocations(self, revocations: SignedRevocations | None) -> None:
+        """Use the list that a node has sent in place of its control record, if the organiser has signed it."""
+        if revocations is not None and revocations.is_of(self.manifest):
+            self.revoked |= frozenset(revocations.revoked)
 
     def read_ledgers(self, records: Iterable[PeerRecord], *, own: PeerRecord | None) -> None:
         """Compute the swarm's ledger anew, from the records of the live members and this node's own last record.

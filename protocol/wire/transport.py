@@ -209,6 +209,10 @@ class Transport(ABC):
         Loopback addresses are included only if there are no others; unspecified ones (0.0.0.0) never.
         """
 
+    def local_addresses(self) -> list[str]:
+        """Multiaddresses at which programs on this machine can dial us; none on a simulated network."""
+        return []
+
     def guard(self, gate: Gatekeeper) -> None:
         """From now on, serve only the members of a run. Without a gate, a transport serves every peer."""
         self.incoming.gate = self.dht.gate = gate
@@ -239,7 +243,8 @@ class Transport(ABC):
         """Serve incoming streams of this protocol, before or after the transport has started.
 
         Args:
-            is_open: also serve peers without a certificate. The handler must send only public information.
+            is_open: also serve peers without a certificate. The handler must send only public information, or check
+                the caller's credentials (protocol/run/private_streams.py).
         """
         self.incoming.handlers[protocol] = handler
         if is_open:

@@ -11,7 +11,9 @@ from model.formats.weights import encode_chunks
 from model.training.optimizer import set_learning_rate
 from node.status.document import STATUS_PROTOCOL
 from protocol.errors import UserError
+from protocol.run.gate import Gate
 from protocol.run.invitation_link import PREFIX
+from protocol.run.private_streams import open_private
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import read_frame
@@ -281,12 +283,12 @@ async def test_the_status_document_has_no_link_and_no_secret(run: Run, tmp_path:
         invited = swarm.controls().publish()
         swarm.start(tasks, "a", step_s=STEP_S, invited=invited)
         await eventually(lambda: approved_round(swarm) >= 1)
-        async with MemoryTransport(swarm.network, key_of("stranger").peer_id) as transport:
-            nodes = [ORGANISER.peer_id, key_of("a").peer_id]
-            texts = [
-                (await read_frame(await transport.open(peer, STATUS_PROTOCOL), max_bytes=1 << 20)).decode()
-                for peer in nodes
-            ]
+        async with MemoryTransport(swarm.network, key_of("visitor").peer_id) as transport:
+            Gate(transport).present(key_of("visitor"), invited.certify(transport.peer_id))
+            texts = []
+            for peer in (ORGANISER.peer_id, key_of("a").peer_id):
+                async with open_private(transport, peer, STATUS_PROTOCOL) as stream:
+                    texts.append((await read_frame(stream, max_bytes=1 << 20)).decode())
         swarm.stop()
     for text in texts:
         assert key_of("a").peer_id[-8:] in text

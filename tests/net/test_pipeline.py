@@ -198,7 +198,7 @@ def check(peers: list[NodeProcess], stages: list[int]) -> None:
 def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, stage: int, how: signal.Signals) -> None:
     held = start_peers(swarm, *(2 if number == stage else 1 for number in range(3)))
     plan = swarm.bootstrap().wait_for("plan")
-    shown = swarm.command("plan", f"--peer={swarm.bootstrap().address}")
+    shown = swarm.command("plan", f"--peer={swarm.bootstrap().link}")
     assert f"…{plan['planner'][-8:]}" in shown.stdout, shown.stderr
     give_order(swarm.folder / f"stage-{stage}.orders", what, how)
     failed = eventually_blocking(lambda: [peer for peer in held[stage] if has_failed(peer)])

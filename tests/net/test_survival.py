@@ -21,6 +21,7 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
+from protocol.run.private_streams import open_private
 from protocol.wire.messages import read_frame, write_frame, write_message
 from protocol.wire.transport import Stream
 from tests.net.process import NodeProcess, has_averaged
@@ -183,7 +184,7 @@ async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: R
         async with await attacker.open(peer, PROTOCOL) as stream:
             await write_frame(stream, b"")
             assert await ends(stream)
-        async with await attacker.open(peer, STATUS_PROTOCOL) as stream:
+        async with open_private(attacker, peer, STATUS_PROTOCOL) as stream:
             status = parse_document(await read_frame(stream, max_bytes=MAX_DOCUMENT_BYTES))
         assert status.run.name == "my-run"
         assert victim.is_alive, victim.errors

@@ -7,6 +7,7 @@ from typing import Any
 from protocol.identity import Identity, RunId
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, canonical_json
+from protocol.run.private_streams import serve_private
 from protocol.run.signed_manifest import SignedManifest
 from protocol.version import VERSION
 from protocol.wire.messages import pack, write_frame
@@ -31,7 +32,7 @@ def answer_with(transport: Transport, protocol: str, data: bytes) -> None:
     async def answer(stream: Stream) -> None:
         await write_frame(stream, data)
 
-    transport.handle(protocol, answer, is_open=True)
+    serve_private(transport, protocol, answer)
 
 
 def assert_asks_to_upgrade(error: BaseException) -> None:

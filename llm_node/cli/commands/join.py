@@ -25,9 +25,9 @@ from llm_node.cli.options import (
     TrainingDeviceOption,
     WhereOption,
     folder_option,
-    host_port,
     link_and_addresses,
     network_options,
+    page_address,
 )
 from model.data.reading.options import ReadOptions
 from node.learners.cluster.torchrun import torchrun_place
@@ -163,7 +163,7 @@ def join(
         raise UserError("--where filters only the records of --data; add --data, or leave it out")
     link, given = link_and_addresses(peer)
     addresses = network_options(given, listen, announce, port=0)
-    page = host_port(http)
+    page = page_address(http)
     from node.runtime.home import Home
 
     place = Home.at(home)

@@ -33,9 +33,9 @@ from llm_node.cli.options import (
     TokensOption,
     TrainOnOption,
     WhereOption,
-    host_port,
     link_and_addresses,
     network_options,
+    page_address,
     relay_addresses,
     setting,
 )
@@ -195,7 +195,7 @@ def _write_manifest(home: Home, path: Path, manifest: Manifest, description: lis
     note_draft(home, path, manifest)
     if manifest.is_open and (limits := audit_limit_lines(manifest)):
         description = [*description, "", *limits]
-    say(*description, "", f"Wrote {path}. Next: `llm-node bootstrap {shlex.quote(str(path))} --http 0.0.0.0:8080`")
+    say(*description, "", f"Wrote {path}. Next: `llm-node bootstrap {shlex.quote(str(path))} --http 127.0.0.1:8080`")
 
 
 def bootstrap(
@@ -251,7 +251,7 @@ def bootstrap(
     link, peers = link_and_addresses(peer)
     addresses = network_options(peers, listen, announce, port=free_node_port() if script and not listen else NODE_PORT)
     relay = relay_addresses(relay, listen=addresses["listen"])
-    page = host_port(http or (free_page_address() if script else None))
+    page = page_address(http or (free_page_address() if script else None))
     if tensorboard is not None:
         require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
     from bootstrap.serve import ServeOptions

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from llm_node.cli.options import HomeOption, link_and_addresses
 from llm_node.cli.reports.plan_gantt import draw_gantt
 from llm_node.cli.reports.plan_tables import render_document, render_solution
 from protocol.errors import UserError
@@ -21,7 +22,12 @@ def plan(
         Path | None, typer.Argument(help="Case file; docs/pipeline.md has the format.", metavar="CASE.json")
     ] = None,
     peer: Annotated[
-        str | None, typer.Option("--peer", metavar="ADDRESS", help="Show the plan that this peer's swarm follows.")
+        str | None,
+        typer.Option(
+            "--peer",
+            metavar="LINK",
+            help="Show the plan of a live swarm: an invitation link, or in a member's home an address.",
+        ),
     ] = None,
     seconds: Annotated[
         float, typer.Option("--seconds", min=0.1, max=86_400.0, help="Seconds to search; only for case files.")
@@ -33,18 +39,19 @@ def plan(
     full: Annotated[bool, typer.Option("--full", help="Plan a pipeline in which no stage is skipped.")] = False,
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the search.")] = 0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one line of JSON instead.")] = False,
+    home: HomeOption = None,
 ) -> None:
     """Plan a pipeline: which node holds which stage, the path of every micro-batch, and how long an iteration takes.
 
     With a case file, this command searches for a plan. With --peer, it shows the plan that a live swarm follows.
     """
     if (case is None) == (peer is None):
-        raise UserError("give a case file to plan, or --peer ADDRESS to see the plan of a live swarm")
+        raise UserError("give a case file to plan, or --peer LINK to see the plan of a live swarm")
     if case is None:
         assert peer is not None
         if out is not None or picture is not None or full:
             raise UserError("--out, --gantt and --full are for case files; leave them out with --peer")
-        _show_live(peer, as_json=as_json)
+        _show_live(peer, home=home, as_json=as_json)
         return
     from node.learners.pipeline.planning.planner import solve  # scipy takes a moment to load
     from node.learners.pipeline.planning.problem import load_case
@@ -75,18 +82,21 @@ def plan(
         Console().print(render_solution(problem, solution))
 
 
-def _show_live(address: str, *, as_json: bool) -> None:
+def _show_live(peer: str, *, home: Path | None, as_json: bool) -> None:
     from llm_node.status_client.fetch import fetch_frame
+    from llm_node.status_client.inquiry import inquiry_of
     from node.learners.pipeline.planning.plan_document import MAX_PLAN_BYTES, PLAN_PROTOCOL, PlanDocument
+    from node.runtime.home import Home
     from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
     from protocol.run.signed_manifest import SignedManifest
     from protocol.wire.messages import MAX_MESSAGE_BYTES
 
-    signed = fetch_frame(address, MANIFEST_PROTOCOL, what="manifest", max_bytes=MAX_MESSAGE_BYTES)
+    inquiry = inquiry_of(*link_and_addresses([peer]), home=Home.named(home), run=None)
+    signed = fetch_frame(inquiry, MANIFEST_PROTOCOL, what="manifest", max_bytes=MAX_MESSAGE_BYTES)
     manifest = SignedManifest.unpack(signed).manifest
     if manifest.pipeline.stages == 1:
         raise UserError(f"{manifest.name} has no pipeline: every peer trains the full model")
-    data = fetch_frame(address, PLAN_PROTOCOL, what="plan", max_bytes=MAX_PLAN_BYTES)
+    data = fetch_frame(inquiry, PLAN_PROTOCOL, what="plan", max_bytes=MAX_PLAN_BYTES)
     if not data:
         raise UserError(f"the peers of {manifest.name} have no plan yet; try again after some iterations")
     document = PlanDocument.read(data, run=manifest.run_id, spec=manifest.pipeline)

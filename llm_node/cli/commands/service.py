@@ -14,7 +14,7 @@ import typer
 from llm_node.cli.commands.join import ENVIRONMENT_PREFIX
 from llm_node.cli.commands.limits import save_limit_options
 from llm_node.cli.commands.relay import organiser_ids
-from llm_node.cli.options import HomeOption, host_port, link_and_addresses, network_options, relay_addresses
+from llm_node.cli.options import HomeOption, link_and_addresses, network_options, page_address, relay_addresses
 from llm_node.cli.output import say
 from llm_node.service.launchd import Launchd
 from llm_node.service.manager import Job, ServiceManager, Step, apply_steps
@@ -106,7 +106,7 @@ def _job(parsed: Any, home: Home) -> Job:
     values = parsed.params
     link, addresses = link_and_addresses(values.get("peer"))
     network_options(addresses, None, values["announce"], port=0)
-    host_port(values.get("http"))
+    page_address(values.get("http"))
     relay_addresses(values.get("relay"), listen=values["listen"])
     organiser_ids(values.get("organiser", []))
     if parsed.info_name == "join" and not addresses and link is None and not home.runs():

@@ -11,26 +11,34 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from llm_node.cli.options import link_and_addresses
+from llm_node.cli.options import HomeOption, RunOption, link_and_addresses
 from llm_node.cli.output import say_json
 
 
 def status(
     peer: Annotated[
-        str,
+        list[str] | None,
         typer.Option(
             "--peer",
-            help="Address of a node that can be reached directly, such as the bootstrap node, or an invitation link.",
+            help="An invitation link, or the address of a node; may be repeated [default: the run of this home]",
         ),
-    ],
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole status as JSON.")] = False,
     timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer.")] = 10.0,
+    run: RunOption = None,
+    home: HomeOption = None,
 ) -> None:
-    """Show how a run is doing."""
+    """Show how a run is doing.
+
+    Unless the run is open, this needs an invitation link, or the home of the organiser or of a peer.
+    """
     from llm_node.cli.reports.status_table import render_status
     from llm_node.status_client.fetch import fetch_status
+    from llm_node.status_client.inquiry import inquiry_of
+    from node.runtime.home import Home
 
-    document = fetch_status([*link_and_addresses([peer])[1], peer][0], timeout_s=timeout_s)
+    inquiry = inquiry_of(*link_and_addresses(peer), home=Home.named(home), run=run)
+    document = fetch_status(inquiry, timeout_s=timeout_s)
     if as_json:
         say_json(document.model_dump(mode="json"))
     else:

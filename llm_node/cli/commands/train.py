@@ -32,8 +32,8 @@ from llm_node.cli.options import (
     TrainOnOption,
     WhereOption,
     folder_option,
-    host_port,
     network_options,
+    page_address,
     relay_addresses,
     setting,
 )
@@ -89,7 +89,8 @@ def train(
         typer.Option(
             "--http",
             metavar="HOST:PORT",
-            help="Address of the status page [default: 127.0.0.1:8080, or the next free port]",
+            help="Address of the status page; 0.0.0.0:8080 shows the run's names and samples to everybody "
+            "[default: 127.0.0.1:8080, or the next free port]",
         ),
     ] = None,
     listen: Annotated[
@@ -118,7 +119,7 @@ def train(
     addresses = network_options(None, listen, announce, port=0 if listen else free_node_port())
     relay = relay_addresses(relay, listen=addresses["listen"])
     http = http or free_page_address()
-    host_port(http)
+    page_address(http)
     from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from llm_node.cli.whole_run.train import Hosting, run_training  # takes seconds, so it comes after the checks

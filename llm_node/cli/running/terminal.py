@@ -53,9 +53,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from llm_node.cli.hosting import local_addresses
 from llm_node.cli.pasting import join_command
 from llm_node.cli.printing import print_message
+from protocol.libp2p.addresses import on_this_machine
 
 T = TypeVar("T")
 _POLL_S = 1.0
@@ -247,7 +247,7 @@ class BootstrapView:
                     self._say(
                         "Keep this invitation link private. `llm-node invite --public` makes one that you can post."
                     )
-                    self._say("Anyone can watch with `llm-node status --peer ADDRESS`, at:")
+                    self._say("Only members can see the run, for example with `llm-node status`. This node is at:")
                 for address in run["addresses"]:
                     self._say(f"  {address}")
                 self._say("Ctrl-C stops this node. The peers continue to train without it.")
@@ -277,7 +277,7 @@ def print_for_host(console: Console, home: Home, listen: Sequence[str], event: N
         case "serving":
             node = event.fields["addresses"][0].rpartition("/")[2]
             links = event.fields["link"], own_peer_link(home, event.fields["link"]).encode()
-            console.file.write(" ".join(["published", *links, *local_addresses(listen, node)]) + "\n")
+            console.file.write(" ".join(["published", *links, *on_this_machine(listen, node)]) + "\n")
         case "web_page":
             console.file.write(f"page {event.fields['url']}\n")
         case "alone" | "no_longer_alone" | "swarm":

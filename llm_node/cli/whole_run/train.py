@@ -21,7 +21,6 @@ from rich.console import Console
 
 from bootstrap.creation.new_run import RunRequest
 from bootstrap.saved_run import IfChanged, SavedRun, has_ended, peer_home
-from llm_node.cli.hosting import local_addresses
 from llm_node.cli.pasting import join_command, pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
@@ -47,6 +46,7 @@ from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId, hold_identity
+from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.manifest import Manifest
 
@@ -158,7 +158,7 @@ class LocalRun:
         config = DaemonConfig(
             runtime_dir=home.runtime,
             initial_peers=[
-                *local_addresses(self._hosting.listen, self.manifest.organiser),
+                *on_this_machine(self._hosting.listen, self.manifest.organiser),
                 *published.fields["addresses"],
             ],
             listen=[*{f"{address.rpartition('/')[0]}/0": None for address in self._hosting.listen}],

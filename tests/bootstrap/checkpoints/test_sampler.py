@@ -14,6 +14,7 @@ from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
 from node.status.document import MAX_SAMPLE_SETS, Sample, SampleSet, StatusDocument, ask_for_status
 from protocol.blobs.store import BlobStore
+from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
@@ -23,7 +24,7 @@ from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.status.samples import sample_set
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.samples import ORGANISER, virtual
+from tests.protocol.samples import ORGANISER, certificate, virtual
 from tests.waiting import eventually
 
 
@@ -33,9 +34,10 @@ def _status_is_never_cached(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def organisers_status(swarm: VirtualSwarm) -> StatusDocument:
-    """The document after a few more heartbeats, as a stranger gets it."""
+    """The document after a few more heartbeats, as a member gets it."""
     await asyncio.sleep(15.0)
-    async with MemoryTransport(swarm.network, key_of("stranger").peer_id) as transport:
+    async with MemoryTransport(swarm.network, key_of("visitor").peer_id) as transport:
+        Gate(transport).present(key_of("visitor"), certificate(transport.peer_id))
         return await ask_for_status(transport, ORGANISER.peer_id)
 
 

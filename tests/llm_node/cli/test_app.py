@@ -69,7 +69,6 @@ def test_the_version_is_that_of_the_package() -> None:
         ["fly"],
         ["init", "--colour", "blue"],
         ["join", "--rounds", "many"],
-        ["status"],
         ["export"],
         ["demo", "--peers", "0"],
         ["generate", "--top-p", "0"],

@@ -36,7 +36,7 @@ def test_a_printed_command_acts_on_the_same_home(tmp_path: Path) -> None:
         ("`llm-node revoke KEY`", "--home /h --run mine"),
         ("`llm-node identity backup FILE`", "--home /h"),
         ("`llm-node export FOLDER --run other`", "--home /h"),
-        ("`llm-node status --peer ADDRESS`", ""),
+        ("`llm-node demo --peers 2`", ""),
         ("`llm-node limits --help`", ""),
         ("for volunteers: llm-node join --peer LINK", ""),
     ],
@@ -62,7 +62,7 @@ def test_the_program_is_named_so_that_the_shell_finds_it(tmp_path: Path, monkeyp
 
 def test_a_narrow_terminal_does_not_break_a_command() -> None:
     output = io.StringIO()
-    command = "`llm-node status --peer /ip4/203.0.113.7/tcp/4001`"
+    command = "`llm-node demo --peers 3 --rounds 10 --seed 1`"
     print_message(
         Console(file=output, force_terminal=True, width=30),
         NodeEvent(name="notice", level="info", text=f"Watch it with {command}"),

@@ -8,13 +8,16 @@ import json
 import sys
 
 from llm_node.status_client.fetch import fetch_status
+from llm_node.status_client.inquiry import Inquiry
 from protocol.errors import LlmNodeError
+from protocol.identity import Identity
 
 
 def ask(address: str, timeout_s: float) -> dict[str, object]:
-    """The status document of a peer, or the error."""
+    """The status document of a peer, or the error. `address` may be several addresses with spaces."""
+    inquiry = Inquiry(addresses=address.split(), member=Identity.generate(bytes(32)))  # the organiser of the samples
     try:
-        return {"document": fetch_status(address, timeout_s=timeout_s).model_dump(mode="json")}
+        return {"document": fetch_status(inquiry, timeout_s=timeout_s).model_dump(mode="json")}
     except LlmNodeError as error:
         return {"error": type(error).__name__, "text": str(error)}
 

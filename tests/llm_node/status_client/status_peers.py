@@ -19,6 +19,8 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from node.status.document import STATUS_PROTOCOL
+from protocol.run.private_streams import Admission
+from protocol.wire.messages import encode_message
 
 _NUM_BROKEN_CLIENTS = {"broken": 100, "broken_once": 1}
 
@@ -28,7 +30,7 @@ def _frame(data: bytes) -> bytes:
 
 
 def answers(document: bytes) -> dict[str, bytes]:
-    """By the name of the peer: what it writes before it closes the stream."""
+    """By the name of the peer: what it writes after it has admitted the client, and before it closes the stream."""
     return {
         "honest": _frame(document),
         "garbage": _frame(b"\x00\xff" * 300),
@@ -41,8 +43,9 @@ def answers(document: bytes) -> dict[str, bytes]:
 
 def _handler(answer: bytes) -> Callable[[INetStream], Awaitable[None]]:
     async def handle(stream: INetStream) -> None:
+        await stream.read(4096)  # the credentials
         if answer:
-            await stream.write(answer)
+            await stream.write(_frame(encode_message(Admission())) + answer)
         await stream.close()
 
     return handle

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from importlib.util import find_spec
@@ -16,8 +17,13 @@ from typing import Any
 import pytest
 
 from node.status.document import serve_status
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import InvitationLink
+from protocol.run.membership import Membership
+from protocol.run.run_facts import RunFacts
 from tests.node.status.samples import document_of, record
 from tests.protocol.nodes import transport_in
+from tests.protocol.samples import ORGANISER, identity, manifest, ticket
 
 net = pytest.mark.net
 Ask = Callable[..., list[dict[str, Any]]]
@@ -70,16 +76,22 @@ def ask(missing: list[str]) -> Iterator[Ask]:
 async def test_the_client_reads_the_status_of_a_running_node(ask: Ask, missing: list[str], tmp_path: Path) -> None:
     transport = transport_in(tmp_path, validator=None)
     document = document_of(*(record(i, name=f"Zoë {i}") for i in range(400)))
+    facts = RunFacts(manifest(ORGANISER))
+    Gate(transport, Membership(facts, unix_time=time.time))
     serve_status(transport, lambda: document)
     async with transport:
         address = (await transport.addresses())[0]
         place, peer = address.rsplit("/", 1)
         named = address.replace("/ip4/127.0.0.1/", "/dns4/localhost/")
         closed_port = f"/ip4/127.0.0.1/tcp/1/p2p/{peer}"
-        addresses = (address, named, closed_port, f"{place}/{OTHER_PEER}")
+        addresses = (address, f"{closed_port} {named}", closed_port, f"{place}/{OTHER_PEER}")
         good, by_name, nobody, impostor = await asyncio.to_thread(ask, *addresses)
-        command = status_command(missing, "--json", "--peer", address)
+        link = InvitationLink(run=facts.run, addresses=[address], ticket=ticket())
+        command = status_command(missing, "--json", "--peer", link.encode())
         printed = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, check=True)
+        Gate(transport, Membership(RunFacts(manifest(identity(1))), unix_time=time.time))
+        (refused,) = await asyncio.to_thread(ask, f"{closed_port} {address}")
+    assert refused["text"].startswith("this run needs an invitation; only members")
     assert json.loads(printed.stdout) == good["document"]
     assert len(good["document"]["peers"]) == 400
     assert good["document"]["peers"][0]["name"].startswith("Zoë")
@@ -168,6 +180,17 @@ def greet(server: socket.socket, greeting: bytes) -> None:
             held.append(connection)
     for connection in held:
         connection.close()
+
+
+@pytest.mark.slow
+@net
+def test_a_node_without_an_open_port_is_called_through_the_public_relays(tmp_path: Path) -> None:
+    """The tests have no public network, so the call fails. Even with py-libp2p installed, p2pd must try it."""
+    command = status_command([], f"--peer=/p2p-circuit/p2p/{OTHER_PEER}", f"--home={tmp_path}")
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    (line,) = done.stderr.splitlines()
+    assert "cannot reach the node" in line
+    assert "public relays" in line
 
 
 def test_addresses_that_the_client_cannot_use_are_refused(ask: Ask) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,8 @@ from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate, Ticket
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL, publish_manifest
-from protocol.run.membership import Membership
+from protocol.run.membership import REVOKED_INVITATION, Membership
+from protocol.run.private_streams import serve_private
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.messages import write_frame
@@ -87,17 +89,20 @@ class JoinScene:
         self.certificate: Certificate | None = None
         """The one with which the tested peer has entered a run last."""
 
-    def serve(self, node: Node, signed: SignedManifest, *, open_ticket: Ticket | None = None) -> None:
-        """Let a node be part of this run, and refuse strangers as a real node does."""
+    def serve(self, node: Node, signed: SignedManifest, **fields: Any) -> None:
+        """Let a node be part of this run, and refuse strangers as a real node does. `fields` are those of its control record."""
         transport = node.transport
         membership = Membership(RunFacts(signed.manifest), unix_time=transport.network.now_s)
-        if open_ticket is not None:
-            control = Control(run=membership.facts.run, number=1, open_ticket=open_ticket)
+        if fields:
+            control = Control(run=membership.facts.run, number=1, **fields)
             membership.facts.update(pack_control(control, ORGANISER))
         Gate(transport, membership)
         publish_manifest(transport, signed)
         directory = Directory(dht=transport.dht, identity=node.identity, run=membership.facts.run)
         ControlGossip(membership.facts, transport=transport, directory=directory, events=self.events, folder=None)
+
+    def present(self, certificate: Certificate | None) -> None:
+        Gate(self.own.transport).present(self.own.identity, certificate)
 
     def crash(self, node: Node) -> None:
         node.transport.network.crash(node.peer)
@@ -106,6 +111,7 @@ class JoinScene:
         """The run that `llm-node join` enters. `options` are those of PeerOptions."""
         given = (*addresses, *(() if link is None else link.addresses))
         wanted = Wanted(self.home, given, link, PeerOptions(**options))
+        self.present(next(iter(wanted.certificates(self.own.peer)), None))
         signed, self.certificate = await enter_run(self.own.transport, wanted, events=self.events)
         _remember_run(self.home, signed, given)
         return signed
@@ -187,6 +193,59 @@ async def test_an_address_without_an_invitation_is_refused_in_one_line(tmp_path:
         assert scene.home.runs() == []
 
 
+@pytest.mark.parametrize("has_joined", [False, True])
+@virtual
+async def test_a_revoked_invitation_is_refused_with_the_reason(tmp_path: Path, run: Run, has_joined: bool) -> None:
+    async with joining(tmp_path) as scene:
+        link = link_to(run[0], scene.at_volunteer)
+        if has_joined:
+            scene.serve(scene.volunteer, run[0])
+            await scene.join(link=link)
+        scene.serve(scene.volunteer, run[0], revoked=[ticket().invitation.key])
+        with pytest.raises(UserError, match=r"^the organiser has revoked the invitation; ask"):
+            await scene.join(link=link)
+        assert len(scene.home.runs()) == has_joined
+
+
+@virtual
+async def test_an_expired_invitation_is_refused_with_the_reason(tmp_path: Path, run: Run) -> None:
+    expired = Ticket.issue(ORGANISER, run=run[0].manifest.run_id, kind="trusted", expires_at_s=1)
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.volunteer, run[0])
+        with pytest.raises(UserError, match=r"^the invitation has expired; ask"):
+            await scene.join(link=replace(link_to(run[0], scene.at_volunteer), ticket=expired))
+
+
+@virtual
+async def test_a_false_refusal_keeps_no_peer_out(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.organiser, run[0])
+        scene.serve(scene.volunteer, run[0])
+        monkeypatch.setattr(scene.volunteer.transport.incoming.gate, "refusal", lambda *_, **__: REVOKED_INVITATION)
+        link = link_to(run[0], scene.at_volunteer, scene.at_organiser)
+        assert await scene.join(link=link) == run[0]
+        scene.crash(scene.organiser)
+        assert await scene.join(link=link) == run[0]
+
+
+@virtual
+async def test_a_public_peer_learns_of_a_new_run_but_follows_only_if_that_is_open(tmp_path: Path, run: Run) -> None:
+    new = variant(run, name="new")
+    public = ticket("forum", kind="public", run=run[0].manifest.run_id)
+    async with joining(tmp_path) as scene:
+        link = replace(link_to(run[0], scene.at_organiser), ticket=public)
+        scene.serve(scene.organiser, new)
+        with pytest.raises(UserError, match="replaced the run of this invitation link"):
+            await scene.join(link=link, follows=True)
+        scene.serve(scene.organiser, run[0])
+        await scene.join(link=link, follows=True)
+        scene.serve(scene.organiser, new)
+        assert await scene.join(link=link, follows=True) == run[0]
+        assert [(event.name, event.fields) for event in scene.recorded] == [("new_run_not_joined", {"name": ""})]
+        scene.serve(scene.organiser, new, open_ticket=ticket("open", kind="public", run=new.manifest.run_id))
+        assert await scene.join(link=link, follows=True) == new
+
+
 @virtual
 async def test_an_open_run_can_be_joined_with_the_address_of_any_node(tmp_path: Path, run: Run) -> None:
     signed = variant(run, is_open=True)
@@ -204,7 +263,7 @@ async def test_an_invalid_manifest_is_skipped_if_the_run_is_known(tmp_path: Path
         await write_frame(stream, b"no manifest")
 
     async with joining(tmp_path) as scene:
-        scene.volunteer.transport.handle(MANIFEST_PROTOCOL, send_garbage)
+        serve_private(scene.volunteer.transport, MANIFEST_PROTOCOL, send_garbage)
         scene.serve(scene.organiser, run[0])
         with pytest.raises(UserError, match="unacceptable manifest") as caught:
             await scene.join(scene.at_volunteer)
@@ -281,6 +340,7 @@ async def test_only_the_bootstrap_node_can_announce_a_new_run(tmp_path: Path, ru
     """Any other node could send an older run of the same organiser."""
     old, new = run[0], variant(run, name="new")
     async with joining(tmp_path) as scene:
+        scene.present(ticket().certify(scene.own.peer))
         scene.serve(scene.volunteer, new)
         for signed, expected in ((old, None), (new, new), (variant(run, identity(7)), None)):
             scene.serve(scene.organiser, signed)

@@ -88,6 +88,7 @@ async def test_a_control_record_with_new_fields_is_obeyed_stored_and_passed_on_u
     signed = control_with(SIGNED.manifest, last_round=9, colour="red")
     async with joining(tmp_path) as scene:
         scene.serve(scene.volunteer, SIGNED)
+        scene.present(ticket().certify(scene.own.peer))
         received = RunFacts(SIGNED.manifest)
         await exchange_control(scene.own.transport, scene.volunteer.peer, received, offer=signed)
     file = ControlFile(tmp_path, SIGNED.manifest)

@@ -9,11 +9,14 @@ import pytest
 import pytest_asyncio
 from aiohttp.test_utils import make_mocked_request
 
-from node.status.own_node import is_from_this_machine
+from node.status.own_node import is_from_private_network, is_from_this_machine
 from node.status.web import serve_web
 from tests.node.status.samples import FakeNode, document_of
 
 pytestmark = pytest.mark.net
+
+NAMES = ("evil.example", "localhost.evil.example", "127.0.0.1.evil.example")
+"""Even names under which the page answers must not count as the owner's."""
 
 
 class Site:
@@ -34,7 +37,7 @@ class Site:
 @pytest_asyncio.fixture
 async def site() -> AsyncIterator[Site]:
     node = FakeNode()
-    async with serve_web("127.0.0.1", 0, document_of, node=node) as url:
+    async with serve_web("127.0.0.1", 0, document_of, node=node, names=NAMES) as url:
         yield Site(url, node)
 
 
@@ -82,3 +85,8 @@ async def test_requests_for_another_host_or_through_a_proxy_see_and_change_nothi
 def test_another_machine_cannot_claim_to_be_localhost(address: str, is_local: bool) -> None:
     request = make_mocked_request("GET", "/", headers={"Host": "localhost:8080"}).clone(remote=address)
     assert is_from_this_machine(request) is is_local
+
+
+@pytest.mark.parametrize(("address", "is_private"), [("10.0.2.100", True), ("100.64.0.9", True), ("8.8.8.8", False)])
+def test_containers_and_vpns_count_as_private_networks(address: str, is_private: bool) -> None:
+    assert is_from_private_network(make_mocked_request("GET", "/").clone(remote=address)) is is_private

@@ -17,7 +17,8 @@ import pytest_asyncio
 from prometheus_client.parser import text_string_to_metric_families
 
 from node.status import static
-from node.status.document import StatusDocument, parse_document
+from node.status.document import SampleSet, StatusDocument, parse_document
+from node.status.page_address import PageAddress
 from node.status.web import CONTENT_SECURITY_POLICY, MAX_HEADER_BYTES, encode_metrics, serve_web
 from protocol.errors import UserError
 from tests.node.status.samples import (
@@ -27,6 +28,7 @@ from tests.node.status.samples import (
     peer_id,
     record,
     replaced,
+    sample_set,
     staged_document,
     status_of,
 )
@@ -126,7 +128,7 @@ async def test_head_answers_without_a_body(url: str, path: str) -> None:
     ["static/../web.py", "static/..%2fweb.py", "static/%2e%2e/web.py", "static//etc/passwd", "static/__init__.py"],
 )
 async def test_only_listed_static_files_can_be_read(url: str, path: str) -> None:
-    answer = await _raw(url, f"GET /{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+    answer = await _raw(url, f"GET /{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
     assert answer.startswith(b"HTTP/1.1 404 ")
 
 
@@ -134,9 +136,11 @@ async def test_large_headers_are_refused(url: str) -> None:
     many = "".join(f"X-Pad-{i}: {'y' * 400}\r\n" for i in range(25)).encode()
     one = b"X-Pad: " + b"y" * (MAX_HEADER_BYTES + 100) + b"\r\n"
     for headers, codes in ((many, (b"431",)), (one, (b"400", b"431"))):
-        answer = await _raw(url, b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n" + headers + b"\r\n")
+        answer = await _raw(
+            url, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n" + headers + b"\r\n"
+        )
         assert answer.split(b" ")[1] in codes
-    answer = await _raw(url, b"GET /" + b"a" * (MAX_HEADER_BYTES + 100) + b" HTTP/1.1\r\nHost: x\r\n\r\n")
+    answer = await _raw(url, b"GET /" + b"a" * (MAX_HEADER_BYTES + 100) + b" HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert answer.split(b" ")[1] in (b"400", b"414")
 
 
@@ -149,14 +153,14 @@ async def test_malformed_requests_are_not_logged_but_our_own_errors_are(caplog: 
         for junk in (b"\x16\x03\x01\x02", b"GET\r\n", b"GET / HTTP/9.9\r\n", b"GET / HTTP/1.1\r\nbad header\r\n"):
             assert b" 400 " in await _raw(url, junk + b"\r\n\r\n")
         assert caplog.records == []
-        answer = await _raw(url, b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        answer = await _raw(url, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
     assert b" 500 " in answer
     assert b"a bug of ours" not in answer
     assert len(caplog.records) == 1
 
 
 async def test_a_connection_without_a_complete_header_is_closed(impatient_url: str) -> None:
-    assert await _raw(impatient_url, b"GET / HTTP/1.1\r\nHost: x\r\n") == b""
+    assert await _raw(impatient_url, b"GET / HTTP/1.1\r\nHost: localhost\r\n") == b""
     assert await _raw(impatient_url, b"") == b""
 
 
@@ -265,3 +269,30 @@ def test_the_metrics_of_a_custom_run_name_its_unit() -> None:
     text = encode_metrics(custom_document([-2.0])).decode()
     assert all(part in text for part in ('unit="images"', "Images trained", "llm_node_swarm_heldout_loss -2.0"))
     assert "nats" not in text
+
+
+async def _get(url: str, headers: dict[str, str]) -> tuple[int, str]:
+    async with aiohttp.ClientSession() as session, session.get(url, headers=headers) as response:
+        return response.status, await response.text()
+
+
+@pytest.mark.parametrize("path", ["", "api/v1/status", "api/v1/curve.csv", "api/v1/node", "metrics"])
+async def test_the_page_answers_only_under_its_own_host_names(path: str) -> None:
+    names = PageAddress.parse("127.0.0.1:0,Status.example.org").names
+    async with serve_web("127.0.0.1", 0, lambda: DOCUMENT, names=names) as url:
+        for host in ("localhost:8080", "[::1]:80", "203.0.113.7", "status.Example.org.", "status.example.org:443"):
+            assert (await _get(url + path, {"Host": host}))[0] == 200, host
+        for host in ("evil.example", "localhost.evil.example:80", "127.0.0.1.evil.example", "example.org", "a:b"):
+            status, text = await _get(url + path, {"Host": host})
+            assert status == 403, host
+            assert "--http HOST:PORT,NAME" in text
+
+
+async def test_a_peer_of_a_private_run_refuses_a_proxy_and_shows_samples_only_to_its_own_machine() -> None:
+    document = DOCUMENT.model_copy(update={"samples": [SampleSet.model_validate(sample_set(1, "a diagnosis"))]})
+    async with serve_web("127.0.0.1", 0, lambda: document, is_private=lambda: True) as url:
+        for host, has_samples in (("localhost", True), ("192.168.1.7", False), ("localhost", True)):
+            status, text = await _get(f"{url}api/v1/status", {"Host": host})
+            assert (status, "a diagnosis" in text) == (200, has_samples)
+        for path in ("api/v1/status", "api/v1/curve.csv", "metrics"):
+            assert (await _get(url + path, {"X-Forwarded-For": "8.8.8.8"}))[0] == 403

@@ -18,10 +18,12 @@ from protocol.discovery.checkup import (
     measure_bytes_per_s,
 )
 from protocol.errors import StreamClosedError
-from protocol.identity import PeerId
+from protocol.identity import Identity, PeerId
+from protocol.run.control import Control, pack_control
 from protocol.run.gate import Gate
 from protocol.run.invitations import Certificate
 from protocol.run.membership import Membership
+from protocol.run.private_streams import NotInvitedError, open_private
 from protocol.run.run_facts import RunFacts
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
@@ -35,21 +37,26 @@ VALID = certificate(MEMBER.peer_id)
 
 
 @asynccontextmanager
-async def caller_of_a_node(network: MemoryNetwork) -> AsyncIterator[MemoryTransport]:
+async def caller_of_a_node(network: MemoryNetwork, *, is_open: bool = False) -> AsyncIterator[MemoryTransport]:
     async with MemoryTransport(network, ORGANISER.peer_id) as node, MemoryTransport(network, CALLER) as caller:
-        membership = Membership(RunFacts(manifest(ORGANISER)), unix_time=time.time)
+        facts = RunFacts(manifest(ORGANISER))
+        if is_open:
+            facts.update(pack_control(Control(run=facts.run, number=1, open_ticket=ticket(kind="public")), ORGANISER))
+        membership = Membership(facts, unix_time=time.time)
         Gate(node, membership)
         Checkups(node, membership)
+        Gate(caller).present(MEMBER, VALID)
         yield caller
 
 
-async def begin(stream: Stream, shown: Certificate | None = VALID, signed_for: PeerId = CALLER) -> str:
-    return (await begin_checkup(stream, caller=signed_for, member=MEMBER, certificate=shown, ports=[4001])).status
+async def begin(stream: Stream) -> str:
+    return (await begin_checkup(stream, ports=[4001])).status
 
 
-async def status(caller: MemoryTransport, shown: Certificate = VALID) -> str:
-    async with await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream:
-        return await begin(stream, shown)
+async def status(caller: MemoryTransport, shown: Certificate | None = VALID, member: Identity = MEMBER) -> str:
+    Gate(caller).present(member, shown)
+    async with open_private(caller, ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream:
+        return await begin(stream)
 
 
 @pytest.mark.parametrize(("upload", "download"), [(2e4, 3e5), (1e7, 1e8)])
@@ -60,7 +67,7 @@ async def test_both_directions_are_measured_with_few_bytes(upload: float, downlo
 
     async with (
         caller_of_a_node(MemoryNetwork(links=link)) as caller,
-        await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
+        open_private(caller, ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
     ):
         assert await begin(stream) == "ok"
         assert await measure_bytes_per_s(stream, "upload") == pytest.approx(upload, rel=0.05)
@@ -68,20 +75,20 @@ async def test_both_directions_are_measured_with_few_bytes(upload: float, downlo
         assert caller.traffic.total_bytes < 2 * MAX_TEST_BYTES
 
 
-@pytest.mark.parametrize(
-    ("shown", "signed_for"),
-    [(None, CALLER), (certificate(identity(3).peer_id), CALLER), (VALID, identity(3).peer_id)],
-    ids=["no certificate", "another peer's certificate", "a signature for another caller"],
-)
+@pytest.mark.parametrize("shown", [None, certificate(identity(3).peer_id)], ids=["none", "another peer's"])
 @virtual
-async def test_strangers_are_refused_and_get_no_bytes(shown: Certificate | None, signed_for: PeerId) -> None:
-    async with (
-        caller_of_a_node(MemoryNetwork()) as caller,
-        await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
-    ):
-        assert await begin(stream, shown, signed_for) == "refused"
-        with pytest.raises(StreamClosedError):
-            await measure_bytes_per_s(stream, "download")
+async def test_a_caller_without_a_valid_certificate_is_refused(shown: Certificate | None) -> None:
+    async with caller_of_a_node(MemoryNetwork()) as caller:
+        with pytest.raises(NotInvitedError):
+            await status(caller, shown)
+
+
+@virtual
+async def test_all_strangers_of_an_open_run_share_one_limit() -> None:
+    async with caller_of_a_node(MemoryNetwork(), is_open=True) as caller:
+        found = [await status(caller, None, identity(10 + number)) for number in range(MAX_CHECKUPS + 1)]
+        assert found == ["ok"] * MAX_CHECKUPS + ["busy"]
+        assert await status(caller) == "ok"
 
 
 @virtual
@@ -98,7 +105,7 @@ async def test_each_invitation_has_a_limited_number_of_checkups_in_a_while() -> 
 async def test_asking_for_too_many_bytes_is_a_violation(caplog: Log) -> None:
     async with (
         caller_of_a_node(MemoryNetwork()) as caller,
-        await caller.open(ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
+        open_private(caller, ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream,
     ):
         await begin(stream)
         await write_message(stream, SpeedTest(download_bytes=MAX_TEST_BYTES))

@@ -12,6 +12,7 @@ from protocol.errors import (
     StreamClosedError,
 )
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL, fetch_manifest, publish_manifest
+from protocol.run.private_streams import serve_private
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
@@ -43,7 +44,7 @@ def test_a_manifest_is_asked_for_again_if_the_stream_breaks() -> None:
         answer = next(answers)
         await (write_frame(stream, answer) if len(answer) > 1 else stream.write(answer))
 
-    assert fetch_from(lambda peer: peer.handle(MANIFEST_PROTOCOL, break_twice)) == SIGNED
+    assert fetch_from(lambda peer: serve_private(peer, MANIFEST_PROTOCOL, break_twice)) == SIGNED
 
 
 async def forge(stream: Stream) -> None:
@@ -75,7 +76,7 @@ def test_an_invalid_answer_raises_an_error_with_the_reason(
     handler: Handler, expected: type[LlmNodeError], reason: str
 ) -> None:
     with pytest.raises(expected, match=reason) as error:
-        fetch_from(lambda peer: peer.handle(MANIFEST_PROTOCOL, handler))
+        fetch_from(lambda peer: serve_private(peer, MANIFEST_PROTOCOL, handler))
     assert not isinstance(error.value, ProtocolError) or error.value.peer == PEER.peer_id
 
 

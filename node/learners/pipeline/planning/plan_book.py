@@ -26,6 +26,7 @@ from node.learners.pipeline.stage_records import Records, stage_peers
 from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.identity import PeerId, RunId
 from protocol.run.manifest import Manifest
+from protocol.run.private_streams import open_private, serve_private
 from protocol.wire.messages import read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
 
@@ -74,7 +75,7 @@ class PlanBook:
         self._refused: set[tuple[int, PeerId]] = set()
         self._data = b""
         self.newest: PlanDocument | None = None
-        transport.handle(PLAN_PROTOCOL, self.serve, is_open=True)
+        serve_private(transport, PLAN_PROTOCOL, self.serve)
 
     @property
     def number(self) -> int:
@@ -118,7 +119,7 @@ class PlanBook:
         for peer in newer[:NUM_ASKED]:
             try:
                 async with asyncio.timeout(FETCH_TIMEOUT_S):
-                    async with await self._transport.open(peer, PLAN_PROTOCOL) as stream:
+                    async with open_private(self._transport, peer, PLAN_PROTOCOL) as stream:
                         data = await read_frame(stream, max_bytes=MAX_PLAN_BYTES)
                 if not data:
                     continue

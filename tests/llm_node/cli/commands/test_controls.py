@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.controls import ADDRESSES_FILE
 from llm_node.cli.commands.controls import controls_of
 from node.data.shard_supply import listed_shards
-from node.runtime.home import Home, load_run
+from node.runtime.home import ADDRESSES_FILE, Home, load_run
 from node.swarm.control_file import ControlFile
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control

@@ -1,0 +1,45 @@
+"""Chooses the nodes that `llm-node status` asks, and the member in whose name it asks."""
+
+from dataclasses import dataclass
+
+from node.runtime.home import ADDRESSES_FILE, LOCAL_FILE, Home, load_run, read_certificate, read_list
+from protocol.errors import UserError
+from protocol.identity import Identity, is_identity_held
+from protocol.run.invitation_link import InvitationLink
+from protocol.run.invitations import Certificate
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Inquiry:
+    """The addresses to try in order, and the key and certificate that vouch for the client."""
+
+    addresses: list[str]
+    member: Identity
+    certificate: Certificate | None = None
+
+
+def inquiry_of(link: InvitationLink | None, addresses: list[str], *, home: Home, run: str | None) -> Inquiry:
+    """Ask with the invitation link if there is one, and otherwise as the member that owns the home.
+
+    Args:
+        addresses: those on the command line, including the link's. Without any, the home's run supplies them.
+        run: see `load_run`.
+
+    Raises:
+        UserError: there are no addresses, and the home has no such run.
+    """
+    temporary = Identity.generate()
+    if link is not None:
+        return Inquiry(addresses=addresses, member=temporary, certificate=link.ticket.certify(temporary.peer_id))
+    if not addresses and not home.runs():
+        raise UserError(f"{home.root} holds no run; name one with --peer LINK, or choose another --home")
+    try:
+        _, folder = load_run(home, run)
+        member = Identity.load(home.identity)
+    except UserError:
+        if addresses and run is None:
+            return Inquiry(addresses=addresses, member=temporary)  # enough for an open run
+        raise
+    files = [*([LOCAL_FILE] if is_identity_held(home.identity) else []), ADDRESSES_FILE, "via.json", "peers.json"]
+    known = [address for name in files for address in read_list(folder / name)]
+    return Inquiry(addresses=addresses or known, member=member, certificate=read_certificate(folder))
