@@ -229,6 +229,10 @@ async def _ask_for_manifest(
     if wanted.folder is not None:  # continue alone until others come back
         if proxy:
             events.warn("proxy", f"This peer trains alone: {proxy}")
+        elif no_way and not has_connected:
+            events.warn(
+                "no_way", f"This peer trains alone, and keeps calling the others: {next(iter(no_way.values()))}"
+            )
         return kept_manifest(wanted.folder), next(iter(refusals), None)
     if refusals:
         raise next(iter(refusals.values()))

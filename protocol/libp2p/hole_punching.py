@@ -102,7 +102,7 @@ class HolePunching:
             async with asyncio.timeout(_TIMEOUT_S):
                 paths = (await read_message(stream, PunchMessage)).paths
                 await write_message(stream, PunchMessage(paths=await self._own_paths()))
-                await self.answer(stream, stream.peer, paths, listen=self._daemon.listen)
+                await self.answer(stream, paths, member=self._member(stream.peer), listen=self._daemon.listen)
         finally:
             self._called_by.discard(stream.peer)
 
@@ -116,7 +116,7 @@ class HolePunching:
             The address at which p2pd can dial `peer` through the new tunnel; None if none comes about.
         """
         with contextlib.ExitStack() as without_tunnel:
-            if not self._take_slot(peer, without_tunnel):
+            if not self._take_slot(peer, self._member(peer), without_tunnel):
                 return None
             await _agree_on_moment(stream)
             if remote := await tunnel.connect_to_any(self._permitted(paths), listen=listen):
@@ -128,22 +128,21 @@ class HolePunching:
             self._keep(tunnel.pass_from_daemon(remote, entrance), without_tunnel)
         return path
 
-    async def answer(self, stream: Stream, peer: PeerId, paths: list[str], *, listen: list[str]) -> bool:
-        """The other side of `punch`; returns whether there is a tunnel now."""
+    async def answer(self, stream: Stream, paths: list[str], *, member: Member | None, listen: list[str]) -> bool:
+        """The other side of `punch`; returns whether there is a tunnel now. It counts towards the limit of `member`."""
         await stream.read_exactly(1)
         await stream.write(b"\0")
         await stream.read_exactly(1)
         with contextlib.ExitStack() as without_tunnel:
             remote = None
-            if self._take_slot(peer, without_tunnel):
+            if self._take_slot(stream.peer, member, without_tunnel):
                 remote = await tunnel.connect_to_any(self._permitted(paths), listen=listen)
             if remote is not None:
                 self._keep(tunnel.pass_to_daemon(remote, listen=self._daemon.listen), without_tunnel)
         await stream.write(b"\0" if remote is None else _CONNECTED)
         return remote is not None
 
-    def _take_slot(self, peer: PeerId, clean_up: contextlib.ExitStack) -> bool:
-        member = self._member(peer)
+    def _take_slot(self, peer: PeerId, member: Member | None, clean_up: contextlib.ExitStack) -> bool:
         if has_slot := self._slots.take(peer, member):
             clean_up.callback(self._slots.release, peer, member)
         return has_slot

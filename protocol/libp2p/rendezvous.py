@@ -25,7 +25,6 @@ from pydantic import Field
 
 from protocol.errors import LlmNodeError, NoWayError, PeerUnreachableError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
-from protocol.helpers.safe_text import escaped
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import (
     PUBLIC_RELAYS,
@@ -51,7 +50,16 @@ from protocol.libp2p.public_network import (
 )
 from protocol.libp2p.relay import reserve
 from protocol.libp2p.retries import Retries
-from protocol.wire.messages import Message, PeerIdText, decode_message, read_frame, read_message, write_message
+from protocol.wire.messages import (
+    Message,
+    PeerIdText,
+    RefusalText,
+    decode_message,
+    read_frame,
+    read_message,
+    write_message,
+)
+from protocol.wire.slots import Member
 from protocol.wire.transport import Incoming, Stream, Traffic, Way
 
 logger = logging.getLogger(__name__)
@@ -75,6 +83,8 @@ _MAX_CALLS = 3
 _MAX_REQUEST_BYTES = 4096
 _REQUEST_TIMEOUT_S = 5.0
 _DIAL_TIMEOUT_S = 8.0
+_STRANGER = Member(invitation="", is_trusted=False)
+"""In an open run, all callers without an invitation share the limits of one public invitation."""
 
 
 class Endpoint(Message):
@@ -101,7 +111,7 @@ class CallRequest(Message):
 class CallReply(Message):
     """A listener that refuses the caller tells nothing but the reason."""
 
-    refusal: Annotated[str, Field(max_length=256)] = ""
+    refusal: RefusalText = ""
     listener: Endpoint | None = None
 
 
@@ -251,7 +261,10 @@ class Rendezvous:
             await self._dial(caller)
             await stream.write(b"\0")
             listen = [*network.daemon.listen, *self._daemon.listen]
-            if await self._punching.answer(stream, PeerId(caller.peer), caller.sources, listen=listen):
+            member = (
+                None if gate is None else gate.vouching_member(request.credentials, caller=stream.peer) or _STRANGER
+            )
+            if await self._punching.answer(stream, caller.sources, member=member, listen=listen):
                 return
         cause = _cause(is_here=outside.has_random_ports, is_there=caller.has_random_ports)
         self._report_once(f"Another peer has tried to connect and failed, because {cause}")
@@ -320,7 +333,9 @@ class Rendezvous:
             await write_message(stream, CallRequest(credentials=credentials, caller=await self._own_endpoint(outside)))
             reply = await read_message(stream, CallReply)
             if (listener := reply.listener) is None or listener.peer != peer:
-                raise NoWayError(f"{escaped(reply.refusal)}; ask the organiser for a new invitation link")
+                raise NoWayError(
+                    f"{reply.refusal or 'that node refuses the call'}; ask the organiser for a new invitation link"
+                )
             if await self._dial(listener):
                 return
             await stream.read_exactly(1)

@@ -116,6 +116,13 @@ class Gate(Gatekeeper):
             return "this run needs an invitation"
         return self._membership.problem(PeerId(shown.member), shown.certificate)
 
+    def vouching_member(self, credentials: bytes, *, caller: PeerId) -> Member | None:
+        shown = read_credentials(credentials, caller=caller, called=self._transport.peer_id)
+        if self._membership is not None and shown is not None:
+            with contextlib.suppress(ProtocolError):
+                return self._membership.admit(PeerId(shown.member), shown.certificate)
+        return None
+
     def author_of(self, record: bytes) -> Member | None:
         if not isinstance(self._membership, Membership):
             return None

@@ -11,15 +11,12 @@ do here, because these callers may have a temporary key, and their owners must l
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import Annotated
-
-from pydantic import Field
 
 from protocol.errors import UserError
 from protocol.identity import PeerId
 from protocol.run.control import SignedRevocations
 from protocol.run.membership import REVOKED_INVITATION, REVOKED_PEER
-from protocol.wire.messages import Message, read_frame, read_message, write_frame, write_message
+from protocol.wire.messages import Message, RefusalText, read_frame, read_message, write_frame, write_message
 from protocol.wire.transport import Handler, Stream, Transport
 
 MAX_CREDENTIALS_BYTES = 2048
@@ -28,8 +25,7 @@ MAX_CREDENTIALS_BYTES = 2048
 class Admission(Message):
     """A node's answer to credentials."""
 
-    refusal: Annotated[str, Field(max_length=200, pattern=r"^[A-Za-z ,'-]*$")] = ""
-    """The reason, or empty. The caller's owner reads it, so it cannot contain a link or a command line."""
+    refusal: RefusalText = ""
     revocations: SignedRevocations | None = None
     """For a revoked caller, on the control stream."""
 

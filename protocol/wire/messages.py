@@ -37,6 +37,8 @@ Hash = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 """Type of a field that holds a 256-bit hash as text."""
 PeerIdText = Annotated[str, Field(pattern=r"^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$")]
 """Type of a field that holds a peer id."""
+RefusalText = Annotated[str, Field(max_length=200, pattern=r"^[A-Za-z ,'-]*$")]
+"""Type of a field that says why a caller is refused. Its owner reads it, so it cannot contain a link or a command line."""
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 """Type of a field that counts something."""
 

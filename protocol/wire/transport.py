@@ -115,6 +115,10 @@ class Gatekeeper(ABC):
         """Why a caller with these credentials may not see the run, as a clause for its owner; empty if it may."""
 
     @abstractmethod
+    def vouching_member(self, credentials: bytes, *, caller: PeerId) -> Member | None:
+        """The member that has signed these credentials; None if they are not valid."""
+
+    @abstractmethod
     def author_of(self, record: bytes) -> Member | None:
         """The member that has signed a value in the DHT; None if it is not a valid record of this run."""
 

@@ -5,11 +5,12 @@ import contextlib
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from bootstrap.controls import Controls
-from bootstrap.reach import relay_command
+from bootstrap.reach import ReachWatch, relay_command
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
 from node.runtime.home import Home, blobs_of
 from node.swarm.announcement import Announcement
@@ -27,7 +28,7 @@ from tests.bootstrap.test_serve import home_and_manifest
 from tests.events import Recorded, recording
 from tests.node.runs import Run
 from tests.protocol.nodes import free_port, relay_server_in, transport_in
-from tests.protocol.samples import identity
+from tests.protocol.samples import ORGANISER, identity
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
@@ -130,3 +131,18 @@ async def test_a_member_uses_the_relay_server_and_the_bootstrap_node_reserves_at
         async with node.running():
             await eventually(lambda: relays_of(own.peer_id) == {server.peer_id})
             await eventually(lambda: relays_of(bootstrap_node) == {server.peer_id, own.peer_id})
+
+
+async def test_the_organiser_is_told_each_change_of_the_way_once_and_with_remedies_if_there_is_none() -> None:
+    events, recorded = recording()
+    ways = [None, "hole", "hole", "random_ports", "none", "relay"]
+    addresses = [f"/ip4/192.168.0.2/tcp/4002/p2p/{ORGANISER.peer_id}", f"/p2p-circuit/p2p/{ORGANISER.peer_id}"]
+    transport = Mock(way=AsyncMock(side_effect=ways), addresses=AsyncMock(return_value=addresses), peer_id="ID")
+    watch = ReachWatch(Mock(transport=transport, events=events))
+    for _ in ways:
+        await watch.poll()
+    hole, random_ports, none, relay = recorded.named("reach")
+    assert [event.level for event in (hole, random_ports, none, relay)] == ["info", "warning", "warning", "info"]
+    remedies = ["random port", "friend with an open port", "another network", "VPN", "port 4002", relay_command("ID")]
+    assert sorted(remedies, key=random_ports.text.index) == remedies
+    assert "no public relay answers" in none.text

@@ -118,7 +118,7 @@ def summary_lines(summary: Summary) -> list[str]:
     if summary.finished and not (summary.is_handed_over or summary.divergence):
         lines.append(
             "The organiser has not confirmed this model, and may lack it. To hand it over, keep this home, and run the "
-            "same command again while the organiser runs `llm-node train` or `llm-node bootstrap`."
+            "same command again while the organiser runs llm-node train or llm-node bootstrap."
         )
     if summary.divergence:
         ended = "The run has ended, but it diverged" if summary.finished else "Training has diverged"

@@ -15,7 +15,7 @@ from node.peer.peer import newer_run
 from node.runtime.home import Home
 from node.swarm.control_gossip import ControlGossip
 from protocol.discovery.directory import Directory
-from protocol.errors import PeerUnreachableError, UserError
+from protocol.errors import NoWayError, PeerUnreachableError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.run.control import Control, pack_control
 from protocol.run.gate import Gate
@@ -26,6 +26,7 @@ from protocol.run.membership import REVOKED_INVITATION, Membership
 from protocol.run.private_streams import serve_private
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import write_frame
 from protocol.wire.transport import Stream
 from tests.events import recording
@@ -349,3 +350,24 @@ async def test_only_the_bootstrap_node_can_announce_a_new_run(tmp_path: Path, ru
         assert await newer_run(scene.own.transport, old.manifest) is None
         with pytest.raises(UserError, match="it is in another run"):
             await scene.join(link=link_to(old, scene.at_volunteer), follows=True)
+
+
+@pytest.mark.parametrize("may_pass", [True, False])
+@virtual
+async def test_an_organiser_that_is_looking_for_new_relays_is_called_again(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, may_pass: bool
+) -> None:
+    connect, failures = MemoryTransport.connect, [NoWayError("not there; wait", may_pass=may_pass)] * 3
+
+    async def call(transport: MemoryTransport, address: str) -> PeerId:
+        if failures:
+            raise failures.pop()
+        return await connect(transport, address)
+
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.organiser, run[0])
+        monkeypatch.setattr(MemoryTransport, "connect", call)
+        link = link_to(run[0], scene.at_organiser)
+        with contextlib.nullcontext() if may_pass else pytest.raises(UserError, match="organiser: not there; wait"):
+            await scene.join(*link.addresses, link=link)
+    assert len(failures) == (0 if may_pass else 2)

@@ -14,6 +14,7 @@ from protocol.run.private_streams import MAX_CREDENTIALS_BYTES, Admission
 from protocol.run.run_facts import RunFacts
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import decode_message, pack
+from protocol.wire.slots import Member
 from tests.protocol.samples import ORGANISER, RUN, identity, manifest, ticket
 
 MANIFEST = manifest(ORGANISER)
@@ -88,3 +89,10 @@ def test_only_revocations_that_the_organiser_has_signed_for_this_run_count() -> 
 def test_a_refusal_can_contain_no_link_and_no_command(text: str) -> None:
     with pytest.raises(ProtocolError):
         decode_message(pack({"refusal": text}), Admission)
+
+
+def test_a_temporary_key_counts_towards_the_invitation_of_the_member_that_vouches_for_it() -> None:
+    gate = Gate(MemoryTransport(MemoryNetwork(), NODE), Membership(RunFacts(MANIFEST), unix_time=lambda: 100.0))
+    assert gate.vouching_member(shown(PUBLIC), caller=CALLER) == Member(PUBLIC.invitation.key, is_trusted=False)
+    assert gate.vouching_member(shown(PUBLIC), caller=OTHER) is None
+    assert gate.member(CALLER) is None
