@@ -9,6 +9,7 @@ The routers need nftables.
 
 import functools
 import itertools
+import json
 import os
 import shutil
 from collections.abc import Callable, Sequence
@@ -77,6 +78,11 @@ class Internet:
     def public_ipv6(self, index: int) -> str:
         """The address of a host of the kind `public` or `ipv6`."""
         return f"2a00:177:{index}::2"
+
+    def received_bytes(self, index: int) -> int:
+        """Bytes that a host has received from other hosts."""
+        shown = run("ip", "-n", f"{self._core}-{index}", "-statistics", "-json", "link", "show", "dev", "up")
+        return int(json.loads(shown)[0]["stats64"]["rx"]["bytes"])
 
     def add_host(self, kind: HostKind) -> int:
         """Add a host, and return its index."""

@@ -1,6 +1,7 @@
 """A small stand-in for the public IPFS network: unchanged kubo nodes on public hosts of a simulated internet.
 
 They serve the DHT and relay with kubo's default limits (128 KiB and two minutes per connection), as public nodes do.
+The first node is the entry to the network, and does not relay. So a relay can only be found by a lookup.
 """
 
 import json
@@ -20,20 +21,23 @@ from tests.waiting import eventually_blocking
 PORT = 4001
 
 _COUNTING_RULES = """
-table inet traffic {{
-    counter others {{}}
-    chain in {{
+table inet traffic {
+    counter others {}
+    set ipv4 { type ipv4_addr; }
+    set ipv6 { type ipv6_addr; }
+    chain in {
         type filter hook input priority 0;
-        ip saddr 11.0.0.0/8 ip saddr != {{ {ipv4} }} counter name others;
-        ip6 saddr 2a00:177::/32 ip6 saddr != {{ {ipv6} }} meta l4proto {{ tcp, udp }} counter name others;
-    }}
-    chain out {{
+        ip saddr 11.0.0.0/8 ip saddr != @ipv4 counter name others;
+        ip6 saddr 2a00:177::/32 ip6 saddr != @ipv6 meta l4proto { tcp, udp } counter name others;
+    }
+    chain out {
         type filter hook output priority 0;
-        ip daddr 11.0.0.0/8 ip daddr != {{ {ipv4} }} counter name others;
-        ip6 daddr 2a00:177::/32 ip6 daddr != {{ {ipv6} }} meta l4proto {{ tcp, udp }} counter name others;
-    }}
-}}
+        ip daddr 11.0.0.0/8 ip daddr != @ipv4 counter name others;
+        ip6 daddr 2a00:177::/32 ip6 daddr != @ipv6 meta l4proto { tcp, udp } counter name others;
+    }
+}
 """
+"""The sets hold the addresses of the public nodes."""
 
 
 def obstacle() -> str | None:
@@ -45,10 +49,11 @@ def obstacle() -> str | None:
 class PublicNode:
     """A kubo node on a new host."""
 
-    def __init__(self, internet: Internet, folder: Path) -> None:
+    def __init__(self, internet: Internet, folder: Path, *, is_relay: bool) -> None:
         self.host = internet.add_host("public")
         self.ipv4, self.ipv6 = internet.public_ipv4(self.host), internet.public_ipv6(self.host)
         self._inside = internet.inside(self.host)
+        run(*self._inside, "nft", _COUNTING_RULES)
         self._variables = os.environ | {"IPFS_PATH": str(folder), "IPFS_TELEMETRY": "off"}
         self.ipfs("init", "--empty-repo", "--profile=test,autoconf-off")  # no bootstrap peers, mDNS or UPnP
         config = json.loads((folder / "config").read_text())
@@ -58,6 +63,7 @@ class PublicNode:
             for transport in (f"tcp/{PORT}", f"udp/{PORT}/quic-v1", f"udp/{PORT}/quic-v1/webtransport")
         ]
         config["Routing"] = {"Type": "dhtserver"}
+        config["Swarm"]["RelayService"] = {"Enabled": is_relay}
         config["Internal"] = {"Libp2pForceReachability": "public"}  # it relays only once it knows that
         (folder / "config").write_text(json.dumps(config))
         self.peer_id: str = config["Identity"]["PeerID"]
@@ -79,7 +85,16 @@ class PublicNode:
     def knows(self, others: list["PublicNode"]) -> bool:
         """Whether all of `others` are in its routing table."""
         table = self.ipfs("stats", "dht", "wan")
-        return all(other.peer_id in table for other in others)
+        return all(other.peer_id in table for other in others if other is not self)
+
+    def ignore_traffic_with(self, others: list["PublicNode"]) -> None:
+        for version in ("ipv4", "ipv6"):
+            addresses = ", ".join(getattr(other, version) for other in others)
+            run(*self._inside, "nft", f"add element inet traffic {version} {{ {addresses} }}")
+
+    def traffic_bytes(self) -> int:
+        listed = json.loads(run(*self._inside, "nft", "--json", "list", "counters"))
+        return sum(entry["counter"]["bytes"] for entry in listed["nftables"] if "counter" in entry)
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the end. Does nothing if the node has ended."""
@@ -96,21 +111,12 @@ class PublicNetwork:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
-        with ExitStack() as stack:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kubo-")))
-            for number in range(self._num_nodes):
-                self.nodes.append(PublicNode(self._internet, folder / str(number)))
-                stack.callback(self.nodes[-1].kill)
-            rules = _COUNTING_RULES.format(
-                ipv4=", ".join(node.ipv4 for node in self.nodes), ipv6=", ".join(node.ipv6 for node in self.nodes)
-            )
-            for number, node in enumerate(self.nodes):
-                run(*self._internet.inside(node.host), "nft", rules)
-                node.wait_until_ready()
-                if earlier := self.nodes[:number]:
-                    node.ipfs("swarm", "connect", *(other.address for other in earlier))
-            eventually_blocking(self._know_each_other, poll_s=0.2)
-            self._cleanup = stack.pop_all()
+        self._folder = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kubo-")))
+        try:
+            self._start(self._num_nodes, running=[])
+        except BaseException:
+            self._cleanup.close()
+            raise
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -118,16 +124,30 @@ class PublicNetwork:
 
     @property
     def bootstrap_peers(self) -> str:
-        """The value for LIBP2P_BOOTSTRAP_PEERS. It names only the first node, so the others have to be looked up."""
+        """The value for LIBP2P_BOOTSTRAP_PEERS."""
         return self.nodes[0].address
+
+    def replace_relays(self) -> None:
+        """Start as many new relays as there are, and then kill the old ones."""
+        old = self.nodes[1:]
+        self._start(self._num_nodes - 1, running=self.nodes[:1])
+        for node in old:
+            node.kill()
 
     def traffic_bytes(self) -> int:
         """Bytes that the nodes' hosts have received and sent, with IP headers, except among themselves."""
-        total = 0
-        for node in self.nodes:
-            listed = json.loads(run(*self._internet.inside(node.host), "nft", "--json", "list", "counters"))
-            total += sum(entry["counter"]["bytes"] for entry in listed["nftables"] if "counter" in entry)
-        return total
+        return sum(node.traffic_bytes() for node in self.nodes)
 
-    def _know_each_other(self) -> bool:
-        return all(node.knows([other for other in self.nodes if other is not node]) for node in self.nodes)
+    def _start(self, num_nodes: int, *, running: list[PublicNode]) -> None:
+        """Start nodes, and wait until they and those in `running` know each other."""
+        for _ in range(num_nodes):
+            self.nodes.append(PublicNode(self._internet, self._folder / str(len(self.nodes)), is_relay=bool(self.nodes)))
+            self._cleanup.callback(self.nodes[-1].kill)
+        for node in self.nodes:
+            node.ignore_traffic_with(self.nodes)
+        for node in self.nodes[-num_nodes:]:
+            node.wait_until_ready()
+            if running:
+                node.ipfs("swarm", "connect", *(other.address for other in running))
+            running = [*running, node]
+        eventually_blocking(lambda: all(node.knows(running) for node in running), poll_s=0.2)
