@@ -12,7 +12,8 @@
 
 The two attempts meet and become one connection (protocol/libp2p/tunnel.py). p2pd does not dial a peer to which it is
 connected, so the relayed connection has to be closed first. That is done only when the direct path is known to work, and no
-stream is open. A peer learns its public address from its relays.
+stream is open. A peer learns its public address from its relays. If it reaches them only through a tunnel, they cannot see
+that address, and it uses the port of its last call through the public network (rendezvous.py).
 
 Why not libp2p's hole punching (DCUtR): p2pd starts it only after four hosts with different IP addresses have reported the
 same public address, and many runs have only one public node.
@@ -22,6 +23,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 from pydantic import Field
@@ -30,7 +32,7 @@ from protocol.errors import LlmNodeError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.libp2p import tunnel
-from protocol.libp2p.addresses import ip_and_port
+from protocol.libp2p.addresses import ip_and_port, is_public
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dial_back import answering
 from protocol.libp2p.dial_policy import DialPolicy
@@ -62,6 +64,14 @@ class PunchMessage(Message):
     paths: Annotated[list[PathText], Field(max_length=MAX_PATHS)]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MappedPort:
+    """A local port at which no program listens, and the public address that the router gives its connections."""
+
+    local: str
+    public: str
+
+
 class HolePunching:
     """Both sides of the protocol.
 
@@ -79,6 +89,8 @@ class HolePunching:
         member: Callable[[PeerId], Member | None],
     ) -> None:
         self.tunnels = BackgroundTasks()
+        self.mapped_port: MappedPort | None = None
+        """Holes are punched from here if no relay sees our public address."""
         self._daemon = daemon
         self._policy = policy
         self._relays = relays
@@ -101,8 +113,9 @@ class HolePunching:
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 paths = (await read_message(stream, PunchMessage)).paths
-                await write_message(stream, PunchMessage(paths=await self._own_paths()))
-                await self.answer(stream, paths, member=self._member(stream.peer), listen=self._daemon.listen)
+                own, listen = await self._own_end()
+                await write_message(stream, own)
+                await self.answer(stream, paths, member=self._member(stream.peer), listen=listen)
         finally:
             self._called_by.discard(stream.peer)
 
@@ -177,7 +190,7 @@ class HolePunching:
 
     async def _open_path(self, peer: PeerId) -> str | None:
         """An address at which p2pd can now dial `peer`; None if there is none."""
-        own = PunchMessage(paths=await self._own_paths())
+        own, listen = await self._own_end()
         if peer in self._called_by:
             return None
         async with await self._daemon.open_stream(peer, PUNCH_PROTOCOL, timeout_s=_STEP_TIMEOUT_S) as stream:
@@ -185,16 +198,21 @@ class HolePunching:
             paths = (await read_message(stream, PunchMessage)).paths
             if tested := await answering(self._permitted(paths)):
                 return tested[0]
-            return await self.punch(stream, peer, paths, listen=self._daemon.listen)
+            return await self.punch(stream, peer, paths, listen=listen)
 
     def _permitted(self, paths: list[str]) -> list[str]:
         return [path for path in paths if ip_and_port(path) and self._policy.permitted(path)]
 
-    async def _own_paths(self) -> list[str]:
-        """Our addresses as the relays see them, then those of this machine."""
+    async def _own_end(self) -> tuple[PunchMessage, list[str]]:
+        """Our addresses as the relays see them, then those of this machine; and the local addresses to punch from."""
         seen = await asyncio.gather(*(observed_path(self._daemon, relay) for relay in self._relays()))
+        listen = self._daemon.listen
+        if self.mapped_port is not None and not any(map(is_public, filter(None, seen))):
+            seen = [self.mapped_port.public]
+            listen = [self.mapped_port.local, *listen]
         own = [address.rpartition("/p2p/")[0] for address in await self._daemon.host_addresses()]
-        return [path for path in dict.fromkeys([*seen, *own]) if ip_and_port(path)][:MAX_PATHS]
+        paths = [path for path in dict.fromkeys([*seen, *own]) if ip_and_port(path)]
+        return PunchMessage(paths=paths[:MAX_PATHS]), listen
 
 
 async def _agree_on_moment(stream: Stream) -> None:

@@ -38,7 +38,7 @@ from protocol.libp2p.addresses import (
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dial_back import answering
 from protocol.libp2p.dial_policy import DialPolicy
-from protocol.libp2p.hole_punching import HolePunching, PathText
+from protocol.libp2p.hole_punching import HolePunching, MappedPort, PathText
 from protocol.libp2p.process import ROUTER_S, DaemonConfig
 from protocol.libp2p.public_network import (
     BOOTSTRAP_VARIABLE,
@@ -346,6 +346,8 @@ class Rendezvous:
         if path is None:
             raise _no_hole(is_here=outside.has_random_ports, is_there=listener.has_random_ports)
         await self._daemon.connect(peer, [path], timeout_s=_DIAL_TIMEOUT_S)
+        if outside.path:  # the tunnel keeps this port's place in the router after the visit
+            self._punching.mapped_port = MappedPort(local=network.daemon.listen[0], public=outside.path)
 
     # ---- both sides ----
 

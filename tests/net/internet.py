@@ -11,6 +11,7 @@ import functools
 import itertools
 import json
 import os
+import re
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -75,14 +76,15 @@ class Internet:
         """The address of a host or of its router."""
         return f"11.{index}.0.{self._last_bytes[index]}"
 
-    def public_ipv6(self, index: int) -> str:
-        """The address of a host of the kind `public` or `ipv6`."""
-        return f"2a00:177:{index}::2"
-
     def received_bytes(self, index: int) -> int:
         """Bytes that a host has received from other hosts."""
         shown = run("ip", "-n", f"{self._core}-{index}", "-statistics", "-json", "link", "show", "dev", "up")
         return int(json.loads(shown)[0]["stats64"]["rx"]["bytes"])
+
+    def bytes_from(self, index: int, *, sender: int) -> int:
+        """Bytes that a host has received in its open TCP connections with another host's public IPv4 address."""
+        shown = run(*self.inside(index), "ss", "--tcp", "--info", "dst", self.public_ipv4(sender))
+        return sum(map(int, re.findall(r"bytes_received:(\d+)", shown)))
 
     def add_host(self, kind: HostKind) -> int:
         """Add a host, and return its index."""

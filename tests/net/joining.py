@@ -32,9 +32,10 @@ SETTINGS = TINY | {
     "inner.step_sequences": 1,
     "inner.lr": 0.001,
     "sync.total_s": 30_000,
+    "sync.planned_round_s": 5.0,
     "sync.snapshot_interval_s": 15.0,
 }
-"""A million weights, which are far more bytes than a meeting at a relay needs. Steps are cheap, and rounds take 3 s."""
+"""A million weights, which are far more bytes than a meeting at a relay needs. Steps are cheap."""
 THROUGH_A_HOLE = "Friends can reach this machine, although it has no open port"
 THROUGH_A_RELAY = "Friends can reach this machine through a relay of this run"
 
@@ -153,7 +154,9 @@ class Machines:
         )
 
     def _on_host(self, name: str, program: Callable[[], None]) -> Callable[[], None]:
-        return self.internet.program(self.host(name), functools.partial(_with_peers, self.public.bootstrap_peers, program))
+        return self.internet.program(
+            self.host(name), functools.partial(_with_peers, self.public.bootstrap_peers, program)
+        )
 
 
 def _with_peers(bootstrap_peers: str, program: Callable[[], None]) -> None:

@@ -21,23 +21,20 @@ from tests.waiting import eventually_blocking
 PORT = 4001
 
 _COUNTING_RULES = """
-table inet traffic {
+table ip traffic {
     counter others {}
-    set ipv4 { type ipv4_addr; }
-    set ipv6 { type ipv6_addr; }
+    set nodes { type ipv4_addr; }
     chain in {
         type filter hook input priority 0;
-        ip saddr 11.0.0.0/8 ip saddr != @ipv4 counter name others;
-        ip6 saddr 2a00:177::/32 ip6 saddr != @ipv6 meta l4proto { tcp, udp } counter name others;
+        ip saddr 11.0.0.0/8 ip saddr != @nodes counter name others;
     }
     chain out {
         type filter hook output priority 0;
-        ip daddr 11.0.0.0/8 ip daddr != @ipv4 counter name others;
-        ip6 daddr 2a00:177::/32 ip6 daddr != @ipv6 meta l4proto { tcp, udp } counter name others;
+        ip daddr 11.0.0.0/8 ip daddr != @nodes counter name others;
     }
 }
 """
-"""The sets hold the addresses of the public nodes."""
+"""The set holds the addresses of the public nodes."""
 
 
 def obstacle() -> str | None:
@@ -50,16 +47,17 @@ class PublicNode:
     """A kubo node on a new host."""
 
     def __init__(self, internet: Internet, folder: Path, *, is_relay: bool) -> None:
-        self.host = internet.add_host("public")
-        self.ipv4, self.ipv6 = internet.public_ipv4(self.host), internet.public_ipv6(self.host)
+        self.host = internet.add_host(
+            "ipv4"
+        )  # kubo would take our IPv6 addresses for one provider, and keep only three
+        self.ipv4 = internet.public_ipv4(self.host)
         self._inside = internet.inside(self.host)
         run(*self._inside, "nft", _COUNTING_RULES)
         self._variables = os.environ | {"IPFS_PATH": str(folder), "IPFS_TELEMETRY": "off"}
         self.ipfs("init", "--empty-repo", "--profile=test,autoconf-off")  # no bootstrap peers, mDNS or UPnP
         config = json.loads((folder / "config").read_text())
         config["Addresses"]["Swarm"] = [
-            f"{host}/{transport}"
-            for host in ("/ip4/0.0.0.0", "/ip6/::")
+            f"/ip4/0.0.0.0/{transport}"
             for transport in (f"tcp/{PORT}", f"udp/{PORT}/quic-v1", f"udp/{PORT}/quic-v1/webtransport")
         ]
         config["Routing"] = {"Type": "dhtserver"}
@@ -88,9 +86,8 @@ class PublicNode:
         return all(other.peer_id in table for other in others if other is not self)
 
     def ignore_traffic_with(self, others: list["PublicNode"]) -> None:
-        for version in ("ipv4", "ipv6"):
-            addresses = ", ".join(getattr(other, version) for other in others)
-            run(*self._inside, "nft", f"add element inet traffic {version} {{ {addresses} }}")
+        addresses = ", ".join(other.ipv4 for other in others)
+        run(*self._inside, "nft", f"add element ip traffic nodes {{ {addresses} }}")
 
     def traffic_bytes(self) -> int:
         listed = json.loads(run(*self._inside, "nft", "--json", "list", "counters"))
@@ -141,7 +138,9 @@ class PublicNetwork:
     def _start(self, num_nodes: int, *, running: list[PublicNode]) -> None:
         """Start nodes, and wait until they and those in `running` know each other."""
         for _ in range(num_nodes):
-            self.nodes.append(PublicNode(self._internet, self._folder / str(len(self.nodes)), is_relay=bool(self.nodes)))
+            self.nodes.append(
+                PublicNode(self._internet, self._folder / str(len(self.nodes)), is_relay=bool(self.nodes))
+            )
             self._cleanup.callback(self.nodes[-1].kill)
         for node in self.nodes:
             node.ignore_traffic_with(self.nodes)

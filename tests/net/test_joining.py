@@ -11,9 +11,10 @@ import torch
 import llm_node
 from protocol.libp2p.rendezvous import NOTICE
 from tests.net import joining
-from tests.net.joining import Joining, Machines, machines_in, next_average
+from tests.net.joining import Joining, Machines, machines_in
 from tests.net.public_network import obstacle
 from tests.net.swarm import LISTEN
+from tests.waiting import eventually_blocking
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -27,7 +28,9 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def check_joined(result: Joining, machines: Machines) -> None:
-    assert result.joined, f"{result.friend.errors}\n{result.friend.events[-12:]}\n{machines.commands['organiser'].output}"
+    assert result.joined, (
+        f"{result.friend.errors}\n{result.friend.events[-12:]}\n{machines.commands['organiser'].output}"
+    )
 
 
 def test_three_machines_behind_routers_train_together_and_then_need_no_third_party(machines: Machines) -> None:
@@ -40,7 +43,10 @@ def test_three_machines_behind_routers_train_together_and_then_need_no_third_par
     assert sum(NOTICE in event.get("text", "") for event in result.friend.events) == 1
     for node in machines.public.nodes:
         node.kill()
-    result.friend.wait_for_averaging(2, since=result.friend.mark())
+    result.friend.wait_for_averaging(since=result.friend.mark())
+    # The friends' updates, of half a megabyte, must not stay on the organiser's uplink.
+    friend, first = machines.host("friend"), machines.host("first")
+    eventually_blocking(lambda: machines.internet.bytes_from(friend, sender=first) > 400_000, poll_s=1.0)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +85,7 @@ def script() -> None:
     torch.nn.init.constant_(model.weight, 0.0 if link else 7.0)
     run = link[0] if link else llm_node.Host(settings={"sync.planned_round_s": 3})
     with llm_node.Swarm(run, model, home=home.removeprefix("--home=")) as swarm:
-        print(f"{swarm.link} weight {model.weight.item()}", flush=True)
+        print(f"{swarm.link} weight {model.weight.item()}", flush=True)  # noqa: T201
         while True:
             time.sleep(0.2)  # a step of training
             swarm.step(1)
@@ -95,7 +101,7 @@ def test_a_reachable_organiser_and_a_friend_behind_a_router_contact_no_third_par
     machines.add(organiser="ipv4", friend="home")
     result = machines.join("friend", machines.train().link)
     check_joined(result, machines)
-    result.friend.wait_for_averaging(4)
+    result.friend.wait_for_averaging(3)
     assert machines.public.traffic_bytes() == 0
 
 
@@ -103,6 +109,6 @@ def test_a_reachable_organiser_and_a_friend_behind_a_router_contact_no_third_par
 def test_an_organiser_behind_a_router_can_do_without_third_parties(machines: Machines, option: str) -> None:
     machines.add(organiser="home")
     organiser = machines.train(option)
-    organiser.wait_for("Round 4:")
+    organiser.wait_for("Round 3:")
     assert machines.public.traffic_bytes() == 0
     assert NOTICE not in organiser.output
