@@ -93,16 +93,35 @@ class Wire:
         self._counts = counts
         self._num_sent = 0
         self._free_at_s = 0.0
+        self._bytes_per_s = math.inf
+        """The bandwidth from which `_free_at_s` was computed."""
         self.busy_until_s = -math.inf
         """Loop time at which all data written so far will have arrived."""
 
-    def arrival_s(self, num_bytes: int, now_s: float) -> float:
-        """Loop time at which `num_bytes` written now will arrive; 0 bytes mark the end of a stream."""
+    def send(self, num_bytes: int, now_s: float) -> tuple[float, float]:
+        """The loop time at which `num_bytes` written now will have been sent, and their latency after that.
+
+        0 bytes mark the end of a stream.
+        """
         spec = self._link()
+        self._bytes_per_s = spec.bytes_per_s
         self._num_sent += 1
         self._counts.messages += num_bytes > 0
         self._free_at_s = max(now_s, self._free_at_s) + num_bytes / spec.bytes_per_s
         latency_s = self._chance.log_normal(spec.latency_s, spec.latency_ratio, self._ends, now_s, self._num_sent)
-        arrival_s = self._free_at_s + latency_s
-        self.busy_until_s = max(self.busy_until_s, arrival_s)
-        return arrival_s
+        self.busy_until_s = max(self.busy_until_s, self._free_at_s + latency_s)
+        return self._free_at_s, latency_s
+
+    def rescheduled_s(self, sent_s: float, now_s: float) -> float:
+        """What becomes of a time from `send` if the link has changed just now. Call this before `reschedule`."""
+        bytes_per_s = self._link().bytes_per_s
+        if sent_s <= now_s or bytes_per_s == self._bytes_per_s:
+            return sent_s
+        return now_s + (sent_s - now_s) * self._bytes_per_s / bytes_per_s
+
+    def reschedule(self, now_s: float) -> None:
+        """Send the queued data with the link's new bandwidth."""
+        free_at_s = self.rescheduled_s(self._free_at_s, now_s)
+        self.busy_until_s += max(0.0, free_at_s - self._free_at_s)
+        self._free_at_s = free_at_s
+        self._bytes_per_s = self._link().bytes_per_s

@@ -52,8 +52,7 @@ class MemoryNetwork:
     def __init__(self, *, seed: int = 0, link: LinkSpec | None = None, links: LinkTable | None = None) -> None:
         self.transports: dict[PeerId, MemoryTransport] = {}
         self.default_link = link or LinkSpec()
-        self.link: LinkTable = links or (lambda source, target: self.default_link)
-        """The link from one peer to another. It may be replaced at any time."""
+        self._link: LinkTable = links or (lambda source, target: self.default_link)
         self.repartitioned = asyncio.Event()
         """Set, and replaced by a new event, whenever a partition begins or ends."""
         self._wires: dict[tuple[PeerId, PeerId], Wire] = {}
@@ -61,6 +60,23 @@ class MemoryNetwork:
         self._groups: dict[PeerId, int] = {}
         self._num_splits = 0
         self.keyspace = Keyspace()
+
+    @property
+    def link(self) -> LinkTable:
+        """The link from one peer to another. It may be replaced at any time, and then also applies to queued data."""
+        return self._link
+
+    @link.setter
+    def link(self, links: LinkTable) -> None:
+        self._link = links
+        if not self._wires:  # there may be no loop yet
+            return
+        now_s = asyncio.get_running_loop().time()
+        for transport in self.transports.values():
+            for stream in transport.streams:
+                stream.reschedule(now_s)
+        for wire in self._wires.values():
+            wire.reschedule(now_s)
 
     def now_s(self) -> float:
         """Unix time: a fixed epoch plus virtual time, or the machine's clock on an ordinary loop."""

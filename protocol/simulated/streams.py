@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
@@ -14,6 +14,17 @@ from protocol.wire.transport import Stream, Traffic
 
 WINDOW_BYTES = 4 << 20
 _CHUNK_BYTES = 1 << 18
+
+
+class _Chunk(NamedTuple):
+    sent_s: float
+    latency_s: float
+    data: bytes | None
+    """None marks the end of the stream."""
+
+    @property
+    def arrival_s(self) -> float:
+        return self.sent_s + self.latency_s
 
 
 class Pipe:
@@ -32,7 +43,7 @@ class Pipe:
     def __init__(self, wire: Wire, *, is_blocked: Callable[[], bool]) -> None:
         self._wire = wire
         self._is_blocked = is_blocked
-        self._in_flight: deque[tuple[float, bytes | None]] = deque()  # None marks the end of the stream
+        self._in_flight: deque[_Chunk] = deque()
         self._arrived: deque[memoryview] = deque()
         self._held_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -68,14 +79,25 @@ class Pipe:
         self.ended = True
         self._in_flight.clear()
         self._arrived.clear()
+        self._cancel_timer()
+        self._wake()
+
+    def reschedule(self, now_s: float) -> None:
+        """Give the chunks that are not sent yet the times of the wire's new bandwidth."""
+        chunks = deque(each._replace(sent_s=self._wire.rescheduled_s(each.sent_s, now_s)) for each in self._in_flight)
+        if chunks != self._in_flight:
+            self._in_flight = chunks
+            self._cancel_timer()
+            self.pump()
+
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._wake()
 
     def _send(self, chunk: bytes | None) -> None:
         now_s = asyncio.get_running_loop().time()
-        self._in_flight.append((self._wire.arrival_s(len(chunk or b""), now_s), chunk))
+        self._in_flight.append(_Chunk(*self._wire.send(len(chunk or b""), now_s), chunk))
         self.pump()
 
     def pump(self) -> None:
@@ -83,10 +105,10 @@ class Pipe:
         loop = asyncio.get_running_loop()
         if self._timer is not None or self._is_blocked():
             return
-        while self._in_flight and self._in_flight[0][0] <= loop.time():
+        while self._in_flight and self._in_flight[0].arrival_s <= loop.time():
             self._deliver()
         if self._in_flight:
-            self._timer = loop.call_at(self._in_flight[0][0], self._on_timer)
+            self._timer = loop.call_at(self._in_flight[0].arrival_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -95,7 +117,7 @@ class Pipe:
             self.pump()
 
     def _deliver(self) -> None:
-        _, chunk = self._in_flight.popleft()
+        chunk = self._in_flight.popleft().data
         if chunk is None:
             self.ended = True
         else:
@@ -186,6 +208,10 @@ class MemoryStream(Stream):
         """Break both directions at once, as when one of the peers crashes."""
         self._outgoing.abandon()
         self._incoming.abandon()
+
+    def reschedule(self, now_s: float) -> None:
+        """Apply a changed link to the data that is on its way to this end."""
+        self._incoming.reschedule(now_s)
 
     def pump(self) -> None:
         """Deliver the data that a partition has held back, in both directions."""

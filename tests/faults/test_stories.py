@@ -55,6 +55,13 @@ def test_the_run_ends_soon_after_a_full_disk_is_freed(pool: Players) -> None:
     assert 0.0 < farewell.ended_s - played.calm_since_s < 30.0
 
 
+def test_the_run_ends_soon_after_a_slow_uplink_recovers(pool: Players) -> None:
+    played = play(pool, STORIES / "slow_uplink_at_the_end.json")
+    (farewell,) = farewells(played, "a")
+    assert_handed_over(played, farewell)
+    assert abs(farewell.ended_s - played.calm_since_s) < 30.0
+
+
 @pytest.mark.slow
 def test_the_invariants_notice_if_weights_are_chosen_by_their_round(pool: Players) -> None:
     story = Story.model_validate_json((STORIES / "friend_returns.json").read_text())

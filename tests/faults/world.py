@@ -238,9 +238,11 @@ class StoryWorld:
 
     def slow_uplink(self, name: str, bytes_per_s: float) -> None:
         self.machines[name].uplink_bytes_per_s = bytes_per_s
+        self._network.link = self._link  # this also changes the speed of queued data
 
     def fast_uplink(self, name: str) -> None:
         self.machines[name].uplink_bytes_per_s = None
+        self._network.link = self._link
 
     def lose_home(self, name: str) -> None:
         """The organiser has a copy of the key. A volunteer gets a new one."""

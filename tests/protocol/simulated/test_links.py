@@ -33,6 +33,18 @@ async def test_transfers_take_the_time_of_latency_and_shared_bandwidth() -> None
         assert now_s() == pytest.approx(0.1 + 0.1 + 2.0 + 2 * 0.05, abs=1e-3)
 
 
+@pytest.mark.parametrize(("bytes_per_s", "rest_s"), [(1e7, 0.19), (5e4, 38.0), (math.inf, 0.0)])
+@virtual
+async def test_a_new_bandwidth_also_applies_to_queued_data(bytes_per_s: float, rest_s: float) -> None:
+    network = MemoryNetwork(link=LinkSpec(bytes_per_s=1e5))
+    async with three_peers(network) as (a, *_), asyncio.TaskGroup() as group:
+        group.create_task(send_megabyte(a))
+        await asyncio.sleep(1.0)
+        set_link(network, A, B, LinkSpec(bytes_per_s=bytes_per_s))
+        group.create_task(send_megabyte(a))
+    assert now_s() == pytest.approx(1.0 + rest_s, abs=1e-3)
+
+
 @virtual
 async def test_each_direction_can_have_its_own_link() -> None:
     slow, fast = LinkSpec(latency_s=3.0), LinkSpec(latency_s=1.0)
