@@ -13,6 +13,7 @@ from protocol.libp2p.addresses import PUBLIC_RELAYS, is_public, is_relayed, spli
 from protocol.run.relay_users import send_revocations
 from protocol.wire.transport import Way
 
+REMEDIES = "Remedies, easiest first:"
 RESERVATION_WAIT_S = 15.0
 _POLL_S = 0.2
 _REPEAT_S = 60.0
@@ -74,9 +75,7 @@ def unreachable_text(way: Way | None, *, port: str, uses_public_relays: bool, or
         f"Start a relay on a small server (docs/network.md), and add the option that it prints: {relay_command(organiser)}",
     ]
     numbered = (f"  {number}. {remedy}" for number, remedy in enumerate(remedies, 1))
-    return "\n".join(
-        [f"Friends in other networks cannot reach this machine, because {cause}. Remedies, easiest first:", *numbered]
-    )
+    return "\n".join([f"Friends in other networks cannot reach this machine, because {cause}. {REMEDIES}", *numbered])
 
 
 def relay_command(organiser: str) -> str:

@@ -95,6 +95,13 @@ PublicRelaysOption = Annotated[
         "firewall [default: only behind a router, or if the organiser is behind one]",
     ),
 ]
+CallsPublicRelaysOption = Annotated[
+    bool,
+    typer.Option(
+        "--public-relays/--no-public-relays",
+        help="Reach a node that has no open port through public libp2p relays, which learn IP addresses but get no data.",
+    ),
+]
 HttpOption = Annotated[
     str | None,
     typer.Option(

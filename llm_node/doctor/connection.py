@@ -1,11 +1,18 @@
-"""Checks, with the bootstrap node's help, whether others can reach this machine and how fast its connection is."""
+"""Checks, with the bootstrap node's help, whether others can reach this machine and how fast its connection is.
+
+On the organiser's machine, that node cannot test this from outside. There its own latest report is shown.
+"""
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Literal
 
+from bootstrap.reach import REMEDIES
 from llm_node.doctor.finding import Finding
 from llm_node.doctor.run_access import RunNode
+from node.events import NodeEvent
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
 from node.units import rate
@@ -66,10 +73,27 @@ def _reach_finding(reply: CheckupReply) -> Finding:
         return Finding("reachable", "warning", text, f"try again in {WINDOW_S / 60:.0f} minutes")
     if reply.reach == "direct":
         return Finding("reachable", "ok", "directly, from the bootstrap node")
+    if reply.reach == "hole":
+        return Finding("reachable", "ok", "no port is open, but hole punching works with the bootstrap node")
+    if reply.reach == "unknown":
+        text = "through a relay of the run; open ports cannot be tested through it, and it may limit the speeds below"
+        return Finding("reachable", "ok", text)
     if reply.reach == "relay":
-        text = "only through a relay; that works, but is slower with peers to which hole punching fails"
+        text = "not directly; you can take part, but peers need hole punching, or else a relay, which is slower"
         return Finding("reachable", "warning", text, _FORWARD)
     return Finding("reachable", "failure", "neither directly nor through the relay", _FORWARD)
+
+
+def reported_reach(folder: Path) -> Finding:
+    """The finding `reachable` from the latest event `reach` of the bootstrap node that runs in this folder."""
+    for name in ("events.jsonl", "events.old"):
+        with contextlib.suppress(OSError, ValueError):
+            if lines := [line for line in (folder / name).read_text().splitlines() if '"event": "reach"' in line]:
+                event = NodeEvent.from_json_line(lines[-1])
+                text, _, remedies = event.text.partition(f" {REMEDIES} ")
+                return Finding("reachable", "warning" if remedies else "ok", text, remedies)
+    text = "the log of the bootstrap node does not say whether friends can reach it"
+    return Finding("reachable", "warning", text, "try again in a minute, or ask a friend to run `llm-node doctor LINK`")
 
 
 def _speed_finding(direction: Direction, bytes_per_s: float, *, manifest: Manifest, limit: float) -> Finding:

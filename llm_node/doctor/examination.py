@@ -4,12 +4,14 @@ The test node has a temporary key and folder. It does not enter the DHT, so the 
 keep running.
 """
 
+import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 from bootstrap.creation.new_run import planned_run
-from llm_node.doctor.connection import check_connection
+from llm_node.doctor.connection import check_connection, reported_reach
 from llm_node.doctor.finding import Finding
 from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.machine import (
@@ -42,9 +44,10 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
     home = Home(Path(request.home))
     scratch = Home(Path(request.scratch))
     visitor = Identity.load_or_create(scratch.identity)
+    notice: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     async with contextlib.AsyncExitStack() as stack:
         # First, because p2pd needs some seconds to let the router open its port.
-        finding, transport = await _start_node(stack, visitor, request)
+        finding, transport = await _start_node(stack, visitor, request, report=notice.set_result)
         yield finding
         for check in (check_kernels, check_extras):
             yield check()
@@ -62,8 +65,14 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
         if not wanted.given and wanted.folder is None:
             yield Finding("run", "ok", "none joined yet; give an invitation link to test the network too")
         elif transport is not None:
-            Gate(transport).present(member, next(iter(wanted.certificates(member.peer_id)), None))
-            finding, node = await check_run(transport, wanted)
+            _present(transport, wanted, visitor=visitor, member=member)
+            search = asyncio.create_task(check_run(transport, wanted, member=member.peer_id))
+            stack.callback(search.cancel)
+            awaited: list[asyncio.Future[Any]] = [search, notice]
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+            if notice.done():
+                yield Finding("relays", "ok", notice.result())
+            finding, node = await search
             yield finding
         manifest = node.membership.facts.manifest if node else wanted.remembered.manifest if wanted.remembered else None
         sized = manifest or planned_run(USUAL_PRESET)
@@ -77,8 +86,14 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
                 yield finding
 
 
+def _present(transport: Libp2pTransport, wanted: Wanted, *, visitor: Identity, member: Identity) -> None:
+    """Prefer a certificate of the test node's own key, because relays accept no other. Only a link can give one."""
+    shown = member if wanted.link is None else visitor
+    Gate(transport).present(shown, next(iter(wanted.certificates(shown.peer_id)), None))
+
+
 async def _start_node(
-    stack: contextlib.AsyncExitStack, identity: Identity, request: CheckRequest
+    stack: contextlib.AsyncExitStack, identity: Identity, request: CheckRequest, *, report: Callable[[str], None]
 ) -> tuple[Finding, Libp2pTransport | None]:
     listen = on_all_interfaces(request.port)
     try:
@@ -87,8 +102,10 @@ async def _start_node(
     except UserError:  # the home's peer may be listening there, and then it answers the dial-back
         listen = on_all_interfaces(0)
     runtime = Home(Path(request.scratch)).runtime
-    config = DaemonConfig(runtime_dir=runtime, listen=listen, port_mapping=request.port_mapping)
-    transport = Libp2pTransport(identity=identity, config=config, validator=None)
+    config = DaemonConfig(
+        runtime_dir=runtime, listen=listen, port_mapping=request.port_mapping, public_relays=request.public_relays
+    )
+    transport = Libp2pTransport(identity=identity, config=config, validator=None, report=report)
     Gate(transport)  # refuses all peers
     try:
         await stack.enter_async_context(transport)
@@ -111,6 +128,9 @@ async def _with_node(
     finding, certificate = check_invitation(node, wanted, member)
     yield finding
     if finding.level == "failure" or not node.is_bootstrap_node:
+        return
+    if node.peer == member.peer_id and wanted.folder is not None and is_identity_held(wanted.home.identity):
+        yield reported_reach(wanted.folder)
         return
     if monitor is not None:
         monitor.watch(transport.traffic)  # applies the owner's rates

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from llm_node.doctor.finding import Finding
 from node.peer.certificates import choose_certificate
@@ -12,9 +12,10 @@ from node.runtime.home import ADDRESSES_FILE, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration
-from protocol.errors import LlmNodeError, ProtocolError, UserError
+from protocol.errors import LlmNodeError, NoWayError, ProtocolError, UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import Identity, PeerId
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_public, relay_of
 from protocol.libp2p.proxy import proxy_problem
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.invitations import Certificate
@@ -26,8 +27,12 @@ from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import UnreadableRunError
 from protocol.wire.transport import MAX_CLOCK_DIFFERENCE_S
 
-SEARCH_S = 12.0
+ANSWER_S = 12.0
+"""The time for one address. A call through public relays has its own limit."""
+SEARCH_S = 75.0
+"""The time for all addresses. It allows one whole call, and is below CHECK_TIMEOUT_S of supervisor.py."""
 NOTICEABLE_DIFFERENCE_S = 10.0
+_MAX_LATER_CALLS = 3
 _MOVED_ON = "the node is now in another run; ask the organiser for a new invitation link"
 
 
@@ -44,37 +49,80 @@ class RunNode:
         return self.peer == self.membership.facts.bootstrap_node
 
 
-async def check_run(transport: Libp2pTransport, wanted: Wanted) -> tuple[Finding, RunNode | None]:
+@dataclass(slots=True)
+class _Answers:
+    """What asking the nodes has brought so far."""
+
+    found: RunNode | None = None
+    refusal: NotInvitedError | None = None
+    problems: list[str] = field(default_factory=list)
+    no_way: str = ""
+    """Why the first call through public relays has failed, and the remedy."""
+
+
+async def check_run(transport: Libp2pTransport, wanted: Wanted, *, member: PeerId) -> tuple[Finding, RunNode | None]:
     """Ask all known addresses at the same time, with the credentials of the transport's gate.
+
+    Public relays are third parties. So a volunteer's peer is called through them only if no other node answers, and the home's
+    own node, `member`, never.
 
     Returns:
         The finding `run`, or `invitation` if the nodes refuse it. Also the bootstrap node, or else another node that has answered.
     """
     own = [] if wanted.folder is None else read_list(wanted.folder / ADDRESSES_FILE)  # in the organiser's home
-    relays = [address.partition("/p2p-circuit/")[0] for address in wanted.given]
-    problems: list[str] = []
-    refusal: NotInvitedError | None = None
-    found: RunNode | None = None
-    addresses = dict.fromkeys([*wanted.addresses, *relays, *own])
-    tasks = [asyncio.create_task(_ask(transport, address, wanted)) for address in addresses]
+    known = dict.fromkeys([*wanted.addresses, *filter(None, map(relay_of, wanted.given)), *own])
+    addresses = [address for address in known if address != f"{PUBLIC_RELAYS}/p2p/{member}"]
+    later = [each for each in addresses if each.startswith(PUBLIC_RELAYS) and not _is_organisers(each, wanted)]
+    answers = _Answers()
     with contextlib.suppress(TimeoutError):
-        for answer in asyncio.as_completed(tasks, timeout=SEARCH_S):
-            try:
-                found = await answer
-            except NotInvitedError as error:
-                refusal = error
-            except (UserError, ProtocolError) as error:
-                problems.append(escaped(str(error), max_chars=1000))
-            except LlmNodeError:
-                continue
-            if found is not None and found.is_bootstrap_node:
+        async with asyncio.timeout(SEARCH_S):
+            await _ask_all(transport, [address for address in addresses if address not in later], wanted, answers)
+            if answers.found is None and answers.refusal is None and not answers.problems:
+                await _ask_all(transport, later[:_MAX_LATER_CALLS], wanted, answers)
+    if answers.found is None and answers.refusal is not None:
+        return Finding.of_problem("invitation", "failure", answers.refusal), None
+    finding = _run_finding(answers.found, answers.problems, addresses=addresses, no_way=answers.no_way)
+    needs_link = wanted.link is None and any(relay_of(each) and _is_organisers(each, wanted) for each in addresses)
+    if answers.no_way and needs_link and finding.remedy:
+        remedy = "repeat this with your invitation link, because the run's relay admits the test only with it"
+        finding = Finding("run", finding.level, finding.text, remedy)
+    return finding, answers.found
+
+
+def _is_organisers(address: str, wanted: Wanted) -> bool:
+    return wanted.has_organiser(address.rpartition("/")[2])
+
+
+async def _ask_all(transport: Libp2pTransport, addresses: list[str], wanted: Wanted, answers: _Answers) -> None:
+    """Add to `answers` until the bootstrap node has answered, or all addresses are done."""
+
+    async def ask(address: str) -> None:
+        try:
+            async with asyncio.timeout(None if address.startswith(PUBLIC_RELAYS) else ANSWER_S):
+                node = await _ask(transport, address, wanted)
+        except NotInvitedError as error:
+            answers.refusal = error
+        except (UserError, ProtocolError) as error:
+            answers.problems.append(escaped(str(error), max_chars=1000))
+        except NoWayError as error:
+            name = "the organiser" if _is_organisers(address, wanted) else "a node of the run"
+            answers.no_way = answers.no_way or f"no connection to {name}: {error}"
+        except (LlmNodeError, TimeoutError):
+            pass
+        else:
+            if answers.found is None or node.is_bootstrap_node:
+                answers.found = node
+
+    tasks = [asyncio.create_task(ask(address)) for address in addresses]
+    try:
+        for task in asyncio.as_completed(tasks):
+            await task
+            if answers.found is not None and answers.found.is_bootstrap_node:
                 break
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-    if found is None and refusal is not None:
-        return Finding.of_problem("invitation", "failure", refusal), None
-    return _run_finding(found, problems, addresses=list(addresses)), found
+    finally:
+        for each in tasks:
+            each.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _ask(transport: Libp2pTransport, address: str, wanted: Wanted) -> RunNode:
@@ -104,20 +152,26 @@ def _stored_membership(manifest: Manifest, wanted: Wanted) -> Membership:
     return membership
 
 
-def _run_finding(found: RunNode | None, problems: list[str], *, addresses: list[str]) -> Finding:
+def _run_finding(found: RunNode | None, problems: list[str], *, addresses: list[str], no_way: str = "") -> Finding:
     if found is None and problems:
         return Finding.of_problem("run", "failure", problems[0])
     if found is None and (proxy := proxy_problem(addresses)):
         return Finding.of_problem("run", "failure", proxy)
+    if found is None and no_way:
+        return Finding.of_problem("run", "failure", no_way)
     if found is None:
         first = f" at {addresses[0].partition('/p2p/')[0]}" if addresses else ""
         others = f" or {len(addresses) - 1} more" * (len(addresses) > 1)
-        remedy = "check your network and this machine's date; ask the organiser if the node runs and its port is open"
+        remedy = "check your network and this machine's date; ask the organiser whether the node is running"
+        if any(map(is_public, addresses)):
+            remedy += ". If it is, its firewall blocks that port, and it must start with --public-relays"
         return Finding("run", "failure", f"no node answers{first}{others}", remedy)
     name = found.membership.facts.manifest.name
     if found.is_bootstrap_node:
         return Finding("run", "ok", f"the bootstrap node of {name} answers")
     text = f"a peer of {name} answers, but not the bootstrap node, which tests your connection"
+    if no_way:
+        text += f" ({no_way.partition('; ')[0]})"
     return Finding("run", "warning", text, "you can join; for that test, try later or with a new invitation link")
 
 

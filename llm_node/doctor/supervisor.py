@@ -34,6 +34,7 @@ class CheckRequest:
         addresses: all given addresses, including those in the link.
         port: the port on which the volunteer's peer listens; 0 if the machine chooses one.
         port_mapping: whether the router may be asked to forward that port.
+        public_relays: whether they may be used to reach a node without an open port.
         is_report: whether to make the report on the hardware (report.py) instead of the usual checks.
     """
 
@@ -43,11 +44,19 @@ class CheckRequest:
     addresses: list[str]
     port: int
     port_mapping: bool = True
+    public_relays: bool = True
     is_report: bool = False
 
 
 def findings(
-    home: Home, *, link: str, addresses: list[str], port: int, port_mapping: bool = True, is_report: bool = False
+    home: Home,
+    *,
+    link: str,
+    addresses: list[str],
+    port: int,
+    port_mapping: bool = True,
+    public_relays: bool = True,
+    is_report: bool = False,
 ) -> Iterator[Finding]:
     """Run all checks, and yield each finding as soon as it is known. See `CheckRequest` for the arguments."""
     timeout_s = REPORT_TIMEOUT_S if is_report else CHECK_TIMEOUT_S
@@ -63,6 +72,7 @@ def findings(
                 addresses=addresses,
                 port=port,
                 port_mapping=port_mapping,
+                public_relays=public_relays,
                 is_report=is_report,
             )
             yield from _follow(worker, request)

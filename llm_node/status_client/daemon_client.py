@@ -4,18 +4,20 @@ It is not part of fetch.py, because its imports load hivemind, which must not ha
 """
 
 import asyncio
+import contextlib
+import functools
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 
 from llm_node.status_client.fetch_request import PROTOCOL_REFUSED, FetchFailure, FetchRequest
 from node.runtime.home import Home
-from protocol.errors import DeadlineError, NoWayError, PeerUnreachableError, StreamClosedError
+from protocol.errors import DeadlineError, NoWayError, PeerUnreachableError, StreamClosedError, UserError
 from protocol.identity import Identity
-from protocol.libp2p.addresses import PUBLIC_RELAYS, on_all_interfaces
+from protocol.libp2p.addresses import PUBLIC_RELAYS, on_all_interfaces, relay_of
 from protocol.libp2p.daemon import OTHER_PEER_ANSWERS
 from protocol.libp2p.process import DaemonConfig
-from protocol.libp2p.rendezvous import CALL_TIMEOUT_S
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.private_streams import open_private
@@ -27,8 +29,7 @@ def fetch_with_p2pd(request: FetchRequest) -> bytes | FetchFailure:
 
     Raises:
         NotInvitedError: the peer refuses the member.
-        NoWayError: the call through the public relays has failed.
-        UserError: p2pd does not start.
+        UserError: p2pd does not start, or a call through public relays fails.
         ProtocolError: the frame is too long.
     """
     with tempfile.TemporaryDirectory(prefix="llm-node-fetch-") as folder:
@@ -40,28 +41,57 @@ def fetch_with_p2pd(request: FetchRequest) -> bytes | FetchFailure:
 
 
 async def _fetch(request: FetchRequest, home: Home) -> bytes | FetchFailure:
-    is_call = request.path == PUBLIC_RELAYS
-    listen = (
-        on_all_interfaces(0) if is_call else ["/ip4/127.0.0.1/tcp/0"]
-    )  # only hole punching needs a port on the network
-    config = DaemonConfig(runtime_dir=home.runtime, listen=listen, port_mapping=False)
-    transport = Libp2pTransport(identity=Identity.load_or_create(home.identity), config=config, validator=None)
-    Gate(transport).present(request.member, request.certificate)  # refuses all peers
+    inquiry = request.inquiry
+    may_call = inquiry.public_relays and PUBLIC_RELAYS in request.paths
+    listen = on_all_interfaces(0) if may_call else ["/ip4/127.0.0.1/tcp/0"]  # a called node may connect back
+    config = DaemonConfig(
+        runtime_dir=home.runtime, listen=listen, port_mapping=False, public_relays=inquiry.public_relays
+    )
+    own = Identity.load_or_create(home.identity)
+    transport = Libp2pTransport(identity=own, config=config, validator=None, report=_tell_once)
+    gate = Gate(transport)  # refuses all peers
+    if inquiry.ticket is None:
+        gate.present(inquiry.member, inquiry.certificate)
+    else:
+        gate.present(own, inquiry.ticket.certify(own.peer_id))
     async with transport:
         try:
-            async with asyncio.timeout(request.timeout_s + CALL_TIMEOUT_S * is_call):
+            # A call through public relays has its own limit.
+            async with asyncio.timeout(None if may_call else request.timeout_s) as limit:
+                if (failure := await _dial(transport, request)) is not None:
+                    return failure
+                limit.reschedule(limit.when() or asyncio.get_running_loop().time() + request.timeout_s)
                 return await _ask(transport, request)
         except (TimeoutError, DeadlineError):
             return FetchFailure.TIMEOUT
 
 
-async def _ask(transport: Libp2pTransport, request: FetchRequest) -> bytes | FetchFailure:
+@functools.cache
+def _tell_once(text: str) -> None:
+    sys.stderr.write(f"{text}\n")
+
+
+async def _dial(transport: Libp2pTransport, request: FetchRequest) -> FetchFailure | None:
+    """Dial all addresses at the same time, until one answers."""
+    tasks = [asyncio.create_task(transport.dial(address)) for address in request.addresses]
     try:
-        await transport.dial(request.address)
-    except NoWayError:
-        raise
-    except PeerUnreachableError as error:
-        return FetchFailure.OTHER_PEER if OTHER_PEER_ANSWERS in str(error) else FetchFailure.UNREACHABLE
+        for attempt in asyncio.as_completed(tasks):
+            with contextlib.suppress(PeerUnreachableError):
+                await attempt
+                return None
+    finally:
+        for task in tasks:
+            task.cancel()
+        errors = await asyncio.gather(*tasks, return_exceptions=True)
+    if request.inquiry.ticket is None and any(map(relay_of, request.addresses)):
+        return FetchFailure.NEEDS_LINK
+    for error in errors:
+        if isinstance(error, NoWayError):
+            raise UserError(f"cannot reach the node: {error}")
+    return FetchFailure.OTHER_PEER if OTHER_PEER_ANSWERS in str(errors[0]) else FetchFailure.UNREACHABLE
+
+
+async def _ask(transport: Libp2pTransport, request: FetchRequest) -> bytes | FetchFailure:
     try:
         async with open_private(transport, request.peer, request.protocol, timeout_s=request.timeout_s) as stream:
             return await read_frame(stream, max_bytes=request.max_bytes)

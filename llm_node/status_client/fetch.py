@@ -1,9 +1,8 @@
 """Fetches one document from a peer without joining its run. `llm-node status` and `llm-node plan --peer` use it.
 
-There are two clients. light_client.py uses py-libp2p, and is chosen if the extra `status` is installed. Otherwise,
-and for a node behind public relays, daemon_client.py uses the transport of the peers.
-Only the chosen one is imported: py-libp2p and hivemind define the same
-protobuf symbols and cannot be loaded into the same process.
+There are two clients. light_client.py uses py-libp2p, and is chosen if the extra `status` is installed and no relay is needed.
+Otherwise daemon_client.py uses the transport of the peers. Only the chosen one is imported: py-libp2p and hivemind define the
+same protobuf symbols and cannot be loaded into the same process.
 """
 
 import socket
@@ -13,13 +12,15 @@ from importlib.util import find_spec
 from llm_node.status_client.fetch_request import FetchFailure, FetchRequest
 from llm_node.status_client.inquiry import Inquiry
 from node.status.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, StatusDocument, parse_document
-from protocol.errors import NoWayError, UserError
-from protocol.libp2p.addresses import PUBLIC_RELAYS, is_relayed, split_address
+from protocol.errors import UserError
+from protocol.identity import PeerId
+from protocol.libp2p.addresses import is_relayed, split_address
 from protocol.libp2p.without_torch import keep_torch_out
 from protocol.run.private_streams import NotInvitedError
 
-MAX_ASKED = 3
-"""Addresses that are tried, besides one through the public relays."""
+MAX_ASKED = 4
+
+_Client = Callable[[FetchRequest], bytes | FetchFailure]
 
 
 def fetch_status(inquiry: Inquiry, *, timeout_s: float = 15.0) -> StatusDocument:
@@ -54,51 +55,51 @@ def fetch_frame(inquiry: Inquiry, protocol: str, *, what: str, max_bytes: int, t
         ProtocolError: the frame is longer than `max_bytes`.
     """
     errors: list[UserError] = []
-    for address in _in_order(inquiry.addresses):
+    attempts = _attempts(inquiry.addresses)[:MAX_ASKED]
+    needs_relays = any(is_relayed(address) for attempt in attempts for address in attempt)
+    for addresses in attempts:
         try:
-            return _fetch_at(address, inquiry, protocol=protocol, what=what, max_bytes=max_bytes, timeout_s=timeout_s)
+            paths, peer = _paths_and_peer(addresses)
+            request = FetchRequest(
+                paths=paths, peer=peer, inquiry=inquiry, protocol=protocol, max_bytes=max_bytes, timeout_s=timeout_s
+            )
+            return _fetch(_client(needs_relays=needs_relays), request, address=addresses[0], what=what)
         except NotInvitedError as error:
             remedy = "only members see this run, so use --peer with a valid invitation link, or --home of a member"
             errors.insert(0, UserError(f"{error.problem}; {remedy}"))
         except UserError as error:
             errors.append(error)
-        except NoWayError as error:
-            errors.insert(0, UserError(f"cannot reach the node: {error}"))
     raise errors[0] if errors else UserError("no address of this run is known; start its node, or add --peer ADDRESS")
 
 
-def _in_order(addresses: list[str]) -> list[str]:
-    """The addresses to try. A call through the public relays comes last, because it is slow and contacts third parties."""
-    public = [address for address in addresses if address.startswith(PUBLIC_RELAYS)]
-    others = sorted(dict.fromkeys(address for address in addresses if address not in public), key=is_relayed)
-    return [*others[:MAX_ASKED], *public[:1]]
+def _attempts(addresses: list[str]) -> list[list[str]]:
+    """The addresses, grouped by attempt. If a peer has a relay, its other addresses may not answer, so all are one attempt."""
+    unique = dict.fromkeys(address.strip() for address in addresses)
+    behind_relay = {address.rpartition("/")[2] for address in unique if is_relayed(address)}
+    attempts: dict[str, list[str]] = {}
+    for address in unique:
+        peer = address.rpartition("/")[2]
+        attempts.setdefault(peer if peer in behind_relay else address, []).append(address)
+    return list(attempts.values())
 
 
-def _fetch_at(address: str, inquiry: Inquiry, *, protocol: str, what: str, max_bytes: int, timeout_s: float) -> bytes:
-    address = address.strip()
-    path, peer = split_address(address)
-    if is_relayed(path) and path != PUBLIC_RELAYS:
-        raise UserError(f"{address} leads through a relay; ask a peer that can be dialled directly")
-    request = FetchRequest(
-        path=_resolved(path),
-        peer=peer,
-        member=inquiry.member,
-        certificate=inquiry.certificate,
-        protocol=protocol,
-        max_bytes=max_bytes,
-        timeout_s=timeout_s,
-    )
-    fetch = _client(needs_p2pd=any(each.startswith(PUBLIC_RELAYS) for each in inquiry.addresses))
+def _paths_and_peer(addresses: list[str]) -> tuple[list[str], PeerId]:
+    paths = [split_address(address)[0] for address in addresses]
+    _, peer = split_address(addresses[0])
+    return (paths if any(map(is_relayed, paths)) else [_resolved(path) for path in paths]), peer
+
+
+def _fetch(fetch: _Client, request: FetchRequest, *, address: str, what: str) -> bytes:
     outcome = fetch(request)
     if outcome is FetchFailure.CUT_SHORT:  # for instance, a busy peer's p2pd resets a new stream after 10 s
         outcome = fetch(request)
     if isinstance(outcome, FetchFailure):
-        raise UserError(outcome.value.format(address=address, what=what, timeout_s=timeout_s))
+        raise UserError(outcome.value.format(address=address, what=what, timeout_s=request.timeout_s))
     return outcome
 
 
-def _client(*, needs_p2pd: bool) -> Callable[[FetchRequest], bytes | FetchFailure]:
-    if not needs_p2pd and find_spec("libp2p") is not None:
+def _client(*, needs_relays: bool) -> _Client:
+    if not needs_relays and find_spec("libp2p") is not None:
         from llm_node.status_client.light_client import fetch_with_py_libp2p
 
         return fetch_with_py_libp2p

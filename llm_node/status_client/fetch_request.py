@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from enum import Enum
 
-from protocol.identity import Identity, PeerId
-from protocol.run.invitations import Certificate
+from llm_node.status_client.inquiry import Inquiry
+from protocol.identity import PeerId
 
 PROTOCOL_REFUSED = "protocols not supported"
 """Part of the error of go-libp2p and py-libp2p if the peer has refused a stream. Other errors mean that the stream broke."""
@@ -12,22 +12,21 @@ PROTOCOL_REFUSED = "protocols not supported"
 
 @dataclass(frozen=True, kw_only=True)
 class FetchRequest:
-    """Open a private stream of `protocol` in the name of `member`, and read one frame of at most `max_bytes`."""
+    """Open a private stream of `protocol` in the name of the inquiry's member, and read one frame of at most `max_bytes`."""
 
-    path: str
-    """The peer's IP address and TCP port, as a multiaddress; or PUBLIC_RELAYS."""
+    paths: list[str]
+    """Where the peer is dialled, all at the same time. The light client gets only one, with an IP address and a TCP port."""
     peer: PeerId
-    member: Identity
-    certificate: Certificate | None
+    inquiry: Inquiry
     protocol: str
     max_bytes: int
     timeout_s: float
     """Limit for connecting and transfer together."""
 
     @property
-    def address(self) -> str:
-        """The peer's full multiaddress."""
-        return f"{self.path}/p2p/{self.peer}"
+    def addresses(self) -> list[str]:
+        """The peer's full multiaddresses."""
+        return [f"{path}/p2p/{self.peer}" for path in self.paths]
 
 
 class FetchFailure(Enum):
@@ -35,6 +34,10 @@ class FetchFailure(Enum):
 
     UNREACHABLE = "{address} cannot be reached; check the address, and whether the peer is running and its port is open"
     TIMEOUT = "{address} did not answer within {timeout_s:g} s; check the address, and whether the peer is running"
+    NEEDS_LINK = (
+        "{address} cannot be reached, and its relay admits this command only with an invitation link; "
+        "use --peer LINK, and check whether the peer is running"
+    )
     NOT_A_PEER = "{address} closed the connection; is it an llm-node peer?"
     OTHER_PEER = "another peer answers at {address}; ask for the current address"
     NOT_SERVED = "{address} answers but does not provide its {what}; is it an llm-node peer of this version?"

@@ -1,24 +1,34 @@
 """Chooses the nodes that `llm-node status` asks, and the member in whose name it asks."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from node.runtime.home import ADDRESSES_FILE, LOCAL_FILE, Home, load_run, read_certificate, read_list
 from protocol.errors import UserError
 from protocol.identity import Identity, is_identity_held
+from protocol.libp2p.addresses import PUBLIC_RELAYS
 from protocol.run.invitation_link import InvitationLink
-from protocol.run.invitations import Certificate
+from protocol.run.invitations import Certificate, Ticket
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inquiry:
-    """The addresses to try in order, and the key and certificate that vouch for the client."""
+    """The addresses to try in order, and the key and certificate that vouch for the client.
+
+    Attributes:
+        ticket: that of the invitation link. Only it can certify the client's own key, which the run's relays demand.
+        public_relays: whether they may be used to reach a node without an open port.
+    """
 
     addresses: list[str]
     member: Identity
     certificate: Certificate | None = None
+    ticket: Ticket | None = None
+    public_relays: bool = True
 
 
-def inquiry_of(link: InvitationLink | None, addresses: list[str], *, home: Home, run: str | None) -> Inquiry:
+def inquiry_of(
+    link: InvitationLink | None, addresses: list[str], *, home: Home, run: str | None, public_relays: bool = True
+) -> Inquiry:
     """Ask with the invitation link if there is one, and otherwise as the member that owns the home.
 
     Args:
@@ -29,8 +39,9 @@ def inquiry_of(link: InvitationLink | None, addresses: list[str], *, home: Home,
         UserError: there are no addresses, and the home has no such run.
     """
     temporary = Identity.generate()
+    stranger = Inquiry(addresses=addresses, member=temporary, public_relays=public_relays)
     if link is not None:
-        return Inquiry(addresses=addresses, member=temporary, certificate=link.ticket.certify(temporary.peer_id))
+        return replace(stranger, certificate=link.ticket.certify(temporary.peer_id), ticket=link.ticket)
     if not addresses and not home.runs():
         raise UserError(f"{home.root} holds no run; name one with --peer LINK, or choose another --home")
     try:
@@ -38,8 +49,9 @@ def inquiry_of(link: InvitationLink | None, addresses: list[str], *, home: Home,
         member = Identity.load(home.identity)
     except UserError:
         if addresses and run is None:
-            return Inquiry(addresses=addresses, member=temporary)  # enough for an open run
+            return stranger  # enough for an open run
         raise
     files = [*([LOCAL_FILE] if is_identity_held(home.identity) else []), ADDRESSES_FILE, "via.json", "peers.json"]
-    known = [address for name in files for address in read_list(folder / name)]
-    return Inquiry(addresses=addresses or known, member=member, certificate=read_certificate(folder))
+    own_call = f"{PUBLIC_RELAYS}/p2p/{member.peer_id}"  # a node on this machine needs no third party
+    known = [address for name in files for address in read_list(folder / name) if address != own_call]
+    return replace(stranger, addresses=addresses or known, member=member, certificate=read_certificate(folder))

@@ -58,7 +58,7 @@ def fetch_with_py_libp2p(request: FetchRequest) -> bytes | FetchFailure:
 
 async def _fetch(request: FetchRequest) -> bytes | Exception:
     """The frame or an error. The error is returned, because py-libp2p would raise it as part of a group."""
-    peer = info_from_p2p_addr(Multiaddr(request.address))
+    peer = info_from_p2p_addr(Multiaddr(request.addresses[0]))
     keys = new_ed25519_keys()
     patient = ConnectionConfig(outbound_upgrade_timeout=request.timeout_s)  # its 10 s are too short for a busy machine
     host = libp2p.new_host(key_pair=keys, sec_opt={TLS: TLSTransport(keys)}, connection_config=patient)
@@ -78,7 +78,9 @@ async def _fetch(request: FetchRequest) -> bytes | Exception:
 
 async def _show_credentials(stream: INetStream, request: FetchRequest, *, caller: PeerId) -> None:
     """The beginning of a private stream (protocol/run/private_streams.py)."""
-    credentials = sign_credentials(request.member, request.certificate, caller=caller, called=request.peer)
+    credentials = sign_credentials(
+        request.inquiry.member, request.inquiry.certificate, caller=caller, called=request.peer
+    )
     await stream.write(len(credentials).to_bytes(4, "big") + credentials)
     decode_message(await _read_frame(stream, MAX_MESSAGE_BYTES), Admission).check()
 

@@ -91,6 +91,7 @@ class HolePunching:
         self.tunnels = BackgroundTasks()
         self.mapped_port: MappedPort | None = None
         """Holes are punched from here if no relay sees our public address."""
+        self._origins: tunnel.Origins = {}
         self._daemon = daemon
         self._policy = policy
         self._relays = relays
@@ -99,6 +100,11 @@ class HolePunching:
         self._retries = Retries(first_s=5.0, last_s=1800.0)
         self._calling: set[PeerId] = set()
         self._called_by: set[PeerId] = set()
+
+    def real_origin(self, origin: str) -> str | None:
+        """The address at the far end of the tunnel that p2pd sees as `origin`; None if that is no tunnel."""
+        place = ip_and_port(origin)
+        return None if place is None else self._origins.get(place)
 
     async def improve(self, relayed: list[PeerId]) -> None:
         """Try to connect directly to some of these peers. A peer with open streams is left for later."""
@@ -138,7 +144,7 @@ class HolePunching:
             if await stream.read_exactly(1) != _CONNECTED or remote is None:
                 return None
             entrance, path = tunnel.open_entrance()
-            self._keep(tunnel.pass_from_daemon(remote, entrance), without_tunnel)
+            self._keep(tunnel.pass_from_daemon(remote, entrance, origins=self._origins), without_tunnel)
         return path
 
     async def answer(self, stream: Stream, paths: list[str], *, member: Member | None, listen: list[str]) -> bool:
@@ -151,7 +157,9 @@ class HolePunching:
             if self._take_slot(stream.peer, member, without_tunnel):
                 remote = await tunnel.connect_to_any(self._permitted(paths), listen=listen)
             if remote is not None:
-                self._keep(tunnel.pass_to_daemon(remote, listen=self._daemon.listen), without_tunnel)
+                self._keep(
+                    tunnel.pass_to_daemon(remote, listen=self._daemon.listen, origins=self._origins), without_tunnel
+                )
         await stream.write(b"\0" if remote is None else _CONNECTED)
         return remote is not None
 

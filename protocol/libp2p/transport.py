@@ -227,8 +227,13 @@ class Libp2pTransport(Transport):
 
     async def dial_back(self, stream: Stream, ports: list[int]) -> Reach:
         assert isinstance(stream, Libp2pStream)
-        if await accepts_connections(stream.origin, ports):
+        if is_relayed(stream.origin):
+            return "unknown"
+        beyond_tunnel = self._hole_punching.real_origin(stream.origin)
+        if await accepts_connections(beyond_tunnel or stream.origin, ports):
             return "direct"
+        if beyond_tunnel:
+            return "hole"
         return "relay" if self._relay.is_on and await can_relay_to(self.daemon, stream.peer) else "none"
 
     async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:

@@ -17,6 +17,9 @@ TIMEOUT_S = 5.0
 _POLL_S = 0.05
 _PIECE_BYTES = 1 << 18
 
+Origins = dict[tuple[str, int], str]
+"""For each open tunnel: the local IP address and port at which p2pd sees the other peer, and that peer's real address."""
+
 
 async def connect_to_any(paths: Sequence[str], *, listen: Sequence[str]) -> socket.socket | None:
     """The first connection to one of these IP addresses that comes about within TIMEOUT_S; None if there is none.
@@ -70,14 +73,14 @@ def _is_connected(candidate: socket.socket) -> bool:
     return True
 
 
-async def pass_to_daemon(remote: socket.socket, *, listen: Sequence[str]) -> None:
+async def pass_to_daemon(remote: socket.socket, *, listen: Sequence[str], origins: Origins) -> None:
     """Connect `remote` to the p2pd that listens at these addresses. Returns when either side has closed."""
     with remote, contextlib.suppress(OSError):
         own_ip = remote.getsockname()[0]
         places = sorted(filter(None, map(ip_and_port, listen)), key=lambda each: (":" in each[0]) != (":" in own_ip))
         for host, port in places[:1]:
             host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-            await _join(remote, await asyncio.open_connection(host, port))
+            await _join(remote, await asyncio.open_connection(host, port), origins)
 
 
 def open_entrance() -> tuple[socket.socket, str]:
@@ -87,19 +90,25 @@ def open_entrance() -> tuple[socket.socket, str]:
     return entrance, f"/ip4/127.0.0.1/tcp/{entrance.getsockname()[1]}"
 
 
-async def pass_from_daemon(remote: socket.socket, entrance: socket.socket) -> None:
+async def pass_from_daemon(remote: socket.socket, entrance: socket.socket, *, origins: Origins) -> None:
     """Connect `remote` to the first connection at `entrance`. Returns when either side has closed."""
     with remote, contextlib.suppress(OSError):  # TimeoutError is an OSError
         with entrance:
             async with asyncio.timeout(2.0 * TIMEOUT_S):
                 local, _ = await asyncio.get_running_loop().sock_accept(entrance)
-        await _join(remote, await asyncio.open_connection(sock=local))
+        await _join(remote, await asyncio.open_connection(sock=local), origins)
 
 
-async def _join(remote: socket.socket, local: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> None:
+async def _join(
+    remote: socket.socket, local: tuple[asyncio.StreamReader, asyncio.StreamWriter], origins: Origins
+) -> None:
     local_reader, local_writer = local
     with contextlib.ExitStack() as stack:
         stack.callback(local_writer.transport.abort)
+        ip, port = remote.getpeername()[:2]
+        seen_by_daemon = local_writer.get_extra_info("sockname")[:2]
+        origins[seen_by_daemon] = f"/ip{6 if ':' in ip else 4}/{ip}/tcp/{port}"
+        stack.callback(origins.pop, seen_by_daemon, None)
         remote.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         remote_reader, remote_writer = await asyncio.open_connection(sock=remote.dup())
         stack.callback(remote_writer.transport.abort)

@@ -41,8 +41,9 @@ MAX_CLOCK_DIFFERENCE_S = 90.0
 NUM_HOLDERS = 8
 NUM_TRUSTED_HOLDERS = 2
 
-Reach = Literal["direct", "relay", "none"]
-"""How a new connection to a peer can be made."""
+Reach = Literal["direct", "hole", "relay", "none", "unknown"]
+"""How a new connection to a peer can be made. hole: its ports are closed, but the present connection passes a punched hole.
+unknown: the present connection is relayed, so the peer's IP address is not known."""
 Way = Literal["local", "direct", "relay", "hole", "random_ports", "none"]
 """How peers in other networks reach this node. local: it listens only on loopback. direct: at an open port. relay: through a
 relay of the run. hole: public relays introduce them, and they punch a hole. random_ports: likewise, but the router allows no

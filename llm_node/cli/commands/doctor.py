@@ -11,7 +11,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from llm_node.cli.options import HomeOption, PortMappingOption, link_and_addresses
+from llm_node.cli.options import CallsPublicRelaysOption, HomeOption, PortMappingOption, link_and_addresses
 from llm_node.cli.output import say, say_json
 from llm_node.cli.pasting import pasteable
 from llm_node.doctor.finding import Finding
@@ -37,6 +37,7 @@ def doctor(
         ),
     ] = 0,
     port_mapping: PortMappingOption = True,
+    public_relays: CallsPublicRelaysOption = True,
     report: Annotated[
         bool,
         typer.Option(
@@ -66,7 +67,13 @@ def doctor(
     if not report:
         place.check_format()
     for finding in findings(
-        place, link=link, addresses=addresses, port=port, port_mapping=port_mapping, is_report=report
+        place,
+        link=link,
+        addresses=addresses,
+        port=port,
+        port_mapping=port_mapping,
+        public_relays=public_relays,
+        is_report=report,
     ):
         found.append(finding)
         if not as_json:

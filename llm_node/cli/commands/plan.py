@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from llm_node.cli.options import HomeOption, link_and_addresses
+from llm_node.cli.options import CallsPublicRelaysOption, HomeOption, link_and_addresses
 from llm_node.cli.reports.plan_gantt import draw_gantt
 from llm_node.cli.reports.plan_tables import render_document, render_solution
 from protocol.errors import UserError
@@ -39,6 +39,7 @@ def plan(
     full: Annotated[bool, typer.Option("--full", help="Plan a pipeline in which no stage is skipped.")] = False,
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the search.")] = 0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one line of JSON instead.")] = False,
+    public_relays: CallsPublicRelaysOption = True,
     home: HomeOption = None,
 ) -> None:
     """Plan a pipeline: which node holds which stage, the path of every micro-batch, and how long an iteration takes.
@@ -51,7 +52,7 @@ def plan(
         assert peer is not None
         if out is not None or picture is not None or full:
             raise UserError("--out, --gantt and --full are for case files; leave them out with --peer")
-        _show_live(peer, home=home, as_json=as_json)
+        _show_live(peer, home=home, public_relays=public_relays, as_json=as_json)
         return
     from node.learners.pipeline.planning.planner import solve  # scipy takes a moment to load
     from node.learners.pipeline.planning.problem import load_case
@@ -82,7 +83,7 @@ def plan(
         Console().print(render_solution(problem, solution))
 
 
-def _show_live(peer: str, *, home: Path | None, as_json: bool) -> None:
+def _show_live(peer: str, *, home: Path | None, public_relays: bool, as_json: bool) -> None:
     from llm_node.status_client.fetch import fetch_frame
     from llm_node.status_client.inquiry import inquiry_of
     from node.learners.pipeline.planning.plan_document import MAX_PLAN_BYTES, PLAN_PROTOCOL, PlanDocument
@@ -91,7 +92,7 @@ def _show_live(peer: str, *, home: Path | None, as_json: bool) -> None:
     from protocol.run.signed_manifest import SignedManifest
     from protocol.wire.messages import MAX_MESSAGE_BYTES
 
-    inquiry = inquiry_of(*link_and_addresses([peer]), home=Home.named(home), run=None)
+    inquiry = inquiry_of(*link_and_addresses([peer]), home=Home.named(home), run=None, public_relays=public_relays)
     signed = fetch_frame(inquiry, MANIFEST_PROTOCOL, what="manifest", max_bytes=MAX_MESSAGE_BYTES)
     manifest = SignedManifest.unpack(signed).manifest
     if manifest.pipeline.stages == 1:

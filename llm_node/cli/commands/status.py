@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from llm_node.cli.options import HomeOption, RunOption, link_and_addresses
+from llm_node.cli.options import CallsPublicRelaysOption, HomeOption, RunOption, link_and_addresses
 from llm_node.cli.output import say_json
 
 
@@ -24,7 +24,11 @@ def status(
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole status as JSON.")] = False,
-    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer.")] = 10.0,
+    timeout_s: Annotated[
+        float,
+        typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer. Public relays may add up to a minute."),
+    ] = 10.0,
+    public_relays: CallsPublicRelaysOption = True,
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
@@ -37,7 +41,7 @@ def status(
     from llm_node.status_client.inquiry import inquiry_of
     from node.runtime.home import Home
 
-    inquiry = inquiry_of(*link_and_addresses(peer), home=Home.named(home), run=run)
+    inquiry = inquiry_of(*link_and_addresses(peer), home=Home.named(home), run=run, public_relays=public_relays)
     document = fetch_status(inquiry, timeout_s=timeout_s)
     if as_json:
         say_json(document.model_dump(mode="json"))

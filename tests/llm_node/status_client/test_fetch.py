@@ -196,7 +196,6 @@ def test_a_node_without_an_open_port_is_called_through_the_public_relays(tmp_pat
 def test_addresses_that_the_client_cannot_use_are_refused(ask: Ask) -> None:
     reasons = {
         "localhost:8080": "is not an address",
-        f"/ip4/127.0.0.1/tcp/4001/p2p/{OTHER_PEER}/p2p-circuit/p2p/{OTHER_PEER}": "leads through a relay",
         f"/dns4/{'a' * 70}/tcp/4001/p2p/{OTHER_PEER}": "cannot be resolved",
     }
     for (address, reason), outcome in zip(reasons.items(), ask(*reasons), strict=True):
