@@ -31,6 +31,7 @@ COMMANDS = [
     ["service", "remove"],
     ["demo"],
     ["plan"],
+    ["relay"],
     ["invite"],
     ["revoke"],
     ["amend"],
