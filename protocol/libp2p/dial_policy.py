@@ -6,6 +6,9 @@ scope among the addresses that its user gave, and all scopes outside it. So a lo
 opens no further scope. A node that was given no address, such as the organiser's, goes by its own outermost address
 instead. A relayed address has the scope of the relay.
 
+A link that leads through public relays can come from anywhere, whatever other addresses it has. It opens the private scope
+at most, for friends in the organiser's network, and no inner scope for web requests.
+
 A host name can lead anywhere, and can change after it was checked. So it is replaced by its IP addresses, and these are
 checked, dialled and cached. Names that the user gave stay as they are. They count as public, unless only a local network
 can define them.
@@ -59,6 +62,7 @@ class DialPolicy:
         self._names = HostNames()
         self._given: set[tuple[str, str, str]] = set()
         """Kind (ip4, dns, …), host and port of each address that the user gave."""
+        self._is_given_public_relays = False
         self._cached = frozenset(config.cached_peers)
         self._own_scope = Scope.PUBLIC
         own = filter(has_valid_host, config.announce or config.listen)  # a malformed one is reported when p2pd starts
@@ -67,8 +71,12 @@ class DialPolicy:
             self.add_given(address)
 
     def add_given(self, address: str) -> None:
-        """Note an address that the user gave. A cached one is ignored, and so is one without a host."""
-        if address not in self._cached and not address.startswith(PUBLIC_RELAYS):
+        """Note an address that the user gave. A cached one is ignored."""
+        if address in self._cached:
+            return
+        if address.startswith(PUBLIC_RELAYS):
+            self._is_given_public_relays = True
+        else:
             self._given.add(_endpoint(address))
 
     def set_own(self, addresses: Sequence[str]) -> None:
@@ -92,12 +100,14 @@ class DialPolicy:
         scope, and public addresses behind this machine's firewall count as private.
         """
         scope = max(scope_of(ip), Scope.PRIVATE if _may_be_behind_firewall(ip) else Scope.PUBLIC)
-        return scope <= (self._innermost_scope() if self._given else Scope.PUBLIC)
+        opens_inner_scope = self._given and not self._is_given_public_relays
+        return scope <= (self._innermost_scope() if opens_inner_scope else Scope.PUBLIC)
 
     def _innermost_scope(self) -> Scope:
         if not self._given:
             return self._own_scope
-        return min(self._given_scope(kind, host) for kind, host, _ in self._given)
+        scope = min(self._given_scope(kind, host) for kind, host, _ in self._given)
+        return min(scope, Scope.PRIVATE) if self._is_given_public_relays else scope
 
     def _given_scope(self, kind: str, host: str) -> Scope:
         if not _is_ip(kind) and "." in host and not host.lower().endswith(_LOCAL_SUFFIXES):

@@ -10,6 +10,7 @@ stranger names, also private ones and those of its outdated QUIC. The lookup her
 import asyncio
 import contextlib
 import hashlib
+import ipaddress
 import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -18,7 +19,7 @@ from pathlib import Path
 
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import PeerId
-from protocol.libp2p.addresses import ip_and_port, is_public
+from protocol.libp2p.addresses import is_public
 from protocol.libp2p.daemon import Daemon, binary_id
 from protocol.libp2p.hivemind import Multiaddr, MultiaddrError, PeerID
 from protocol.libp2p.process import DaemonConfig, DaemonProcess
@@ -41,7 +42,9 @@ NUM_NEAREST = 16
 QUERY_TIMEOUT_S = 6.0
 LOOKUP_TIMEOUT_S = 20.0
 _MAX_PARALLEL_QUERIES = 6
-_MAX_QUERIES = 100
+_SLOW_S = 1.5
+"""Many public nodes never answer. After this time, a query no longer holds up further ones."""
+_MAX_QUERIES = 120
 _MAX_PEERS_PER_ANSWER = 20
 _MAX_PATHS_PER_PEER = 2
 _NUM_OBSERVERS = 4
@@ -51,6 +54,8 @@ _FIND_NODE = 4
 _IDENTIFY = "/ipfs/id/1.0.0"
 _PING = "/ipfs/ping/1.0.0"
 _PING_BYTES = 32
+_IP4, _IP6, _TCP = b"\x04", b"\x29", b"\x06"
+"""Their codes in a binary multiaddress."""
 
 Nodes = dict[PeerId, list[str]]
 """The addresses of public nodes, without their peer ids."""
@@ -99,29 +104,34 @@ class PublicNetwork:
 
     async def nearest(self, target: PeerId) -> list[PeerId]:
         """The live nodes whose ids are nearest to `target`, the nearest one first. They are connected afterwards."""
+        loop = asyncio.get_running_loop()
         goal = _position(target)
         nodes = dict(self._bootstrap)
-        queries: dict[PeerId, asyncio.Task[Nodes | None]] = {}
+        asked_at_s: dict[PeerId, float] = {}
+        running: dict[asyncio.Task[Nodes | None], PeerId] = {}
+        live: set[PeerId] = set()
 
-        def nearest_unless_failed() -> list[PeerId]:
-            failed = {node for node, query in queries.items() if query.done() and query.result() is None}
-            return sorted(nodes.keys() - failed - {target}, key=lambda node: _position(node) ^ goal)
+        def nearest_of(some: set[PeerId]) -> list[PeerId]:
+            return sorted(some - {target}, key=lambda node: _position(node) ^ goal)[:NUM_NEAREST]
 
-        running: set[asyncio.Task[Nodes | None]] = set()
+        deadline_s = loop.time() + LOOKUP_TIMEOUT_S
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                    while True:
-                        unasked = [node for node in nearest_unless_failed()[:NUM_NEAREST] if node not in queries]
-                        for node in unasked[: min(_MAX_PARALLEL_QUERIES - len(running), _MAX_QUERIES - len(queries))]:
-                            queries[node] = asyncio.create_task(self._ask_for_nearer(node, nodes[node], target))
-                            running.add(queries[node])
-                        if not running:
-                            break
-                        done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-                        for query in done:
-                            nodes = (query.result() or {}) | nodes
-            return [node for node in nearest_unless_failed() if node in queries and queries[node].done()][:NUM_NEAREST]
+            while loop.time() < deadline_s:
+                recent = {node for node in running.values() if loop.time() < asked_at_s[node] + _SLOW_S}
+                unasked = nodes.keys() - asked_at_s.keys()
+                room = min(_MAX_PARALLEL_QUERIES - len(recent), _MAX_QUERIES - len(asked_at_s))
+                for node in [each for each in nearest_of(live | recent | unasked) if each in unasked][:room]:
+                    asked_at_s[node] = loop.time()
+                    running[asyncio.create_task(self._ask_for_nearer(node, nodes[node], target))] = node
+                if not running or live.issuperset(nearest_of(live | unasked | set(running.values()))):
+                    break
+                done, _ = await asyncio.wait(running, timeout=_SLOW_S / 4, return_when=asyncio.FIRST_COMPLETED)
+                for query in done:
+                    node = running.pop(query)
+                    if (named := query.result()) is not None:
+                        live.add(node)
+                        nodes = named | nodes
+            return nearest_of(live)
         finally:
             for query in running:
                 query.cancel()
@@ -214,11 +224,11 @@ async def observed_path(daemon: Daemon, peer: PeerId) -> str:
 
 def _path_of(binary: bytes) -> str:
     """The text of a binary multiaddress that has only an IP address and a TCP port; empty for any other."""
-    path = ""
-    if len(binary) in (8, 20):  # IPv4, IPv6
-        with contextlib.suppress(ValueError, MultiaddrError):
-            path = str(Multiaddr(binary))
-    return path if ip_and_port(path) else ""
+    # Not `Multiaddr`, which raises arbitrary exceptions for malformed bytes.
+    if (len(binary), binary[:1], binary[-3:-2]) not in ((8, _IP4, _TCP), (20, _IP6, _TCP)):
+        return ""
+    ip = ipaddress.ip_address(binary[1:-3])
+    return f"/ip{ip.version}/{ip}/tcp/{int.from_bytes(binary[-2:])}"
 
 
 def _may_dial(path: str) -> bool:

@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import statistics
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Annotated
@@ -73,13 +74,15 @@ NUM_RELAYS = 3
 CHECK_S = 10.0
 """How often a listener checks that its relays still answer."""
 MIN_HOLD_S, MAX_HOLD_S = 120.0, 3000.0
-"""Within these limits, a listener looks for relays again shortly before its first reservation expires."""
+"""Within these limits, a listener looks for relays again shortly before half of its reservations have expired."""
 HEAD_START_S = 2.0
 """A call waits this long, so that no third party is contacted if another address works."""
 CALL_TIMEOUT_S = 60.0
 MAX_ADDRESSES = 8
 _MAX_CALLS = 3
 """Calls that a node makes at the same time. Each needs a p2pd."""
+_MAX_WAITING_CALLS = 16
+"""Records can name any number of peers. A peer that the user has given is called also if this many calls wait."""
 _MAX_REQUEST_BYTES = 4096
 _REQUEST_TIMEOUT_S = 5.0
 _DIAL_TIMEOUT_S = 8.0
@@ -159,7 +162,10 @@ class Rendezvous:
         self._needed_since_s = math.inf
         self._calls: dict[PeerId, asyncio.Task[None]] = {}
         self._failures: dict[PeerId, NoWayError] = {}
-        self._retries = Retries(first_s=10.0, last_s=600.0)
+        self._given = {split_address(each)[1] for each in config.initial_peers if each not in config.cached_peers}
+        self._retries_of_given = Retries(first_s=10.0, last_s=600.0)
+        self._retries_of_others = Retries(first_s=10.0, last_s=7200.0)
+        """Peers that have left stay known, and each call needs a lookup. A peer that comes back calls us."""
         self._free_folders = asyncio.Queue[Path]()
         for number in range(_MAX_CALLS):
             self._free_folders.put_nowait(config.runtime_dir / f"c{number}")
@@ -182,7 +188,8 @@ class Rendezvous:
 
     def needs_way_in(self, own: list[str]) -> bool:
         """Whether a node with these addresses of its own counts as unreachable. A firewall cannot be seen from inside."""
-        return bool(self._config.public_relays) or (not self._config.announce and is_behind_router(own))
+        is_offline = all(map(is_loopback, own))  # and probably behind a router later
+        return bool(self._config.public_relays) or (not self._config.announce and (is_offline or is_behind_router(own)))
 
     async def set_needed(self, is_needed: bool) -> None:
         """See `Transport.use_public_relays`."""
@@ -208,8 +215,8 @@ class Rendezvous:
             began_s = loop.time()
             try:
                 await self._listen()
-            except LlmNodeError as error:
-                logger.debug("cannot listen at public relays: %s", error)
+            except Exception as error:  # a task root
+                _log_failure("listening at public relays", error)
                 self.way = "none"
             pause_s = 1.0 if loop.time() - began_s >= MIN_HOLD_S else min(2.0 * pause_s, MIN_HOLD_S)
             await asyncio.sleep(pause_s)
@@ -232,7 +239,7 @@ class Rendezvous:
             stack.push_async_callback(calls.tasks.end)
             nearest = await network.nearest(self._daemon.own_id)
             outside = await network.outside_view(nearest)
-            calls.handlers[CALL_PROTOCOL] = lambda stream: self._answer(stream, network, outside)
+            calls.handlers[CALL_PROTOCOL] = lambda stream: self._answer_within_quota(stream, network, outside)
             await network.daemon.serve(CALL_PROTOCOL)
             lifetimes_s = await _reserve_at_some(network, nearest)
             self.way = "random_ports" if outside.has_random_ports else "hole"
@@ -242,12 +249,20 @@ class Rendezvous:
     async def _hold(self, network: PublicNetwork, lifetimes_s: dict[PeerId, float]) -> None:
         """Return when too few relays are left, as after a change of our IP address, or when a reservation is due."""
         loop = asyncio.get_running_loop()
-        due_s = loop.time() + min(max(0.9 * min(lifetimes_s.values()), MIN_HOLD_S), MAX_HOLD_S)
+        due_s = loop.time() + min(max(0.9 * statistics.median_low(lifetimes_s.values()), MIN_HOLD_S), MAX_HOLD_S)
         relays = list(lifetimes_s)
         while self.is_listening and loop.time() < due_s and 2 * len(relays) > len(lifetimes_s):
             await asyncio.sleep(CHECK_S)
             alive = await asyncio.gather(*map(network.is_alive, relays))
             relays = [relay for relay, is_alive in zip(relays, alive, strict=True) if is_alive]
+
+    async def _answer_within_quota(self, stream: Stream, network: PublicNetwork, outside: OutsideView) -> None:
+        """Every caller has a temporary key, so calls get only the strangers' part of the owner's quota."""
+        if self._incoming.has_traffic_for_strangers(CALL_PROTOCOL):
+            try:
+                await self._answer(stream, network, outside)
+            finally:
+                self._incoming.count_if_stranger(CALL_PROTOCOL, stream)
 
     async def _answer(self, stream: Stream, network: PublicNetwork, outside: OutsideView) -> None:
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):
@@ -282,25 +297,34 @@ class Rendezvous:
                 f"that machine has no open port, and this one may not use public relays, because {self.obstacle}; "
                 "change that, or ask for an address that you can reach"
             )
-        if peer not in self._calls and self._retries.is_due(peer):
+        if peer not in self._calls and self._retries(peer).is_due(peer):
+            if len(self._calls) >= _MAX_WAITING_CALLS and peer not in self._given:
+                raise NoWayError("this machine is calling too many other peers; try again", may_pass=True)
             self._calls[peer] = self.tasks.spawn(self._call_and_note(peer))
         if peer in self._calls:
             await asyncio.wait([self._calls[peer]])
         if (failure := self._failures.get(peer)) is not None:
             raise NoWayError(str(failure), may_pass=failure.may_pass)
 
+    def note_connection(self, peer: PeerId) -> None:
+        """Forget the failed calls to a peer that is connected now."""
+        self._failures.pop(peer, None)
+        self._retries(peer).forget(peer)
+
+    def _retries(self, peer: PeerId) -> Retries:
+        return self._retries_of_given if peer in self._given else self._retries_of_others
+
     async def _call_and_note(self, peer: PeerId) -> None:
         try:
             await asyncio.sleep(HEAD_START_S)
             await self._call_unless_connected(peer)
-        except (LlmNodeError, TimeoutError) as error:
-            logger.debug("cannot call %s: %s", peer, str(error) or "timeout")
+        except Exception as error:  # a task root
+            _log_failure(f"calling {peer}", error)
             broke_off = NoWayError("the call through a public relay has broken off; try again", may_pass=True)
             self._failures[peer] = error if isinstance(error, NoWayError) else broke_off
-            self._retries.postpone(peer)
+            self._retries(peer).postpone(peer)
         else:
-            self._failures.pop(peer, None)
-            self._retries.forget(peer)
+            self.note_connection(peer)
         finally:
             del self._calls[peer]
 
@@ -386,6 +410,11 @@ class Rendezvous:
             self._report(text)
 
 
+def _log_failure(action: str, error: Exception) -> None:
+    is_usual = isinstance(error, LlmNodeError | TimeoutError)
+    logger.log(logging.DEBUG if is_usual else logging.WARNING, "%s has failed, and is tried again: %r", action, error)
+
+
 async def _reserve_at_some(network: PublicNetwork, nearest: list[PeerId]) -> dict[PeerId, float]:
     """Reserve at the first NUM_RELAYS nodes that agree, and return the lifetimes. Raises PeerUnreachableError if none does."""
     lifetimes_s: dict[PeerId, float] = {}
@@ -400,16 +429,16 @@ async def _reserve_at_some(network: PublicNetwork, nearest: list[PeerId]) -> dic
 
 
 async def _open_call(network: PublicNetwork, peer: PeerId, *, relays: list[PeerId]) -> Stream:
-    try:
-        paths = [f"/p2p/{relay}/p2p-circuit" for relay in relays]
-        await network.daemon.connect(peer, paths, timeout_s=_DIAL_TIMEOUT_S)
-        return await network.daemon.open_stream(peer, CALL_PROTOCOL, timeout_s=_DIAL_TIMEOUT_S)
-    except PeerUnreachableError:
-        raise NoWayError(
-            "the public relays answer, but that machine is not connected to them; ask its owner whether llm-node is running "
-            "there, and what it says about being reached",
-            may_pass=True,
-        ) from None
+    """Ask the relays in the order in which the listener reserves. p2pd would ask them one by one too, but in any order."""
+    for relay in relays:
+        with contextlib.suppress(PeerUnreachableError):
+            await network.daemon.connect(peer, [f"/p2p/{relay}/p2p-circuit"], timeout_s=_DIAL_TIMEOUT_S)
+            return await network.daemon.open_stream(peer, CALL_PROTOCOL, timeout_s=_DIAL_TIMEOUT_S)
+    raise NoWayError(
+        "the public relays answer, but that machine is not connected to them; ask its owner whether llm-node is running "
+        "there, and what it says about being reached",
+        may_pass=True,
+    )
 
 
 def _cause(*, is_here: bool, is_there: bool) -> str:

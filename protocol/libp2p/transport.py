@@ -299,7 +299,7 @@ class Libp2pTransport(Transport):
         if PUBLIC_RELAYS not in paths:
             return await self.daemon.connect(peer, paths, timeout_s=timeout_s)
         if peer in await self.daemon.connected_peers():
-            return None
+            return self.rendezvous.note_connection(peer)
         attempts = [asyncio.create_task(self.rendezvous.connect(peer))]
         if others := [path for path in paths if path != PUBLIC_RELAYS]:
             attempts.append(asyncio.create_task(self.daemon.connect(peer, others, timeout_s=timeout_s)))

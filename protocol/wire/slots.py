@@ -25,7 +25,7 @@ MAX_GUESTS = 256
 MAX_GUESTS_PER_PEER = 16
 GUEST_TIMEOUT_S = 30.0
 DAILY_QUOTA_SHARE = 0.001
-"""The share of the remaining quota that strangers may use per day and protocol. With six protocols, that is less than a
+"""The share of the remaining quota that strangers may use per day and protocol. With seven protocols, that is about a
 fifth of the quota in a month."""
 _DAY_S = 86_400.0
 _USUAL_STREAMS = 4

@@ -190,3 +190,12 @@ def test_web_servers_in_private_networks_need_a_run_that_was_joined_through_one(
     ]:
         with mock.patch("psutil.net_if_addrs", return_value={"eth0": own}):
             assert list(filter(transport.permits_web, everything)) == expected
+
+
+@pytest.mark.parametrize("host", ["ip4/192.168.1.2", "ip4/127.0.0.2"])
+async def test_a_link_through_public_relays_opens_neither_loopback_nor_private_web_servers(
+    tmp_path: Path, host: str
+) -> None:
+    transport = transport_in(tmp_path, initial_peers=[at(host, ORGANISER), f"/p2p-circuit/p2p/{ORGANISER}"])
+    assert list(filter(transport.permits_web, ["8.8.8.8", "192.168.1.1", "127.0.0.1"])) == ["8.8.8.8"]
+    assert await learnt(transport) == [*PUBLIC, *PRIVATE]

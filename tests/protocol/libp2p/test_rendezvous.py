@@ -1,6 +1,8 @@
 """Calls through a public relay, which here is one of our own nodes on loopback. The tests in tests/net have routers and kubo."""
 
+import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -8,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from protocol.errors import NoWayError, UserError
+from protocol.errors import NoWayError, PeerUnreachableError, UserError
 from protocol.identity import PeerId
 from protocol.libp2p import public_network
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router
@@ -21,7 +23,7 @@ from protocol.run.gate import Gate
 from protocol.run.membership import Membership
 from protocol.run.run_facts import RunFacts
 from tests.protocol.nodes import answers, transport_in
-from tests.protocol.samples import ORGANISER, identity, manifest, ticket
+from tests.protocol.samples import ORGANISER, identity, manifest, ticket, virtual
 from tests.waiting import eventually
 
 MANIFEST = manifest(ORGANISER)
@@ -153,8 +155,16 @@ async def test_a_lookup_dials_only_public_tcp_addresses(monkeypatch: pytest.Monk
     assert [call.args[1] for call in connect.call_args_list] == [["/ip4/11.0.0.1/tcp/1"], ["/ip4/11.0.0.2/tcp/1"]]
 
 
-async def test_a_lookup_finds_the_nearest_nodes_of_a_large_network_with_few_queries(
-    monkeypatch: pytest.MonkeyPatch,
+async def test_a_lookup_skips_malformed_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = KademliaMessage(closer_peers=[{"id": binary_id(identity(1).peer_id), "addresses": [b"\xff" * 8]}])
+    network, _ = network_that_answers(monkeypatch, lambda _: answer)
+    assert await network.nearest(ORGANISER.peer_id) == [identity(0).peer_id]
+
+
+@pytest.mark.parametrize(("num_silent", "max_queries"), [(0, 50), (125, 100)])
+@virtual
+async def test_a_lookup_finds_the_nearest_live_nodes_of_a_large_network_with_few_queries(
+    monkeypatch: pytest.MonkeyPatch, num_silent: int, max_queries: int
 ) -> None:
     positions = {peer: public_network._position(peer) for peer in (identity(number).peer_id for number in range(250))}
     goal = public_network._position(ORGANISER.peer_id)
@@ -170,9 +180,33 @@ async def test_a_lookup_finds_the_nearest_nodes_of_a_large_network_with_few_quer
         return naming({peer: ["/ip4/11.0.0.2/tcp/1"] for peer in by_distance(known, goal)[:20]})
 
     network, connect = network_that_answers(monkeypatch, answer)
-    expected = by_distance(positions.keys() - {ORGANISER.peer_id}, goal)[: public_network.NUM_NEAREST]
-    assert await network.nearest(ORGANISER.peer_id) == expected
-    assert connect.call_count < 50
+    silent = set(list(positions)[len(positions) - num_silent :])
+
+    async def connect_slowly(node: PeerId, *_: object, **__: object) -> None:
+        await asyncio.sleep(3600.0 if node in silent else 1.0)
+
+    connect.side_effect = connect_slowly
+    expected = by_distance(positions.keys() - silent - {ORGANISER.peer_id}, goal)
+    num_sure = 5 if silent else public_network.NUM_NEAREST  # silent nodes take up places in the answers
+    assert (await network.nearest(ORGANISER.peer_id))[:num_sure] == expected[:num_sure]
+    assert connect.call_count < max_queries
+
+
+@virtual
+async def test_an_answer_that_names_only_silent_nodes_does_not_end_a_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    goal = public_network._position(ORGANISER.peer_id)
+    others = {identity(number).peer_id for number in range(1, 100)} - {ORGANISER.peer_id}
+    *silent, honest = sorted(others, key=lambda peer: public_network._position(peer) ^ goal)[:37]
+    answers = {identity(0).peer_id: [*silent[:19], honest], honest: []}
+
+    async def connect_slowly(node: PeerId, *_: object, **__: object) -> None:
+        await asyncio.sleep(3600.0 if node in silent else 2.5)
+
+    network, connect = network_that_answers(
+        monkeypatch, lambda node: naming({each: ["/ip4/11.0.0.2/tcp/1"] for each in answers[node]})
+    )
+    connect.side_effect = connect_slowly
+    assert honest in await network.nearest(ORGANISER.peer_id)
 
 
 @pytest.mark.parametrize(
@@ -185,3 +219,83 @@ async def test_one_lying_node_does_not_make_the_ports_look_random(
     network, _ = network_that_answers(monkeypatch, lambda node: IdentifyMessage(observed_address=seen[node].to_bytes()))
     expected = OutsideView(path="/ip4/11.9.0.2/tcp/1", has_random_ports=is_random)
     assert await network.outside_view(list(seen)) == expected
+
+
+def without_daemon(folder: Path, monkeypatch: pytest.MonkeyPatch, **config: Any) -> Libp2pTransport:
+    """A transport that has not been started, on a machine without any network."""
+    monkeypatch.setenv(BOOTSTRAP_VARIABLE, f"/ip4/11.0.0.1/tcp/1/p2p/{identity(0).peer_id}")
+    node = transport_in(folder, listen=["/ip4/0.0.0.0/tcp/0"], **config)
+    monkeypatch.setattr(
+        node.daemon, "host_addresses", AsyncMock(return_value=[f"/ip4/127.0.0.1/tcp/1/p2p/{node.peer_id}"])
+    )
+    return node
+
+
+@pytest.mark.expects_warning("too many open files")
+@virtual
+async def test_a_node_that_starts_offline_keeps_looking_for_relays_after_any_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = without_daemon(tmp_path, monkeypatch, relay_service=True)
+    visit = Mock(side_effect=[OSError("too many open files"), PeerUnreachableError(), asyncio.CancelledError()])
+    monkeypatch.setattr("protocol.libp2p.rendezvous.visit", visit)
+    await node.use_public_relays(True)
+    assert node.rendezvous.is_listening
+    with pytest.raises(asyncio.CancelledError):
+        await node.rendezvous.run()
+    assert await node.way() == "none"
+
+
+@virtual
+async def test_one_relay_cannot_make_a_listener_look_for_relays_all_the_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = without_daemon(tmp_path, monkeypatch, relay_service=True, public_relays=True)
+    await node.use_public_relays(True)
+    lifetimes_s = {identity(number).peer_id: each for number, each in enumerate([0.0, 3600.0, 3600.0])}
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(node.rendezvous._hold(AsyncMock(), lifetimes_s), 1800.0)
+
+
+@virtual
+async def test_peers_that_have_left_are_called_rarely_and_do_not_hold_up_a_call_to_the_organiser(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = without_daemon(tmp_path, monkeypatch, initial_peers=[f"{PUBLIC_RELAYS}/p2p/{ORGANISER.peer_id}"])
+    left = list({identity(number).peer_id for number in range(100, 140)})
+    calls: Counter[PeerId] = Counter()
+
+    async def fail(peer: PeerId) -> None:
+        calls[peer] += 1
+        raise NoWayError("not there")
+
+    async def call(peers: list[PeerId]) -> None:
+        await asyncio.gather(*map(node.rendezvous.connect, peers), return_exceptions=True)
+
+    monkeypatch.setattr(node.rendezvous, "_call_unless_connected", fail)
+    await call([*left, ORGANISER.peer_id])
+    assert calls[ORGANISER.peer_id] == 1
+    assert len(calls) < 20
+    for _ in range(36):
+        await asyncio.sleep(601.0)
+        await call([left[0], ORGANISER.peer_id])
+    assert calls[ORGANISER.peer_id] == 37
+    assert calls[left[0]] < 15
+
+
+@pytest.mark.net
+async def test_calls_of_strangers_use_only_a_small_part_of_the_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with (
+        public_node(tmp_path, monkeypatch),
+        transport_in(tmp_path / "n", public_relays=True, relay_service=True) as node,
+        transport_in(tmp_path / "s", public_relays=True) as stranger,
+    ):
+        Gate(node, Membership(RunFacts(MANIFEST), unix_time=lambda: 0.0))
+        address = await listen(node)
+        node.traffic.quota_left_bytes = 100_000
+        for reason in ("needs an invitation", "broken off"):
+            with pytest.raises(NoWayError, match=reason):
+                await stranger.dial(address)
+            stranger.rendezvous.note_connection(node.peer_id)  # so that it calls again at once
