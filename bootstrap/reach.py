@@ -9,7 +9,7 @@ import math
 
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import LlmNodeError
-from protocol.libp2p.addresses import PUBLIC_RELAYS, is_public, is_relayed, split_address
+from protocol.libp2p.addresses import PUBLIC_RELAYS, is_relayed, split_address
 from protocol.run.relay_users import send_revocations
 from protocol.wire.transport import Way
 
@@ -49,8 +49,6 @@ class ReachWatch:
             return
         uses_public_relays = any(address.startswith(PUBLIC_RELAYS) for address in addresses)
         text = unreachable_text(way, port=port, uses_public_relays=uses_public_relays, organiser=transport.peer_id)
-        if any(map(is_public, direct)):
-            text += "\nFriends with IPv6 may get through anyway, unless the router's firewall blocks them."
         events.warn("reach", text, way=way)
 
 
@@ -67,15 +65,15 @@ def unreachable_text(way: Way | None, *, port: str, uses_public_relays: bool, or
         easiest = ["Check the internet connection. A firewall must allow outgoing TCP connections to any port."]
     else:
         cause = "it has no open port, and public relays are turned off"
-        easiest = ["Leave out --no-public-relays."]
+        easiest = ["Leave out --no-public-relays, and do not set LIBP2P_BOOTSTRAP_PEERS to nothing."]
     remedies = [
         *easiest,
         "Put all machines into one VPN, such as Tailscale.",
         f"Forward TCP port {port} to this machine in the router, and add --announce /ip4/PUBLIC_IP/tcp/{port}.",
         f"Start a relay on a small server (docs/network.md), and add the option that it prints: {relay_command(organiser)}",
     ]
-    numbered = (f"  {number}. {remedy}" for number, remedy in enumerate(remedies, 1))
-    return "\n".join([f"Friends in other networks cannot reach this machine, because {cause}. {REMEDIES}", *numbered])
+    numbered = (f"({number}) {remedy}" for number, remedy in enumerate(remedies, 1))
+    return " ".join([f"Friends in other networks cannot reach this machine, because {cause}. {REMEDIES}", *numbered])
 
 
 def relay_command(organiser: str) -> str:
