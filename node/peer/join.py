@@ -80,7 +80,7 @@ async def join(
             folder = _remember_run(home, signed, given)
             events.write_to(folder / "events.jsonl")
             addresses = await transport.addresses()
-            text = f"Other peers can join through {addresses[0]}" if addresses else "Listening for other peers"
+            text = f"This peer's address is {addresses[0]}" if addresses else "Listening for other peers"
             events.info("listening", text, addresses=addresses)
             if peer_options.noise:
                 check_noise(signed.manifest, peer_options.noise)

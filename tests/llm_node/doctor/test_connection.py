@@ -20,4 +20,4 @@ def test_the_latest_report_of_the_bootstrap_node_is_repeated(tmp_path: Path) -> 
     found = reported_reach(tmp_path)
     assert found.level == "warning"
     assert found.text.endswith("a random port.")
-    assert found.remedy.startswith("1. Let a friend")
+    assert found.remedy.startswith("(1) Let a friend")
