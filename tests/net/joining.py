@@ -55,7 +55,7 @@ class Command:
         """Its standard output so far, and then its standard error."""
         return "".join(self._lines) + (self._errors.read_text() if self._errors.exists() else "")
 
-    def wait_for(self, pattern: str) -> str:
+    def read_until(self, pattern: str) -> str:
         """The first match in the output. Raises AssertionError if the program ends without it, or takes too long."""
         with contextlib.suppress(AssertionError):
             eventually_blocking(lambda: re.search(pattern, self.output) or not self._reader.is_alive(), poll_s=0.2)
@@ -65,7 +65,7 @@ class Command:
 
     @property
     def link(self) -> str:
-        return self.wait_for(r"llmnode1\S+")
+        return self.read_until(r"llmnode1\S+")
 
     def kill(self) -> None:
         """Kill it and its children."""
@@ -131,7 +131,7 @@ class Machines:
         arguments = ["train", "--model=1m", f"--data={write_corpus(self.folder / 'corpus')}", "--heldout-tokens=160"]
         arguments += [f"--output={self.folder / 'model'}", "--threads=1"]
         organiser = self.run("organiser", *arguments, *(f"--set={k}={v}" for k, v in SETTINGS.items()), *options)
-        organiser.wait_for("Training from round")
+        organiser.read_until("Training from round")
         return organiser
 
     def join(self, name: str, link: str) -> Joining:
@@ -209,7 +209,7 @@ def relays_die(machines: Machines) -> Joining:
     """All public relays are replaced after the organiser has its reservations."""
     machines.add(organiser="home", friend="home")
     organiser = machines.train()
-    organiser.wait_for(THROUGH_A_HOLE)
+    organiser.read_until(THROUGH_A_HOLE)
     machines.public.replace_relays()
     return machines.join("friend", organiser.link)
 
@@ -239,7 +239,7 @@ def public_member(machines: Machines) -> Joining:
     member = machines.join("member", organiser.link)
     if not member.joined:
         return member
-    organiser.wait_for(THROUGH_A_RELAY)
+    organiser.read_until(THROUGH_A_RELAY)
     return machines.join("friend", organiser.link)
 
 
@@ -248,7 +248,7 @@ def rented_relay(machines: Machines) -> Joining:
     machines.add(organiser="strict", server="ipv4", friend="strict")
     identity = Identity.load_or_create(Home.at(machines.folder / "organiser").identity)
     relay = machines.run("server", "relay", f"--organiser={identity.peer_id}", program=_without_preloaded_torch)
-    address = relay.wait_for(r"--relay (\S+)")
+    address = relay.read_until(r"--relay (\S+)")
     return machines.join("friend", machines.train(f"--relay={address}").link)
 
 

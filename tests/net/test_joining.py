@@ -38,7 +38,7 @@ def test_three_machines_behind_routers_train_together_and_then_need_no_third_par
     check_joined(result, machines)
     assert 0 < result.third_party_bytes < result.friend_bytes
     organiser = machines.commands["organiser"]
-    organiser.wait_for(joining.THROUGH_A_HOLE)
+    organiser.read_until(joining.THROUGH_A_HOLE)
     assert organiser.output.count(NOTICE) == 1
     assert sum(NOTICE in event.get("text", "") for event in result.friend.events) == 1
     for node in machines.public.nodes:
@@ -62,8 +62,8 @@ def test_both_sides_are_told_that_the_router_of_the_organiser_allows_no_hole(mac
     assert not result.joined
     assert "the router of that machine gives each connection a random port; ask the organiser" in result.friend.errors
     organiser = machines.commands["organiser"]
-    organiser.wait_for("cannot reach this machine, because its router gives each connection a random port")
-    organiser.wait_for("failed, because the router of this machine")
+    organiser.read_until("cannot reach this machine, because its router gives each connection a random port")
+    organiser.read_until("failed, because the router of this machine")
     assert "llm-node relay --organiser" in organiser.output
     assert "Friends can reach" not in organiser.output
 
@@ -74,7 +74,7 @@ def test_both_sides_are_told_that_the_router_of_the_friend_allows_no_hole(machin
     result = machines.join("friend", organiser.link)
     assert not result.joined
     assert "the router of this machine gives each connection a random port; use another network" in result.friend.errors
-    organiser.wait_for("failed, because the router of that machine")
+    organiser.read_until("failed, because the router of that machine")
     assert "cannot reach" not in organiser.output
 
 
@@ -94,7 +94,7 @@ def script() -> None:
 def test_a_script_behind_a_router_hosts_a_run_that_another_script_joins(machines: Machines) -> None:
     machines.add(organiser="home", friend="home")
     link = machines.run("organiser", program=script).link
-    assert machines.run("friend", link, program=script).wait_for(r"weight (\S+)") == "7.0"
+    assert machines.run("friend", link, program=script).read_until(r"weight (\S+)") == "7.0"
 
 
 def test_a_reachable_organiser_and_a_friend_behind_a_router_contact_no_third_party(machines: Machines) -> None:
@@ -109,6 +109,6 @@ def test_a_reachable_organiser_and_a_friend_behind_a_router_contact_no_third_par
 def test_an_organiser_behind_a_router_can_do_without_third_parties(machines: Machines, option: str) -> None:
     machines.add(organiser="home")
     organiser = machines.train(option)
-    organiser.wait_for("Round 3:")
+    organiser.read_until("Round 3:")
     assert machines.public.traffic_bytes() == 0
     assert NOTICE not in organiser.output
