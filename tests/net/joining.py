@@ -68,12 +68,14 @@ class Command:
         return self.read_until(r"llmnode1\S+")
 
     def kill(self) -> None:
-        """Kill it and its children."""
+        """Kill it, and then its children. In the other order, it would report their end."""
+        children = []
         with contextlib.suppress(psutil.NoSuchProcess):
-            for child in psutil.Process(self._process.pid).children(recursive=True):
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    child.kill()
+            children = psutil.Process(self._process.pid).children(recursive=True)
         self._process.kill()
+        for child in children:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                child.kill()
         self._process.wait()
         self._reader.join()
         self._process.stdout.close()
