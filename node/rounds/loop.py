@@ -185,7 +185,7 @@ class RoundLoop:
             now_s = asyncio.get_running_loop().time()
             progress.count_step(loss=stats.loss, tokens=stats.tokens, seconds=seconds, now_s=now_s)
             loss = round(stats.loss, 4) if math.isfinite(stats.loss) else None
-            self._session.events.detail("step", round=state.round, step=progress.step, loss=loss)
+            self._session.events.detail("step", round=state.round, step=progress.step, loss=loss, tokens=stats.tokens)
             if progress.first_heldout_loss is None and state.steps_in_round == 1:  # a pipeline may have lacked a stage
                 await self._evaluation.measure(state.round)
 

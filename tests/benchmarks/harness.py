@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict
 from multiprocessing import get_context
@@ -43,6 +44,17 @@ def finish(result: Mapping[str, Any], arguments: argparse.Namespace) -> None:
     """Print the result as JSON if `--json` was given."""
     if arguments.json:
         print(json.dumps(result))
+
+
+def cost_of_loss(loss: float, curve: Sequence[tuple[float, float]]) -> float:
+    """The cost at which a curve reaches `loss`. It is linear in the logarithm of the cost, also beyond the curve's ends.
+
+    Args:
+        curve: at least two pairs of cost and loss, ordered by cost. The cost may be tokens or time.
+    """
+    first = min(sum(each > loss for _, each in curve[1:]), len(curve) - 2)
+    (cost, before), (next_cost, after) = curve[first : first + 2]
+    return cost * math.pow(next_cost / cost, (before - loss) / (before - after))
 
 
 def stored(path: Path) -> dict[str, Line]:

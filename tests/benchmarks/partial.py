@@ -41,7 +41,7 @@ from node.learners.pipeline.stage_learner import StageLearner
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored
-from tests.benchmarks.small_model import VOCABULARY, texts
+from tests.benchmarks.stdlib_tokens import VOCABULARY, texts
 from tests.model.shapes import run_path
 from tests.node.learners.learners import stage_learner
 from tests.protocol import samples

@@ -1,18 +1,17 @@
 """How much sooner does a swarm reach a loss than its fastest peer alone? Real peers in virtual time, on home links.
 
-    python -m tests.benchmarks.speedup [--json] [--full] [--rows NAME …] [--seeds 1] [--jobs 2] [--plot FILE]
+    python -m tests.benchmarks.speedup [--json] [--full] [--rows NAME …] [--seeds 1] [--jobs 2]
 
 A single peer trains 1, 2, 4 and 8 times as long as the swarms. A swarm's speed-up is the length at which that peer would
 reach the swarm's loss. It is interpolated linearly in the logarithm of the length, and extrapolated beyond the ends.
-tests/benchmarks/speedup_runs/rows.py describes the swarms. The default rows take 80 minutes of CPU time, of which
-`fibre_crowd` takes 44.
+tests/benchmarks/speedup_runs/rows.py describes the swarms. `fibre_crowd` alone takes 44 minutes of CPU time.
+The benchmark `learning` measures the real commands with their defaults, but cannot limit links or have this many peers.
 
 The last line is one JSON object. `rows[name]` has `loss` (held-out, nats per token), `speedup` (null without the rows of
 the single peer), `pace` (the planned length of a round divided by the real one), `bytes_per_peer` and
 `exchanges` (their number by outcome). With several seeds, these are means.
 """
 
-import math
 import statistics
 import tempfile
 import time
@@ -26,13 +25,12 @@ from typing import Any
 
 import torch
 
-from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.harness import arguments_for, cost_of_loss, finish
 from tests.benchmarks.speedup_runs.peers import RowSwarm, train_peers, train_swarm
-from tests.benchmarks.speedup_runs.rows import CURVES, DEFAULT, FULL, PERIODS, PRETRAINED, Row
+from tests.benchmarks.speedup_runs.rows import CURVES, DEFAULT, FULL, PRETRAINED, Row
 from tests.benchmarks.speedup_runs.setup import Result, Setup
 
 ALL_ROWS = {name: row for rows in (*CURVES.values(), FULL) for name, row in rows.items()}
-PLOTTED = {"single1": "1 peer", "fast2": "2 peers", "equal8": "8 peers", "fibre8": "8 peers at 100 Mbit/s"}
 
 
 def train(row: Row, pretrained: Path) -> Result:
@@ -78,9 +76,7 @@ def train_all(names: Sequence[str], *, num_seeds: int, jobs: int) -> dict[str, l
 
 def speedup(loss: float, single_losses: Sequence[float]) -> float:
     """How many times as long a single peer needs to reach `loss`, from its losses at 1, 2, 4, … times the length."""
-    doubling = min(sum(each > loss for each in single_losses[1:]), len(single_losses) - 2)
-    before, after = single_losses[doubling : doubling + 2]
-    return math.pow(2.0, doubling + (before - loss) / (before - after))
+    return cost_of_loss(loss, [(2**doubling, each) for doubling, each in enumerate(single_losses)])
 
 
 def summary(results: Mapping[str, Sequence[Result]]) -> dict[str, dict[str, Any]]:
@@ -102,22 +98,6 @@ def summary(results: Mapping[str, Sequence[Result]]) -> dict[str, dict[str, Any]
     return rows
 
 
-def plot(results: Mapping[str, Sequence[Result]], path: Path) -> None:
-    """Draw the held-out loss over time for 1, 2 and 8 peers."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(7.0, 3.4), layout="constrained")
-    axes = figure.subplots()
-    for name, label in PLOTTED.items():
-        periods, losses = zip(*results[name][0].curve, strict=True)
-        axes.plot(periods, losses, marker=".", label=f"{label}: {losses[-1]:.2f}")
-    axes.legend(frameon=False)
-    axes.set(xlabel="time in periods", ylabel="held-out loss", xticks=range(0, PERIODS + 1, 20))
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.grid(alpha=0.3)
-    figure.savefig(path, dpi=130)
-
-
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
@@ -125,21 +105,16 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=1, help="runs of each row")
     parser.add_argument("--rows", nargs="+", choices=list(ALL_ROWS), metavar="NAME", help=", ".join(ALL_ROWS))
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
-    parser.add_argument("--plot", type=Path, help="draw the README's plot into this file")
     arguments = parser.parse_args()
     swarms = FULL if arguments.full else DEFAULT
     singles = {name: None for row in swarms.values() for name in CURVES.get(row.curve, {})}
     names = arguments.rows or [*singles, *swarms]
-    if arguments.plot and not PLOTTED.keys() <= set(names):
-        parser.error(f"--plot needs the rows {', '.join(PLOTTED)}")
     results = train_all(names, num_seeds=arguments.seeds, jobs=arguments.jobs)
     rows = summary(results)
     print(f"\n{'row':14}{'loss':>8}{'speed-up':>10}{'MB per peer':>13}  exchanges")
     for name, row in rows.items():
         exchanges = ", ".join(f"{number} {outcome}" for outcome, number in row["exchanges"].items())
         print(f"{name:14}{row['loss']:8.4f}{row['speedup'] or '':>10}{row['bytes_per_peer'] / 1e6:13.1f}  {exchanges}")
-    if arguments.plot:
-        plot(results, arguments.plot)
     finish({"rows": rows}, arguments)
 
 

@@ -40,7 +40,6 @@ T = TypeVar("T")
 LATENCY_S = 0.05 * ROUND_S / 60.0
 BURST_SHARE = 1 / 16
 """A stream sends this share of a payload before the next stream may send."""
-CURVE_POINTS = 5
 LOSS_CHECK_STEPS = 1 / 48
 """Time of one loss check, as a share of a step with the smallest batch size, as with the 300m preset."""
 GPU_AUDIT_PAIR_S = 0.055 * ROUND_S / 60.0
@@ -122,8 +121,6 @@ class RowSwarm:
         self._row = row = setup.row
         self._period_s = setup.manifest.planned_period_s
         self.assumed_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
-        last_peers = [identity_of(number).peer_id for number in reversed(range(len(row.speeds)))]
-        self._link_shares = dict(zip(last_peers, row.link_shares, strict=False))
         payload_s = setup.manifest.payload_bytes / (row.uplink_factor * self.assumed_bytes_per_s)
         self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, burst_s=BURST_SHARE * payload_s)
         self._peers: dict[int, Peer] = {}
@@ -131,17 +128,12 @@ class RowSwarm:
         self._sent_bytes = 0
 
     def _uplink_of(self, peer: PeerId) -> float:
-        return self._link_shares.get(peer, 1.0) * self._row.uplink_factor * self.assumed_bytes_per_s
+        return self._row.uplink_factor * self.assumed_bytes_per_s
 
     async def train(self) -> Result:
-        curve = []
         async with asyncio.TaskGroup() as tasks:
             bootstrap = tasks.create_task(self._serve())
             lives = [tasks.create_task(self._live(number)) for number in range(len(self._row.speeds))]
-            for point in range(1, CURVE_POINTS):
-                period = point * self._row.periods // CURVE_POINTS
-                await self._sleep_until(period + 0.5)
-                curve.append((period, self._setup.loss(self.weights())))
             await asyncio.wait(lives)
             bootstrap.cancel()
         run = self._peers[0].session.run
@@ -152,7 +144,6 @@ class RowSwarm:
         return Result(
             loss=loss,
             bytes_per_peer=self._sent_bytes / len(self._row.speeds),
-            curve=[*curve, (self._row.periods, loss)],
             exchanges=dict(self._exchanges),
             pace=run.facts.total_rounds * ROUND_S / run_s,
             periods=run_s / self._period_s,

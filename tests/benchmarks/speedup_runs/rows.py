@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from tests.benchmarks import small_model
-
 PERIODS = 80
 FAST = 64
 """The speed of a fast peer, in sequences per period."""
@@ -44,7 +42,6 @@ class Row:
         shape: settings of the manifest that define the model.
         settings: further settings of the manifest. All others have their defaults.
         offline_share: the share of the run in which each peer is offline.
-        link_shares: the uplinks of the last peers, as shares of the others'.
         uplink_factor: the real uplinks, divided by the one that the manifest assumes.
         home_weights: the number of trained weights that the row stands for; 0 for those of the 300M model.
         finds_pace: whether `init` and a bootstrap node choose the pace. Otherwise all rounds have the planned length.
@@ -58,9 +55,7 @@ class Row:
     is_fine_tuning: bool = False
     shape: Mapping[str, Any] = field(default_factory=TINY_MODEL.copy)
     settings: Mapping[str, Any] = field(default_factory=lambda: LARGE_BATCHES | {"inner.lr": _RATE})
-    heldout_tokens: int = 65_537
     offline_share: float = 0.0
-    link_shares: tuple[float, ...] = ()
     uplink_factor: float = 1.0
     home_weights: int = 0
     finds_pace: bool = False
@@ -89,8 +84,18 @@ def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
     }
 
 
+def synchronous(swarm: Row, *, rate: float) -> Row:
+    """One peer with the speed and the batch of all peers together. That equals averaging their gradients in every step."""
+    sequences = len(swarm.speeds) * swarm.settings["inner.step_sequences"]
+    return replace(
+        swarm,
+        speeds=(sum(swarm.speeds),),
+        finds_pace=False,
+        settings={**swarm.settings, "inner.step_sequences": sequences, "inner.steps_grow": False, "inner.lr": rate},
+    )
+
+
 _EQUAL8 = Row(speeds=(FAST,) * 8, finds_pace=True)
-_FIBRE8 = replace(_EQUAL8, uplink_factor=5.0)
 _GPU8 = replace(_EQUAL8, settings=SMALL_BATCHES | {"inner.lr": _RATE / 8**0.5})
 _LORA8 = replace(
     _EQUAL8,
@@ -104,16 +109,6 @@ _LORA8 = replace(
     curve="lora_single",
 )
 _CROWD = replace(_GPU8, speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8)
-_WIDER = replace(
-    _EQUAL8,
-    periods=PERIODS // 2,
-    text="c++",
-    shape={f"model.{name}": value for name, value in small_model.MODEL.model_dump().items()}
-    | {"inner.sequence_tokens": small_model.SEQUENCE_TOKENS},
-    settings=LARGE_BATCHES,
-    heldout_tokens=16_385,
-    curve="single_1m_",
-)
 
 PRETRAINED = Row(speeds=(FAST,), periods=4 * PERIODS, settings=ADAMW, curve="")
 """The model that is fine-tuned. It was trained with AdamW, as most published models were."""
@@ -121,20 +116,17 @@ PRETRAINED = Row(speeds=(FAST,), periods=4 * PERIODS, settings=ADAMW, curve="")
 CURVES = {
     "single": alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
     "lora_single": alone(_LORA8, {1: 1e-2, 2: 7e-3, 4: 4e-3, 8: 2.8e-3}),
-    "single_1m_": alone(_WIDER, {1: 3e-3, 2: 3e-3, 4: 3e-3}),
 }
 
 DEFAULT = {
-    "fast2": replace(_GPU8, speeds=(FAST, FAST)),
     "equal8": _EQUAL8,
-    "fibre8": _FIBRE8,
+    "equal8_sync": synchronous(_EQUAL8, rate=1.1e-2),
     "fibre_crowd": replace(_CROWD, uplink_factor=5.0),
     "lora8": _LORA8,
+    "lora8_sync": synchronous(_LORA8, rate=5.6e-3),
 }
+"""The synchronous rows have twice the rate of the single peer that trains as many tokens. Other rates were not tried."""
 FULL = DEFAULT | {
-    "lora8_base": replace(_LORA8, finds_pace=False),
-    "fibre8_slow": replace(_FIBRE8, link_shares=(0.2, 0.2)),
-    "fibre8_1m": replace(_WIDER, uplink_factor=5.0),
-    "fibre32": replace(_FIBRE8, speeds=(FAST,) * 32),
+    "fibre32": replace(_EQUAL8, speeds=(FAST,) * 32, uplink_factor=5.0),
     "churn": replace(_EQUAL8, offline_share=1 / 3),
 }

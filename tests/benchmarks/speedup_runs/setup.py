@@ -27,6 +27,7 @@ from tests.benchmarks.speedup_runs.rows import Row
 from tests.node.learners.learners import device_learner
 from tests.protocol.samples import ORGANISER
 
+HELDOUT_TOKENS = 65_537
 PEERS_HELDOUT_TOKENS = 2049
 """Peers check snapshots on this part of the held-out set. On all of it, they would spend more time than on training."""
 DOCUMENT_CHARS = 1000
@@ -44,10 +45,15 @@ def _documents(text: str) -> Iterator[str]:
     return (path.read_text(errors="replace") for path in headers)
 
 
+def short_documents(text: str) -> Iterator[str]:
+    """Python's standard library if `text` is "python", or else torch's C++ headers, in pieces of DOCUMENT_CHARS."""
+    return (each[at : at + DOCUMENT_CHARS] for each in _documents(text) for at in range(0, len(each), DOCUMENT_CHARS))
+
+
 def _write_text(folder: Path, text: str) -> Path:
     """Write the text of a row into `folder`, cut into short documents."""
     folder.mkdir()
-    pieces = (each[at : at + DOCUMENT_CHARS] for each in _documents(text) for at in range(0, len(each), DOCUMENT_CHARS))
+    pieces = short_documents(text)
     (folder / "text.jsonl").write_text("".join(json.dumps({"text": piece}) + "\n" for piece in pieces))
     return folder
 
@@ -80,7 +86,7 @@ class Setup:
             organiser=ORGANISER.peer_id,
             model=model,
             data=[str(_write_text(folder / "text", row.text))],
-            heldout_tokens=row.heldout_tokens,
+            heldout_tokens=HELDOUT_TOKENS,
             seed=row.seed,
             overrides=_at_home(model, row),
         )
@@ -123,7 +129,6 @@ class Result:
     Args:
         loss: held-out loss of the final model, in nats per token.
         bytes_per_peer: all that a peer has sent on average, including snapshots.
-        curve: pairs of period and held-out loss.
         pace: ROUND_S divided by the mean length of a round.
         periods: how long the run has lasted.
         exchanges: number of exchanges by outcome.
@@ -131,7 +136,6 @@ class Result:
 
     loss: float
     bytes_per_peer: float
-    curve: list[tuple[int, float]]
     exchanges: dict[str, int]
     pace: float = 1.0
     periods: float = 0.0

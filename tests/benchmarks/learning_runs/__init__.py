@@ -1,0 +1,1 @@
+"""The runs and the texts of the benchmark `learning`."""

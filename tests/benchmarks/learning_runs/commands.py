@@ -1,0 +1,227 @@
+"""Runs the real commands on the loopback interface, and reads the figures of a run from its peers' events."""
+
+import contextlib
+import json
+import os
+import re
+import statistics
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+
+from node.runtime.home import Home, kept_manifest
+from tests.benchmarks.harness import Line
+from tests.benchmarks.learning_runs.texts import write_public_text
+from tests.net.process import ROOT, command_line
+
+POLL_S = 0.25
+SCAN_S = 3.0
+"""How often the children of a process are listed. That takes much longer than reading their CPU times."""
+LEAVING_S = 60.0
+"""The time that the other peers get to end after the first one."""
+_NETWORK = ("--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """One run.
+
+    Args:
+        tokens: of all peers together.
+        model: the options that choose the model.
+        settings: values of `--set`. Only synchronous runs have any.
+        kinds: in a run with local data, the kind of text of each peer.
+    """
+
+    tokens: int
+    num_peers: int = 1
+    model: tuple[str, ...] = ("--model=1m",)
+    settings: tuple[str, ...] = ()
+    kinds: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return " ".join([f"peers={self.num_peers} tokens={self.tokens}", *self.model, *self.settings, *self.kinds])
+
+
+class Command:
+    """A running `llm-node` command with the home `folder/name`. Its output goes to `folder/name.log`."""
+
+    def __init__(self, name: str, arguments: Sequence[str], *, folder: Path) -> None:
+        self.home = folder / name
+        self._log = folder / f"{name}.log"
+        variables = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
+        with self._log.open("w") as log:
+            self.process = subprocess.Popen(
+                command_line(*arguments, f"--home={self.home}"),
+                cwd=folder,
+                env=os.environ | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+            )
+        self._processes = [psutil.Process(self.process.pid)]
+        self._next_scan_s = 0.0
+        self._used_s: dict[int, float] = {}
+        self._samples: list[tuple[float, float]] = []
+
+    def __enter__(self) -> "Command":
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.process.terminate()
+        try:
+            self.process.wait(LEAVING_S)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            self.process.wait()
+
+    @property
+    def is_running(self) -> bool:
+        return self.process.poll() is None
+
+    def output(self) -> str:
+        """All that the command has printed. Raises RuntimeError if it has failed."""
+        printed = self._log.read_text(errors="replace")
+        if self.process.poll():
+            raise RuntimeError(f"the command of {self.home.name} has failed:\n{printed[-3000:]}")
+        return printed
+
+    def finish(self) -> str:
+        """Wait for the end, and return the output."""
+        self.process.wait()
+        return self.output()
+
+    def wait_for_link(self) -> str:
+        """The invitation link, as soon as it is printed."""
+        while not (found := re.search(r"join --peer (\S+)\s", self.output())):
+            time.sleep(POLL_S)
+        return found[1]
+
+    def sample_cpu(self) -> None:
+        """Note the CPU time of the peer's processes. The bootstrap node that `train` starts is not one of them."""
+        if time.monotonic() >= self._next_scan_s:
+            self._next_scan_s = time.monotonic() + SCAN_S
+            with contextlib.suppress(psutil.Error):  # a process has just ended
+                root = self._processes[0]
+                children = [each for each in root.children() if "bootstrap" not in each.cmdline()]
+                self._processes = [root, *children, *(each for child in children for each in child.children(True))]
+        for process in self._processes:
+            with contextlib.suppress(psutil.Error):
+                self._used_s[process.pid] = sum(process.cpu_times()[:2])
+        self._samples.append((time.time(), sum(self._used_s.values())))
+
+    def cpu_s(self, start: Line, end: Line) -> float:
+        """The CPU time that the peer has used between two events."""
+        times, used_s = zip(*self._samples, strict=True)
+        before, after = np.interp([start["t"], end["t"]], times, used_s)
+        return round(float(after - before), 1)
+
+    def events(self, name: str) -> list[Line]:
+        """The peer's events with this name. The peer of `train` has its home inside the folder of the run."""
+        paths = [*self.home.glob("runs/*/peer/runs/*/events.jsonl")] or [*self.home.glob("runs/*/events.jsonl")]
+        events = (json.loads(line) for path in paths for line in path.read_text().splitlines())
+        return [event for event in events if event["event"] == name]
+
+
+def train(plan: Plan, folder: Path, *, data: Path) -> Line:
+    """Run `llm-node train`. The other peers are started when it has printed the link."""
+    options = [*plan.model, f"--tokens={plan.tokens}", *(f"--set={each}" for each in plan.settings)]
+    options += [f"--data={data / 'train'}", f"--heldout={data / 'heldout'}", "--http=127.0.0.1:0"]
+    started_s = time.monotonic()
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(Command("organiser", ["train", *options, "--threads=1", *_NETWORK], folder=folder))
+        link = first.wait_for_link()
+        peers = [first, *(stack.enter_context(_join(number, link, folder)) for number in range(1, plan.num_peers))]
+        _watch(peers)
+        seconds = time.monotonic() - started_s
+        _wait_for_end(peers)
+        loss = float(re.findall(r"Held-out loss: \S+ before, (\S+) after", first.output())[0])
+    return {"loss": loss, "command_s": round(seconds, 1), **_settings(first.home), **_figures(peers)}
+
+
+def train_on_local_data(plan: Plan, folder: Path, *, kinds: Mapping[str, Path]) -> Line:
+    """Run `init --data local`, `bootstrap`, and a `join` for each peer. Then measure the loss on each kind of text."""
+    public = write_public_text(folder / "public", kinds)
+    options = [*plan.model, f"--tokens={plan.tokens}", "--data=local", f"--heldout={public}"]
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(Command("organiser", ["init", "run.toml", *options], folder=folder)).finish()
+        bootstrap = stack.enter_context(Command("organiser", ["bootstrap", "run.toml", *_NETWORK], folder=folder))
+        link = bootstrap.wait_for_link()
+        peers = [
+            stack.enter_context(_join(number, link, folder, f"--data={kinds[kind] / 'train'}"))
+            for number, kind in enumerate(plan.kinds)
+        ]
+        _watch(peers)
+        _wait_for_end(peers)
+        for peer in peers:
+            peer.output()
+    texts = [f"--data={kind / 'heldout'}" for kind in kinds.values()]
+    with Command("organiser", ["evaluate", "--json", *texts], folder=folder) as evaluation:
+        printed = evaluation.finish()
+    document, _ = json.JSONDecoder().raw_decode(printed, printed.index("{"))
+    losses = {name: round(each["loss"]["trained"], 3) for name, each in zip(kinds, document["data"], strict=True)}
+    loss = round(document["heldout"]["loss"]["trained"], 3)
+    return {"loss": loss, "losses": losses, **_settings(bootstrap.home), **_figures(peers)}
+
+
+def _join(number: int, link: str, folder: Path, *options: str) -> Command:
+    arguments = ["join", f"--peer={link}", "--events", "--threads=1", *_NETWORK, *options]
+    return Command(f"peer-{number}", arguments, folder=folder)
+
+
+def _watch(peers: Sequence[Command]) -> None:
+    """Sample the CPU times until the first peer has ended."""
+    while peers[0].is_running:
+        for peer in peers:
+            peer.sample_cpu()
+        time.sleep(POLL_S)
+
+
+def _wait_for_end(peers: Sequence[Command]) -> None:
+    deadline_s = time.monotonic() + LEAVING_S
+    while any(peer.is_running for peer in peers) and time.monotonic() < deadline_s:
+        time.sleep(POLL_S)
+
+
+def _settings(home: Path) -> Line:
+    """What the run's manifest says. Losses can be compared only if `measure` is the same."""
+    manifest = kept_manifest(Home.at(home).runs()[-1]).manifest
+    inner = manifest.inner
+    return {
+        "measure": f"{manifest.tokenizer_blob[:12]}/{manifest.data.heldout[:12]}/{inner.sequence_tokens}",
+        "inner": {"lr": inner.lr, "step_sequences": inner.step_sequences, "sequence_tokens": inner.sequence_tokens},
+    }
+
+
+def _figures(peers: Sequence[Command]) -> dict[str, Any]:
+    """The figures that the docstring of tests/benchmarks/learning.py describes."""
+    steps = {peer: found for peer in peers if (found := peer.events("step"))}
+    first, *others = steps.values()
+    every = [step for found in steps.values() for step in found]
+    tokens = sum(step["tokens"] for step in every)
+    joined_s = min((found[0]["t"] for found in others), default=first[-1]["t"])
+    rounds = [found[-1]["round"] - found[0]["round"] + 1 for found in steps.values()]
+    outcomes = Counter(event["outcome"] for peer in peers for event in peer.events("exchange"))
+    sent = [event["sent_bytes"] for peer in peers for event in peer.events("summary")]
+    return {
+        "peers": len(steps),
+        "tokens": tokens,
+        "cpu_s": max(peer.cpu_s(found[0], found[-1]) for peer, found in steps.items()),
+        "clock_s": round(max(step["t"] for step in every) - min(step["t"] for step in every), 1),
+        "steps": round(len(every) / len(steps)),
+        "batch_tokens": round(tokens / len(every)),
+        "rounds": max(rounds),
+        "steps_per_round": round(len(every) / sum(rounds), 1),
+        "trained_alone": round(sum(step["tokens"] for step in first if step["t"] <= joined_s) / tokens, 3),
+        "exchanges": dict(outcomes),
+        "failed_exchanges": outcomes.total() - outcomes["averaged"] - outcomes["clipped"] - outcomes["alone"],
+        "bytes_per_peer": round(statistics.fmean(sent or [0])),
+        "curve": [(peers[0].cpu_s(first[0], event), event["loss"]) for event in peers[0].events("heldout_loss")],
+    }
