@@ -20,10 +20,11 @@ from torch.utils.checkpoint import checkpoint
 
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention import Attention, KeyValueCache
-from model.architectures.layers.attention_mask import AttentionMask, attention_mask
+from model.architectures.layers.attention_mask import AttentionMask, attention_mask, tree_mask
 from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.norm import RMSNorm
+from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
 from model.architectures.layers.rotary import RotaryTables, rotary_tables
 from model.data.batch_format import packed_positions, token_ids
 from protocol.errors import DataError
@@ -235,7 +236,20 @@ class Transformer(Stage):
             A scalar that can be differentiated.
         """
         inputs = tokens[:, :-1]
-        return self.final_loss(self(self.embed(inputs), positions=packed_positions(inputs)), tokens[:, 1:])
+        if not self.compiler.is_on and (tree := prefix_tree(tokens)) is not None:
+            hidden = self._through_tree(tree).index_select(1, tree.indices)
+        else:
+            hidden = self(self.embed(inputs), positions=packed_positions(inputs))
+        return self.final_loss(hidden, tokens[:, 1:])
+
+    def _through_tree(self, tree: PrefixTree) -> Tensor:
+        """The output [1, U, W] of the last layer for the U tokens of `tree`."""
+        hidden = self.embed(tree.ids[None])
+        tables = RotaryTables(self.cos[tree.positions], self.sin[tree.positions])
+        mask = tree_mask(hidden, tree, window=self.config.sliding_window)
+        for layer in self.layers:
+            hidden = layer(hidden, tables, mask, None)
+        return hidden
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

@@ -1,10 +1,11 @@
 """How well and how fast does one peer fine-tune? LoRA on SmolLM2-135M-Instruct, beside trl's `SFTTrainer`.
 
-    python -m tests.benchmarks.finetune [--json] [--steps 8] [--threads N] [--variant NAME]
+    python -m tests.benchmarks.finetune [--json] [--data tutorial] [--steps 8] [--threads N] [--variant NAME]
 
-Both train one epoch on the conversations of python_chats.py, with the same tokens, loss mask, number of
-steps, AdamW and constant learning rate. Each forms its own batches and initial adapters, and measures its own held-out
-loss. Ours is the learner of `join` with the settings that it chooses, without a network. The rival first tries several
+Both train one epoch on the conversations of python_chats.py or of the tutorial, with the same tokens, loss mask,
+number of steps, AdamW and constant learning rate.
+Each forms its own batches and initial adapters, and measures its own held-out loss.
+Ours is the learner of `join` with the settings that it chooses, without a network. The rival first tries several
 ways of batching, and uses the fastest. It has no activation checkpointing, and uses bf16 if that is faster on this CPU.
 Neither compiles. They alternate their steps, because the speed of a shared machine changes.
 
@@ -13,7 +14,7 @@ The last line is one JSON object with
     our_loss, trl_loss, loss_ratio                 held-out losses after training; the aim is a ratio within 2 % of 1
     our_start_loss, trl_start_loss                 the same before training
     our_tokens_per_s, trl_tokens_per_s             without padding, and without the first step
-    speed_ratio                                    ours over theirs; the aim is 1.2
+    speed_ratio                                    ours over theirs; the aim is 1.2, and 2 on the tutorial's data
     precision, trl_variant, steps, tokens, cpu     what was compared
 """
 
@@ -55,24 +56,42 @@ from tests.node.learners.learners import device_learner
 
 Json = dict[str, Any]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-STEP_CONVERSATIONS, STEP_SEQUENCES = 32, 4
-"""A step has this many conversations. We pack them into this many sequences of about 512 tokens."""
-SETTINGS = {
-    "inner.lora_rank": 16,
-    "inner.optimizer": "adamw",
-    "inner.sequence_tokens": 512,
-    "inner.step_sequences": STEP_SEQUENCES,
-}
-VARIANTS: dict[str, Json] = {
-    "padding-free, micro-batch size 8": {"per_device_train_batch_size": 8, "padding_free": True},
-    "padding-free, micro-batch size 16": {"per_device_train_batch_size": 16, "padding_free": True},
-    "grouped by length, micro-batch size 16": {
-        "per_device_train_batch_size": 16,
-        "train_sampling_strategy": "group_by_length",
-    },
-}
-"""trl's `packing` also uses padding-free batches, but then the number of steps could not be chosen."""
+TUTORIAL = ROOT / "docs" / "examples" / "juniper.jsonl"
 _IGNORED = -100
+
+
+@dataclass(frozen=True, kw_only=True)
+class Batching:
+    """A step has `step_conversations`. We pack them into `step_sequences` of about `sequence_tokens`. The rival tries
+    each of the `micro_batch_sizes`."""
+
+    step_conversations: int
+    step_sequences: int
+    sequence_tokens: int
+    micro_batch_sizes: tuple[int, ...]
+    heldout_tokens: int
+
+    @property
+    def variants(self) -> dict[str, Json]:
+        """The rival's ways of batching. trl's `packing` also uses padding-free batches, but then the number of steps
+        could not be chosen."""
+        largest = max(self.micro_batch_sizes)
+        grouped = {"per_device_train_batch_size": largest, "train_sampling_strategy": "group_by_length"}
+        return {
+            f"padding-free, micro-batch size {size}": {"per_device_train_batch_size": size, "padding_free": True}
+            for size in self.micro_batch_sizes
+        } | {f"grouped by length, micro-batch size {largest}": grouped}
+
+
+BATCHING = {
+    "python": Batching(
+        step_conversations=32, step_sequences=4, sequence_tokens=512, micro_batch_sizes=(8, 16), heldout_tokens=4096
+    ),
+    "tutorial": Batching(
+        step_conversations=6, step_sequences=2, sequence_tokens=144, micro_batch_sizes=(6,), heldout_tokens=384
+    ),
+}
+"""By the name of the data. The tutorial's steps are those that `train` chooses."""
 
 
 @dataclass(frozen=True)
@@ -84,20 +103,35 @@ class Task:
     folder: Path
     conversations: list[Tokens]
     heldout: Tokens
+    batching: Batching
 
     @property
     def num_steps(self) -> int:
-        return len(self.conversations) // STEP_CONVERSATIONS
+        return len(self.conversations) // self.batching.step_conversations
 
 
-def prepare(folder: Path, num_steps: int) -> Task:
+def prepare(folder: Path, *, data: str, num_steps: int) -> Task:
     """Make a run as `init` does, and take the first conversations of its shuffled data."""
-    chats = folder / "chats.jsonl"
-    chats.write_bytes(subprocess.check_output([sys.executable, ROOT / "tests" / "benchmarks" / "python_chats.py"]))
+    batching = BATCHING[data]
+    settings = {
+        "inner.lora_rank": 16,
+        "inner.optimizer": "adamw",
+        "inner.sequence_tokens": batching.sequence_tokens,
+        "inner.step_sequences": batching.step_sequences,
+    }
+    chats = TUTORIAL
+    if data == "python":
+        chats = folder / "chats.jsonl"
+        chats.write_bytes(subprocess.check_output([sys.executable, ROOT / "tests" / "benchmarks" / "python_chats.py"]))
     store = BlobStore(folder / "blobs")
     organiser = Identity.generate(bytes(32)).peer_id
     request = RunRequest(
-        name="finetune", organiser=organiser, model=MODEL, data=[str(chats)], heldout_tokens=4096, overrides=SETTINGS
+        name="finetune",
+        organiser=organiser,
+        model=MODEL,
+        data=[str(chats)],
+        heldout_tokens=batching.heldout_tokens,
+        overrides=settings,
     )
     manifest = make_run(request, store)
     assert manifest.data.index is not None
@@ -107,9 +141,10 @@ def prepare(folder: Path, num_steps: int) -> Task:
 
     shards = [read(blob) for blob, _ in ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries]
     conversations = _split(np.concatenate(shards))
-    if len(conversations) < num_steps * STEP_CONVERSATIONS:
-        raise SystemExit(f"the data is enough for {len(conversations) // STEP_CONVERSATIONS} steps; lower --steps")
-    return Task(manifest, store, folder, conversations[: num_steps * STEP_CONVERSATIONS], read(manifest.data.heldout))
+    size = batching.step_conversations
+    if len(conversations) < num_steps * size:
+        raise SystemExit(f"the data is enough for {len(conversations) // size} steps; lower --steps")
+    return Task(manifest, store, folder, conversations[: num_steps * size], read(manifest.data.heldout), batching)
 
 
 def _split(tokens: Tokens) -> list[Tokens]:
@@ -121,8 +156,8 @@ def _split(tokens: Tokens) -> list[Tokens]:
 def our_batches(task: Task) -> tuple[Tensor, ...]:
     """One batch per step. The sequences are just long enough for all conversations to fit into these steps."""
     tokens = np.concatenate(task.conversations)
-    num_sequences = task.num_steps * STEP_SEQUENCES
-    packings = (pack(tokens, length + 1) for length in itertools.count(256, 8))
+    num_sequences = task.num_steps * task.batching.step_sequences
+    packings = (pack(tokens, length + 1) for length in itertools.count(task.batching.sequence_tokens // 2, 8))
     packed = next(each for each in packings if len(each) <= num_sequences)
     return torch.from_numpy(np.random.default_rng(0).permutation(packed)).long().tensor_split(task.num_steps)
 
@@ -147,7 +182,7 @@ def rival(task: Task, variant: Json, *, num_steps: int) -> Any:
     settings = SFTConfig(
         output_dir=str(task.folder / "trl"),
         max_steps=num_steps,
-        gradient_accumulation_steps=STEP_CONVERSATIONS // variant["per_device_train_batch_size"],
+        gradient_accumulation_steps=task.batching.step_conversations // variant["per_device_train_batch_size"],
         max_length=None,
         learning_rate=inner.lr,
         lr_scheduler_type="constant",
@@ -234,7 +269,7 @@ def tokens_per_s(steps: list[Step]) -> float:
 
 def fastest_variant(task: Task) -> str:
     speeds = {}
-    for name, variant in VARIANTS.items():
+    for name, variant in task.batching.variants.items():
         speeds[name] = tokens_per_s(train_rival(rival(task, variant, num_steps=2)))
         print(f"  trl, {name}: {speeds[name]:.0f} tokens/s", flush=True)
     return max(speeds, key=speeds.__getitem__)
@@ -245,7 +280,7 @@ def measure(task: Task, *, num_threads: int, variant: str | None) -> Json:
     options = PeerOptions(device="cpu", threads=num_threads)
     recipe = choose_recipe(options, options.estimate_memory(task.manifest), stage=None)
     variant = variant or fastest_variant(task)
-    trainer = rival(task, VARIANTS[variant], num_steps=task.num_steps)
+    trainer = rival(task, task.batching.variants[variant], num_steps=task.num_steps)
     learner = device_learner(task.manifest, heldout=task.heldout, store=task.store, recipe=recipe)
     result = {"our_start_loss": learner.evaluate(), "trl_start_loss": rival_loss(trainer.model, task.heldout)}
     batches = our_batches(task)
@@ -276,18 +311,23 @@ def _num_real(batch: Tensor) -> int:
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
+    parser.add_argument("--data", choices=list(BATCHING), default="python")
     parser.add_argument("--steps", type=int, default=8, choices=range(2, 100), metavar="N")
     parser.add_argument(
         "--threads", type=int, default=0, help="for both; use 1 on a busy machine, where torch's threads wait long"
     )
-    parser.add_argument("--variant", choices=list(VARIANTS), help="the rival's batching; by default the fastest")
+    parser.add_argument("--variant", help="the rival's batching; by default the fastest")
     arguments = parser.parse_args()
+    if arguments.variant not in (None, *(variants := BATCHING[arguments.data].variants)):
+        parser.error(f"--variant must be one of {list(variants)}")
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # trl reports its use
     reuse_freed_memory()  # as in a peer; the rival gains from it, too
     print(cpu_description())
     with tempfile.TemporaryDirectory(prefix="finetune-") as place:
         result = measure(
-            prepare(Path(place), arguments.steps), num_threads=arguments.threads, variant=arguments.variant
+            prepare(Path(place), data=arguments.data, num_steps=arguments.steps),
+            num_threads=arguments.threads,
+            variant=arguments.variant,
         )
     for name, key in (("ours", "our"), ("trl", "trl")):
         print(

@@ -101,7 +101,7 @@ class _BlockedAttention(torch.autograd.Function):
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, T, D], for one block of queries at a time.
 
     On CPUs this is faster than torch's kernel. Each block skips the keys after its last query, which the causal
-    mask would discard, and those before its first conversation or its sliding window. The attention weights are kept for
+    mask would discard, and the earlier ones that `mask` hides from all its queries. The attention weights are kept for
     the backward pass instead of being recomputed. The G = H / K query heads that share their keys are treated as one
     matrix with G rows per position.
     """
@@ -121,12 +121,12 @@ class _BlockedAttention(torch.autograd.Function):
         for number, block in enumerate(torch.split(rows, ATTENTION_BLOCK * group, dim=2)):
             start = number * ATTENTION_BLOCK
             size = block.shape[2] // group
-            span = slice(0 if mask is None else mask.first_keys[number], start + size)
+            span = slice(0, start + size) if mask is None else mask.block_keys[number]
             scores = block @ keys[:, :, span].mT
             if mask is None:
                 scores[..., start:] += causal[: size * group, :size]
             else:
-                torch.unflatten(scores, 2, (size, group)).add_(mask.bias[:, :, start : start + size, None, span])
+                torch.unflatten(scores, 2, (size, group)).add_(mask.bias[:, :, start : start + size, None][..., span])
             ctx.spans.append(span)
             kept.append(scores.softmax(dim=-1))
             mixed.append(kept[-1] @ values[:, :, span])

@@ -1,7 +1,9 @@
 """Which keys a query may attend to, where that is not simply every key up to its own.
 
 Packed conversations, a sliding window and cached tokens all give each query one range of keys, which ends at the query
-itself. All layers share one mask. It already has the form that torch's kernels need, because they would keep a
+itself. In a prefix tree, its keys are itself and its ancestors.
+
+All layers share one mask. It already has the form that torch's kernels need, because they would keep a
 converted copy for each layer: it is additive, has the dtype of the queries, and its rows are aligned.
 
 B sequences, T tokens, S keys (the cached tokens and T).
@@ -15,6 +17,7 @@ from torch import Tensor
 
 from model.architectures.activation_memory import ATTENTION_BLOCK
 from model.architectures.layers.precision import product_dtype
+from model.architectures.layers.prefix_tree import PrefixTree
 
 _ALIGNMENT = 32
 """Rows of a mask, and the keys of a block, begin at multiples of this. A CPU prepares a kernel for each shape."""
@@ -26,11 +29,11 @@ class AttentionMask:
 
     Attributes:
         bias: [B or 1, 1, T, S], which is added to the scores: 0 where a query may attend, and −∞ elsewhere.
-        first_keys: on a CPU, for each block of queries, the number of keys at the beginning that it can skip.
+        block_keys: on a CPU, the keys that each block of queries needs, as a slice or as int64 indices.
     """
 
     bias: Tensor
-    first_keys: tuple[int, ...]
+    block_keys: tuple[slice | Tensor, ...]
 
 
 def attention_mask(hidden: Tensor, *, positions: Tensor | None, window: int, num_cached: int) -> AttentionMask | None:
@@ -54,4 +57,22 @@ def attention_mask(hidden: Tensor, *, positions: Tensor | None, window: int, num
     bias.masked_fill_(keys > last[..., None], -math.inf)
     # The first query of a block has its earliest key.
     first_keys = first[:, ::ATTENTION_BLOCK].amin(dim=0).tolist() if hidden.is_cpu else []
-    return AttentionMask(bias[:, None, :, :num_keys], tuple(key - key % _ALIGNMENT for key in first_keys))
+    spans = (slice(key - key % _ALIGNMENT, (block + 1) * ATTENTION_BLOCK) for block, key in enumerate(first_keys))
+    return AttentionMask(bias[:, None, :, :num_keys], tuple(spans))
+
+
+def tree_mask(hidden: Tensor, tree: PrefixTree, *, window: int) -> AttentionMask:
+    """The mask for the layers that get `hidden` [1, T, width] of the tokens of `tree`, on a CPU."""
+    keys = torch.arange(len(tree.ids))
+    is_visible = (keys <= keys[:, None]) & (keys[:, None] < tree.ends)
+    if window:
+        is_visible &= tree.positions[:, None] - tree.positions < window
+    bias = hidden.new_zeros(is_visible.shape, dtype=product_dtype(hidden)).masked_fill_(~is_visible, -math.inf)
+    block_keys: list[slice | Tensor] = [slice(0, ATTENTION_BLOCK)]
+    for start in range(ATTENTION_BLOCK, len(keys), ATTENTION_BLOCK):
+        # The earlier keys of a block are ancestors of its first query. Masked ones fill them up to an aligned number.
+        is_needed = is_visible[start : start + ATTENTION_BLOCK, :start].any(dim=0)
+        count = _ALIGNMENT * math.ceil(int(is_needed.sum()) / _ALIGNMENT)
+        earlier = is_needed.argsort(descending=True, stable=True)[:count]
+        block_keys.append(torch.cat((earlier, keys[start : start + ATTENTION_BLOCK])))
+    return AttentionMask(bias[None, None], tuple(block_keys))

@@ -17,7 +17,7 @@ from protocol.run.manifest import ModelSpec
 
 @dataclass(frozen=True)
 class RotaryTables:
-    """Cosine and signed sine, each fp32 [T, 1, D], for consecutive positions."""
+    """Cosine and signed sine, each fp32 [T, 1, D], for the positions of T tokens."""
 
     cos: Tensor
     sin: Tensor

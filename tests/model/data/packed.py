@@ -18,6 +18,14 @@ def conversations(*lengths: int, vocab_size: int = 300) -> list[Tokens]:
     return [np.concatenate([~each[: len(each) // 2], each[len(each) // 2 :]]) for each in found]
 
 
+def with_common_prompts() -> list[Tokens]:
+    """Conversations with two system prompts. Some also share a question, a part of an answer, or everything."""
+    long, short, *others = conversations(280, 40, 50, 47, 40, 33, 9)
+    chats = [np.concatenate([prompt, each]) for prompt in (long[:140], short[:20]) for each in others]
+    untrained = ~np.maximum(chats[0], ~chats[0])
+    return [*chats, chats[0], chats[0][:-5], np.concatenate([untrained, others[1]]), others[0]]
+
+
 def as_shard(chats: Sequence[Tokens]) -> Tokens:
     edge = [boundary(np.dtype("<i2"))]
     return np.concatenate([part for chat in chats for part in (edge, chat, edge)]).astype("<i2")

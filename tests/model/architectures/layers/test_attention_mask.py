@@ -7,9 +7,10 @@ import pytest
 import torch
 
 from model.architectures.layers.attention import KeyValueCache
+from model.architectures.layers.prefix_tree import prefix_tree
 from model.architectures.transformer import Transformer, enable_activation_checkpointing
 from model.formats.huggingface import read_config
-from tests.model.data.packed import as_batch, conversations, loss_of_each_alone
+from tests.model.data.packed import as_batch, conversations, loss_of_each_alone, with_common_prompts
 from tests.model.formats.reference_models import TOKENS, loaded, published
 from tests.model.shapes import random_tokens, small_config, small_model
 
@@ -26,18 +27,20 @@ def assert_same_loss_and_gradient(ours: Transformer, loss: torch.Tensor, theirs:
         torch.testing.assert_close(parameter.grad, theirs.get_parameter(name).grad, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.parametrize("as_tree", [True, False])
 @pytest.mark.parametrize("in_blocks", [True, False])
 @pytest.mark.parametrize("name", ["llama", "mistral", "qwen2", "qwen3"])
 def test_packed_conversations_give_what_transformers_gives_on_each_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, in_blocks: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, in_blocks: bool, as_tree: bool
 ) -> None:
     monkeypatch.setattr("model.architectures.layers.attention.MAX_BLOCKED_TOKENS", 1024 * in_blocks)
     ours, theirs = both(tmp_path, name)
     if name == "qwen3":
         enable_activation_checkpointing(ours)
-    chats = conversations(150, 128, 61, 60, 50, 47, 40, 33, 9, 2)
+    chats = with_common_prompts() if as_tree else conversations(150, 128, 61, 60, 50, 47, 40, 33, 9, 2)
     batch = as_batch(chats, 300)
-    assert len(batch) == 2
+    assert len(batch) > 1
+    assert (prefix_tree(batch) is not None) == as_tree
     expected = loss_of_each_alone(lambda ids: theirs(ids).logits, chats)
     assert_same_loss_and_gradient(ours, ours.loss(batch), theirs, expected)
 
