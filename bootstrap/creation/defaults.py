@@ -12,7 +12,7 @@ from model.training.batch_size import batch_for_enough_steps
 from model.training.lr_schedule import MAX_WARMUP_SHARE
 from protocol.run.manifest import MAX_TOTAL_S, InnerSpec, Manifest, ModelSpec, TransformersSpec
 
-LEARNING_RATES = {"1m": 3e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
+LEARNING_RATES = {"1m": 4e-3, "3m": 3e-3, "10m": 2e-3, "25m": 1e-3, "50m": 1e-3, "100m": 6e-4, "300m": 4e-4}
 DEFAULT_LEARNING_RATE = 3e-4
 """From scratch, for one peer and the smallest batch size. docs/decisions.md says where each rate in this file comes from."""
 CONTINUED_TRAINING_FACTOR = 1 / 3

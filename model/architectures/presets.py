@@ -23,8 +23,8 @@ def _preset(shape: tuple[int, int, int, int, int, int], context: int, **more: An
 
 
 PRESETS: dict[str, ModelSpec] = {
-    "1m": _preset((1024, 128, 384, 4, 4, 2), 256),
-    "3m": _preset((2048, 192, 512, 6, 6, 2), 512),
+    "1m": _preset((1024, 128, 384, 4, 4, 2), 256, tie_embeddings=False),
+    "3m": _preset((2048, 192, 512, 6, 6, 2), 512, tie_embeddings=False),
     "10m": _preset((4096, 384, 896, 6, 6, 2), 1024),
     "25m": _preset((8192, 512, 1152, 8, 8, 4), 1024),
     "50m": _preset((16384, 640, 1920, 8, 10, 5), 2048),
@@ -35,4 +35,5 @@ PRESETS: dict[str, ModelSpec] = {
     "8b": _preset((128256, 4096, 14336, 32, 32, 8), 8192, rope_theta=500_000.0, tie_embeddings=False),
 }
 """Shapes by name. All are qwen3, because its norms for queries and keys make models learn faster (docs/log.md).
-The numbers are: vocabulary, width, feed-forward width, layers, heads, key/value heads; then the context in tokens."""
+The numbers are: vocabulary, width, feed-forward width, layers, heads, key/value heads; then the context in tokens.
+An untied head saves tokens, and costs traffic and memory; docs/decisions.md says which presets have one, and why."""

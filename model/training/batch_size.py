@@ -3,8 +3,9 @@
 A swarm gains little if its peers train on hundreds of small batches between two averages: their weights drift apart in the
 noise. So a peer takes about STEPS_PER_PERIOD steps in `Manifest.planned_period_s`, and a faster peer takes larger
 batches. They grow from `inner.step_sequences` up to what suits the model, but only as far as the peer keeps AMPLE_STEPS
-steps in the run. Smaller batches spend much of their time in the optimizer. So a peer takes them only if it would
-otherwise have fewer than ENOUGH_STEPS steps, for example because many peers share a small dataset.
+steps in the run. If many peers share a short run, batches shrink for the same reason. But the optimizer's step costs the
+same for any batch. So a batch is smaller than TOKENS_PER_WIDTH allows only if the peer would otherwise have fewer than
+ENOUGH_STEPS steps. The size is chosen for each step, so it follows the peers that join and leave.
 """
 
 import math
@@ -18,6 +19,9 @@ AMPLE_STEPS = 500
 """Up to this number, more steps teach a model more than larger batches do."""
 ENOUGH_STEPS = 40
 """With fewer steps, even fine-tuning learns less from the same tokens (docs/log.md)."""
+TOKENS_PER_WIDTH = 6
+"""Muon's step costs as much as training on 3 tokens per unit of the model's width. With twice as many, it
+takes a third of the time."""
 _REFERENCE_PARAMETERS, _REFERENCE_TOKENS, _EXPONENT = 42e6, 262_144, 0.4
 """A power law through nanochat's best batch sizes: 262k tokens at 42M parameters, 524k at 235M, 1M at 918M."""
 
@@ -48,7 +52,9 @@ def choose_batch_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: fl
     """
     inner = manifest.inner
     wanted_tokens = min(tokens_per_s * manifest.planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
-    least = batch_for_enough_steps(inner.step_sequences, run_sequences=run_tokens / inner.sequence_tokens)
+    least_tokens = max(run_tokens / AMPLE_STEPS, TOKENS_PER_WIDTH * manifest.model.hidden_size)
+    usual = max(1, round(min(least_tokens / inner.sequence_tokens, inner.step_sequences)))
+    least = batch_for_enough_steps(usual, run_sequences=run_tokens / inner.sequence_tokens)
     wanted = min(max(round(wanted_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
     return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, wanted_sequences=wanted)
 

@@ -6,7 +6,7 @@ The square root is from arXiv 2205.10287. docs/log.md has the measurements behin
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from model.training.batch_size import BatchSize
 from protocol.run.manifest import InnerSpec
@@ -26,7 +26,7 @@ class RateFactors:
 
     Args:
         schedule: warmup and decay (lr_schedule.py), times the organiser's amendment of the rate.
-        swarm_size, slow_peer: at least 1; see averaging/rule/swarm_size.py.
+        swarm_size, slow_peer, smoothing: at least 1; see averaging/rule/swarm_size.py.
         momentum_step: the multiple of the outer momentum that is added to the weights in `Manifest.planned_period_s`.
     """
 
@@ -34,6 +34,7 @@ class RateFactors:
     swarm_size: float = 1.0
     slow_peer: float = 1.0
     momentum_step: float = 0.0
+    smoothing: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,18 +55,15 @@ def step_settings(
     inner: InnerSpec, *, factors: RateFactors, batch_size: BatchSize, loss: float = math.nan
 ) -> StepSettings:
     """The settings for a step whose batch has this `loss`; NaN if that is unknown."""
-    is_muon = (
-        inner.optimizer == "muon"
-    )  # AdamW learns much less if its rate is too high, so the swarm does not raise it
-    swarm_factor = factors.swarm_size if is_muon else 1.0
-    slow_peer_factor = factors.slow_peer if is_muon else 1.0
-    batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * slow_peer_factor, MAX_BATCH_FACTOR)
+    if inner.optimizer != "muon":  # AdamW learns much less if its rate is too high, so the swarm does not raise it
+        factors = replace(factors, swarm_size=1.0, slow_peer=1.0, smoothing=1.0)
+    batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * factors.slow_peer, MAX_BATCH_FACTOR)
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
-    decay_factor = 1.0 / (swarm_factor * (1.0 + 2.0 * factors.momentum_step))
+    decay_factor = 1.0 / (factors.swarm_size * (1.0 + 2.0 * factors.momentum_step))
     return StepSettings(
-        learning_rate=inner.lr * factors.schedule * batch_factor * swarm_factor * loss_factor,
+        learning_rate=inner.lr * factors.schedule * batch_factor * factors.swarm_size * loss_factor,
         weight_decay=inner.weight_decay * decay_factor,
         # With a smaller batch than wanted, the moment estimates still cover as many tokens.
-        smoothing=min(max(batch_size.wanted_sequences / batch_size.sequences, 1.0), MAX_SMOOTHING),
+        smoothing=min(max(batch_size.wanted_sequences / batch_size.sequences, factors.smoothing), MAX_SMOOTHING),
     )

@@ -25,6 +25,7 @@ TINY: dict[str, Any] = {
     "model.num_heads": 2,
     "model.num_kv_heads": 1,
     "model.max_sequence_tokens": 64,
+    "model.tie_embeddings": True,
     "inner.sequence_tokens": 16,
     "inner.optimizer": "adamw",  # needs less time than muon for such small matrices
     "inner.lr": 0.01,

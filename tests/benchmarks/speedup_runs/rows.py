@@ -20,6 +20,7 @@ TINY_MODEL = {
     "model.num_layers": 2,
     "model.num_heads": 2,
     "model.num_kv_heads": 2,
+    "model.tie_embeddings": True,
     "inner.sequence_tokens": 64,
 }
 """140,000 parameters."""

@@ -11,7 +11,7 @@ from protocol.run.manifest import Family
 from tests.model.shapes import small_config, small_model
 
 NOMINAL = {
-    "1m": 0.9e6, "3m": 3e6, "10m": 10e6, "25m": 25e6, "50m": 50e6, "100m": 100e6, "300m": 300e6,
+    "1m": 1e6, "3m": 3e6, "10m": 10e6, "25m": 25e6, "50m": 50e6, "100m": 100e6, "300m": 300e6,
     "1b": 1.1e9, "3b": 3.2e9, "8b": 8.03e9,
 }  # fmt: skip
 

@@ -44,6 +44,14 @@ def test_a_short_run_still_has_many_steps() -> None:
     assert 120 * 60 * RTX_4090_TOKENS_PER_S / (1024 * size.sequences) == pytest.approx(AMPLE_STEPS, rel=0.01)
 
 
+@pytest.mark.parametrize(("num_peers", "sequences"), [(1, 23), (2, 12), (8, 3), (32, 3), (200, 1)])
+def test_the_batch_follows_a_peers_share_of_a_short_run_until_the_optimizer_would_take_most_of_the_time(
+    num_peers: int, sequences: int
+) -> None:
+    size = choose_batch_size(planned_run("1m"), tokens_per_s=6000.0, run_tokens=3e6 / num_peers)
+    assert size == BatchSize.of(sequences)
+
+
 def test_steps_are_never_larger_than_suits_the_model() -> None:
     size = choose_batch_size(planned_run("50m"), tokens_per_s=1e9, run_tokens=math.inf)
     assert 1024 * size.sequences == pytest.approx(262_144, rel=0.1)
