@@ -54,6 +54,8 @@ def choose_batch_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: fl
     wanted_tokens = min(tokens_per_s * manifest.planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
     least_tokens = max(run_tokens / AMPLE_STEPS, TOKENS_PER_WIDTH * manifest.model.hidden_size)
     usual = max(1, round(min(least_tokens / inner.sequence_tokens, inner.step_sequences)))
+    if 0 < manifest.sync.total_tokens <= run_tokens:  # `init` has fitted the batch size to a peer that trains alone
+        usual = inner.step_sequences
     least = batch_for_enough_steps(usual, run_sequences=run_tokens / inner.sequence_tokens)
     wanted = min(max(round(wanted_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
     return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, wanted_sequences=wanted)

@@ -69,7 +69,7 @@ def test_a_file_is_not_taken_for_a_name_on_the_hub(export: Path) -> None:
 
 
 def test_the_export_of_a_preset_run_goes_on_with_pre_training_at_a_third_of_the_rate(export: Path) -> None:
-    first = planned_run("1m", overrides={"inner.sequence_tokens": 32, "inner.lr": 1e-3})
+    first = planned_run("1m", overrides={"inner.sequence_tokens": 32, "inner.lr": 1.3e-3})
     assert planned_run(str(export)).inner == first.inner
 
 
