@@ -67,7 +67,7 @@ def test_the_cells_install_an_archive_report_train_and_answer(tmp_path: Path) ->
     write_records(source / EXAMPLES / "juniper.jsonl", pairs(60))
     archive = shutil.make_archive(str(tmp_path / "upload"), "tar", tmp_path, source.name)
     settings = TINY | FOR_CHATS | {"sync.total_s": 3}
-    options = " ".join(f"--set={name}={value}" for name, value in settings.items())
+    options = " ".join(f"--set={name}={json.dumps(value)}" for name, value in settings.items())
     variables = {
         "LLM_NODE_HOME": str(tmp_path / "home"),
         "TMPDIR": str(tmp_path),

@@ -6,6 +6,7 @@ whose public network consists of kubo nodes. Only the case with `llm-node relay`
 
 import contextlib
 import functools
+import json
 import os
 import re
 import sys
@@ -132,7 +133,9 @@ class Machines:
         """Start `train` on the host `organiser`, and wait until it trains."""
         arguments = ["train", "--model=1m", f"--data={write_corpus(self.folder / 'corpus')}", "--heldout-tokens=160"]
         arguments += [f"--output={self.folder / 'model'}", "--threads=1"]
-        organiser = self.run("organiser", *arguments, *(f"--set={k}={v}" for k, v in SETTINGS.items()), *options)
+        organiser = self.run(
+            "organiser", *arguments, *(f"--set={k}={json.dumps(v)}" for k, v in SETTINGS.items()), *options
+        )
         organiser.read_until("Training from round")
         return organiser
 

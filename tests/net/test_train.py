@@ -28,7 +28,9 @@ def read_until(process: Fork, pattern: str) -> str:
 def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSwarm, tmp_path: Path) -> None:
     data = write_records(tmp_path / "chats.jsonl", pairs(60))
     home = f"--home={tmp_path / 'home'}"
-    settings = [f"--set={name}={value}" for name, value in (TINY | FOR_CHATS | {"sync.total_s": 30_000}).items()]
+    settings = [
+        f"--set={name}={json.dumps(value)}" for name, value in (TINY | FOR_CHATS | {"sync.total_s": 30_000}).items()
+    ]
     arguments = ["train", "--model=1m", f"--data={data}", f"--output={tmp_path / 'model'}", home, *settings]
     arguments += [LISTEN, "--http=127.0.0.1:0", "--threads=1", "--no-compile"]
     with swarm.running(*arguments) as first:
