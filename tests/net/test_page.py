@@ -66,9 +66,9 @@ async def check_learning(page: Page) -> None:
 async def check_other_sites(browser: BrowserContext, node: NodeProcess, *, pause_file: Path) -> None:
     """A page of another origin sends the request, and then a page whose name resolves to this machine."""
     page = await browser.new_page()
-    await page.goto(node.page.replace("127.0.0.1", "rebound.example"))
-    await expect(page.locator("#connection")).to_have_text("live")
-    await expect(page.locator("#own")).to_be_hidden()
+    refused = await page.goto(node.page.replace("127.0.0.1", "rebound.example"))
+    assert refused is not None
+    assert refused.status == 403
     assert await page.evaluate("fetch('api/v1/node/pause', { method: 'POST' }).then((r) => r.status)") == 403
     target = f"{node.page}api/v1/node/pause"
     await page.goto(f"data:text/html,<form method=post action={target}><button>Win a prize</button></form>")
