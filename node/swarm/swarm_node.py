@@ -272,8 +272,8 @@ class SwarmNode:
         await self.transport.use_public_relays(self._lacks_relay(await self.transport.addresses()))
 
     def _lacks_relay(self, own: Sequence[str]) -> bool:
-        """Whether this node has no relay that all members can reach. Those who have only a link know no relay of the
-        bootstrap node."""
+        """Whether this node has no relay that all members can reach. The bootstrap node always lacks one, because
+        an earlier invitation link does not name its relays."""
         usable = [
             each
             for each in filter(None, map(relay_of, own))
