@@ -44,16 +44,19 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
 
 def _sections(group: Any, parent: typer.Context) -> Iterator[str]:
     """The paragraphs for each command of a group."""
+    from llm_node.cli.help import option_sections, usage
+
     for name, command in group.commands.items():
         context = typer.Context(command, parent, info_name=name, **command.context_settings)
         if hasattr(command, "commands"):
             yield from _sections(command, context)
             continue
         yield f"## {context.command_path.removeprefix('llm-node ')}"
-        yield f"```text\n{' '.join([context.command_path, *command.collect_usage_pieces(context)])}\n```"
+        yield f"```text\n{usage(context)}\n```"
         yield _markdown(command.help)
-        records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
-        yield "\n".join(f"- `{flags}` {' '.join(_markdown(text).split())}" for flags, text in records)
+        for heading, rows in option_sections(context).items():
+            yield f"**{heading}**"
+            yield "\n".join(f"- `{flags}` {' '.join(_markdown(text).split())}" for flags, text in rows)
         yield _markdown(command.epilog or "")
 
 

@@ -26,6 +26,7 @@ from llm_node.cli.commands.service import service_install, service_remove, servi
 from llm_node.cli.commands.status import status
 from llm_node.cli.commands.train import train
 from llm_node.cli.commands.trained_model import chat, generate
+from llm_node.cli.help import CommandWithHelp, GroupWithHelp
 from llm_node.cli.output import say
 from llm_node.cli.pasting import learn_commands
 from protocol.errors import UserError
@@ -33,35 +34,40 @@ from protocol.run.manifest import describe_fields
 from protocol.version import VERSION
 
 app = typer.Typer(
+    cls=GroupWithHelp,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
-    rich_markup_mode="markdown",
+    rich_markup_mode=None,
     help="Train one language model together with other volunteers: peer to peer, no central trainer.",
 )
 # `--help` lists the commands in this order.
-app.command()(train)
-app.command(epilog=describe_fields())(init)
-app.command()(estimate)
-app.command()(bootstrap)
+app.command(cls=CommandWithHelp)(train)
+app.command(cls=CommandWithHelp, epilog=describe_fields())(init)
+app.command(cls=CommandWithHelp)(estimate)
+app.command(cls=CommandWithHelp)(bootstrap)
 app.command(cls=JoinCommand, context_settings={"auto_envvar_prefix": ENVIRONMENT_PREFIX})(join)
 for command in (relay, doctor, status, generate, chat, evaluate, export, plan, demo):
-    app.command()(command)
+    app.command(cls=CommandWithHelp)(command)
 for owners in (limits, pause, resume, runs):
-    app.command(rich_help_panel="For the owner of a peer")(owners)
+    app.command(cls=CommandWithHelp, rich_help_panel="For the owner of a peer")(owners)
 for control in (invite, revoke, amend, mirror, finish, checkpoints, rollback):
-    app.command(rich_help_panel="For the organiser of a published run")(control)
+    app.command(cls=CommandWithHelp, rich_help_panel="For the organiser of a published run")(control)
 
-identity_app = typer.Typer(no_args_is_help=True, help="Show this peer's id, and back up or restore its key.")
-identity_app.command("show")(identity_show)
-identity_app.command("backup")(identity_backup)
-identity_app.command("restore")(identity_restore)
+identity_app = typer.Typer(
+    cls=GroupWithHelp, no_args_is_help=True, help="Show this peer's id, and back up or restore its key."
+)
+identity_app.command("show", cls=CommandWithHelp)(identity_show)
+identity_app.command("backup", cls=CommandWithHelp)(identity_backup)
+identity_app.command("restore", cls=CommandWithHelp)(identity_restore)
 app.add_typer(identity_app, name="identity")
 
-service_app = typer.Typer(no_args_is_help=True, help="Keep a node running in the background, with systemd or launchd.")
-service_app.command("install", context_settings={"ignore_unknown_options": True})(service_install)
-service_app.command("status")(service_status)
-service_app.command("remove")(service_remove)
+service_app = typer.Typer(
+    cls=GroupWithHelp, no_args_is_help=True, help="Keep a node running in the background, with systemd or launchd."
+)
+service_app.command("install", cls=CommandWithHelp, context_settings={"ignore_unknown_options": True})(service_install)
+service_app.command("status", cls=CommandWithHelp)(service_status)
+service_app.command("remove", cls=CommandWithHelp)(service_remove)
 app.add_typer(service_app, name="service")
 
 

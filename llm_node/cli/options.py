@@ -27,6 +27,13 @@ from protocol.run.invitation_link import PREFIX, InvitationLink
 IS_RESTART = "LLM_NODE_IS_RESTART"
 """Set in the environment when `join --follow` starts itself again. The owner may have changed its limits since the first start."""
 
+# The sections of `--help`. The options that a beginner needs have none, and come first.
+RUN_SECTION = "More about the run"
+DATA_SECTION = "More about the data"
+MACHINE_SECTION = "This machine"
+NETWORK_SECTION = "Network"
+WATCHING_SECTION = "Watching the run"
+
 
 def folder_option(text: str) -> Path | None:
     """The path in a folder option. An empty value, such as `--home "$UNSET"`, counts as not given, because `Path("")`
@@ -60,6 +67,8 @@ ListenOption = Annotated[
     list[str] | None,
     typer.Option(
         "--listen",
+        rich_help_panel=NETWORK_SECTION,
+        metavar="ADDRESS",
         help="Address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated [default: IPv4 and IPv6]",
     ),
 ]
@@ -67,6 +76,8 @@ AnnounceOption = Annotated[
     list[str] | None,
     typer.Option(
         "--announce",
+        rich_help_panel=NETWORK_SECTION,
+        metavar="ADDRESS",
         help="Address at which other peers can reach this node, such as /ip4/203.0.113.7/tcp/4001, if the detected "
         "addresses are wrong; may be repeated.",
     ),
@@ -75,6 +86,7 @@ RelayOption = Annotated[
     list[str] | None,
     typer.Option(
         "--relay",
+        rich_help_panel=NETWORK_SECTION,
         metavar="ADDRESS",
         help="Address that `llm-node relay` has printed on a server. Invitation links and all peers then use that relay. "
         "Repeat the option for its IPv6 address.",
@@ -83,13 +95,16 @@ RelayOption = Annotated[
 PortMappingOption = Annotated[
     bool,
     typer.Option(
-        "--port-mapping/--no-port-mapping", help="Ask the router to forward a port to this node (UPnP, NAT-PMP)."
+        "--port-mapping/--no-port-mapping",
+        rich_help_panel=NETWORK_SECTION,
+        help="Ask the router to forward a port to this node (UPnP, NAT-PMP).",
     ),
 ]
 PublicRelaysOption = Annotated[
     bool | None,
     typer.Option(
         "--public-relays/--no-public-relays",
+        rich_help_panel=NETWORK_SECTION,
         show_default=False,
         help="Meet peers through public libp2p relays, which learn IP addresses but get no data. Turn it on behind a "
         "firewall [default: only behind a router, or if the organiser is behind one]",
@@ -99,6 +114,7 @@ CallsPublicRelaysOption = Annotated[
     bool,
     typer.Option(
         "--public-relays/--no-public-relays",
+        rich_help_panel=NETWORK_SECTION,
         help="Reach a node that has no open port through public libp2p relays, which learn IP addresses but get no data.",
     ),
 ]
@@ -106,6 +122,7 @@ HttpOption = Annotated[
     str | None,
     typer.Option(
         "--http",
+        rich_help_panel=WATCHING_SECTION,
         metavar="HOST:PORT",
         help="Serve the status page: 127.0.0.1:8080 for this machine. 0.0.0.0:8080 shows the run's names and samples to "
         "everybody; a peer of a run that is not open answers only private networks. Add host names of the page with "
@@ -114,7 +131,12 @@ HttpOption = Annotated[
 ]
 NameOption = Annotated[str, typer.Option("--name", help="Name shown on the status page, at most 32 characters.")]
 EventsOption = Annotated[
-    bool, typer.Option("--events", help="Print every event as a line of JSON, for other programs to read.")
+    bool,
+    typer.Option(
+        "--events",
+        rich_help_panel=WATCHING_SECTION,
+        help="Print every event as a line of JSON, for other programs to read.",
+    ),
 ]
 EpochsOption = Annotated[
     float | None,
@@ -147,6 +169,7 @@ WhereOption = Annotated[
     list[str] | None,
     typer.Option(
         "--where",
+        rich_help_panel=DATA_SECTION,
         metavar="CONDITION",
         help='Use only the records of the given data that pass a condition, such as "rating>=4" or "lang=en"; may be '
         'repeated. "rating?>=4" also keeps records without a rating.',
@@ -164,6 +187,7 @@ FromScratchOption = Annotated[
     bool,
     typer.Option(
         "--from-scratch",
+        rich_help_panel=RUN_SECTION,
         help="Take only the shape and tokenizer of a published model, and start from random weights.",
     ),
 ]
@@ -179,12 +203,17 @@ LoraOption = Annotated[
 ]
 TrainOnOption = Annotated[
     Literal["answers", "all"],
-    typer.Option("--train-on", help="Which tokens of a conversation count in the loss: the assistant's, or all."),
+    typer.Option(
+        "--train-on",
+        rich_help_panel=DATA_SECTION,
+        help="Which tokens of a conversation count in the loss: the assistant's, or all.",
+    ),
 ]
 HeldoutOption = Annotated[
     str,
     typer.Option(
         "--heldout",
+        rich_help_panel=DATA_SECTION,
         metavar="SOURCE",
         show_default=False,
         help="Data for testing the model, which is never trained: a source as for --data, or a split of --data such as "
@@ -196,6 +225,7 @@ SettingsOption = Annotated[
     list[str] | None,
     typer.Option(
         "--set",
+        rich_help_panel=RUN_SECTION,
         metavar="SECTION.FIELD=VALUE",
         help="Set a field of model, inner, sync or pipeline, which `llm-node init --help` lists; may be repeated.",
     ),
@@ -204,22 +234,34 @@ HeldoutTokensOption = Annotated[
     int,
     typer.Option(
         "--heldout-tokens",
+        rich_help_panel=DATA_SECTION,
         min=0,
         show_default=False,
         help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
     ),
 ]
-ThreadsOption = Annotated[int, typer.Option("--threads", min=0, help="CPU threads for training; 0 for one per core.")]
+ThreadsOption = Annotated[
+    int,
+    typer.Option(
+        "--threads", rich_help_panel=MACHINE_SECTION, min=0, help="CPU threads for training; 0 for one per core."
+    ),
+]
 MemoryOption = Annotated[
     float,
     typer.Option(
-        "--memory", min=0.0, max=1e6, help="GiB of main memory that training may use; 0 means all free memory."
+        "--memory",
+        rich_help_panel=MACHINE_SECTION,
+        metavar="GIB",
+        min=0.0,
+        max=1e6,
+        help="GiB of main memory that training may use; 0 means all free memory.",
     ),
 ]
 TrainingDeviceOption = Annotated[
     str,
     typer.Option(
         "--device",
+        rich_help_panel=MACHINE_SECTION,
         help="PyTorch device, such as cpu or cuda:1; auto takes the GPUs if there are any and the model fits. "
         "Only cpu has been tested so far.",
     ),
@@ -228,6 +270,7 @@ CompileOption = Annotated[
     bool,
     typer.Option(
         "--compile/--no-compile",
+        rich_help_panel=MACHINE_SECTION,
         help="Compile the layers for a GPU. It has no effect on a CPU.",
     ),
 ]

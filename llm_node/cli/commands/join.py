@@ -6,10 +6,12 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
-from typer.core import TyperCommand
 
 from llm_node.cli.commands import limits
+from llm_node.cli.help import CommandWithHelp
 from llm_node.cli.options import (
+    DATA_SECTION,
+    MACHINE_SECTION,
     AnnounceOption,
     CompileOption,
     EventsOption,
@@ -38,8 +40,8 @@ ENVIRONMENT_PREFIX = "LLM_NODE"
 name from the parameter, so parameters must be named like their options."""
 
 
-class JoinCommand(TyperCommand):
-    """Changes how typer reads and shows the options of `join`."""
+class JoinCommand(CommandWithHelp):
+    """Changes how typer reads the options of `join`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Under torchrun, only rank 0 reads the options. They may name files and addresses that only its machine has."""
@@ -50,11 +52,6 @@ class JoinCommand(TyperCommand):
             raise typer.Exit
         return super().parse_args(ctx, args)
 
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Leave the environment variables out of the help, where they would add two lines to each option."""
-        ctx.auto_envvar_prefix = None
-        super().format_help(ctx, formatter)
-
 
 def join(
     context: typer.Context,
@@ -62,6 +59,7 @@ def join(
         list[str] | None,
         typer.Option(
             "--peer",
+            metavar="LINK",
             help="The invitation link that you were sent, or the address of any node of an open run. "
             "Further addresses may be added. Not needed to continue the run joined last.",
         ),
@@ -82,6 +80,7 @@ def join(
         float,
         typer.Option(
             "--noise",
+            rich_help_panel=DATA_SECTION,
             min=0.0,
             help="Protect the text of --data with noise of this strength, such as 1 (docs/privacy.md); 0 means no noise. "
             "The model learns less from noisy training.",
@@ -110,6 +109,7 @@ def join(
         Literal["auto", "fp32", "bf16", "fp16", "int8"],
         typer.Option(
             "--precision",
+            rich_help_panel=MACHINE_SECTION,
             help="The precision of the matrix products; auto measures which one is fastest here. With int8 and adapters, "
             "a single device also keeps the frozen weights in 8 bits.",
         ),
@@ -118,6 +118,7 @@ def join(
         int,
         typer.Option(
             "--micro-batch-size",
+            rich_help_panel=MACHINE_SECTION,
             min=0,
             help="Sequences per micro-batch; 0 chooses by free memory. Stages and --noise ignore it.",
         ),
@@ -126,6 +127,7 @@ def join(
         bool,
         typer.Option(
             "--save-memory",
+            rich_help_panel=MACHINE_SECTION,
             help="Train more slowly with the least memory, even if more is free: 8-bit optimizer state, activation "
             "checkpointing, 16-bit weights on a GPU or 4-bit frozen weights, and sharding in a cluster.",
         ),

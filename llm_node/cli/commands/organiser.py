@@ -11,6 +11,10 @@ import typer
 
 from llm_node.cli.hosting import NODE_PORT, free_node_port, free_page_address
 from llm_node.cli.options import (
+    DATA_SECTION,
+    NETWORK_SECTION,
+    RUN_SECTION,
+    WATCHING_SECTION,
     AnnounceOption,
     DaysOption,
     EpochsOption,
@@ -52,6 +56,7 @@ if TYPE_CHECKING:
     from node.runtime.home import Home
     from protocol.run.invitation_link import InvitationLink
 
+_CUSTOM_SECTION = "A model that your own script trains"
 _LANGUAGE_OPTIONS = (
     "model",
     "from_scratch",
@@ -77,18 +82,23 @@ def init(
         Path | None,
         typer.Option(
             "--weights",
+            rich_help_panel=_CUSTOM_SECTION,
             metavar="FILE",
             help="Instead of --model: a safetensors file with the initial weights of your own model, which the peers train "
             "in their own scripts (docs/library.md). They average all its float tensors.",
         ),
     ] = None,
     unit: Annotated[
-        str, typer.Option("--unit", help="With --weights: what the scripts count, in the plural.")
+        str,
+        typer.Option(
+            "--unit", rich_help_panel=_CUSTOM_SECTION, help="With --weights: what the scripts count, in the plural."
+        ),
     ] = "samples",
     loss: Annotated[
         bool,
         typer.Option(
             "--loss/--no-loss",
+            rich_help_panel=_CUSTOM_SECTION,
             help="With --weights: whether every script measures a held-out loss. "
             "Without it, only trusted invitation links are possible.",
         ),
@@ -113,23 +123,36 @@ def init(
     where: WhereOption = None,
     train_on: TrainOnOption = "answers",
     heldout: HeldoutOption = "",
-    seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
+    seed: Annotated[
+        int, typer.Option("--seed", rich_help_panel=RUN_SECTION, min=0, help="Seed of the initial weights.")
+    ] = 0,
     stages: Annotated[
         int,
         typer.Option(
             "--stages",
+            rich_help_panel=RUN_SECTION,
             min=1,
             help="Split the model into this many stages, so that each peer trains only one. For large models.",
         ),
     ] = 1,
     settings: SettingsOption = None,
     max_chars: Annotated[
-        int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
+        int,
+        typer.Option(
+            "--max-chars",
+            rich_help_panel=DATA_SECTION,
+            min=0,
+            help="Use at most this many characters of each --data; 0 means all.",
+        ),
     ] = 0,
     heldout_tokens: HeldoutTokensOption = 0,
     is_open: Annotated[
         bool,
-        typer.Option("--open", help="Let anyone who knows an address join, with the rights of a public invitation."),
+        typer.Option(
+            "--open",
+            rich_help_panel=RUN_SECTION,
+            help="Let anyone who knows an address join, with the rights of a public invitation.",
+        ),
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
     home: HomeOption = None,
@@ -211,6 +234,8 @@ def bootstrap(
         list[str] | None,
         typer.Option(
             "--peer",
+            rich_help_panel=NETWORK_SECTION,
+            metavar="ADDRESS",
             help="Address of a peer of this run, or an invitation link, to find the others again. With only "
             "your key in this home, the peers send the run.",
         ),
@@ -220,6 +245,7 @@ def bootstrap(
         Path | None,
         typer.Option(
             "--tensorboard",
+            rich_help_panel=WATCHING_SECTION,
             metavar="FOLDER",
             help="Write the run's curves to a subfolder of this one, for TensorBoard and `wandb sync`.",
         ),
@@ -228,7 +254,11 @@ def bootstrap(
     keep_gb: Annotated[
         float,
         typer.Option(
-            "--keep-gb", min=0.0, max=1e6, help="Disk space for older checkpoints. The last good ones are always kept."
+            "--keep-gb",
+            metavar="GB",
+            min=0.0,
+            max=1e6,
+            help="Disk space for older checkpoints. The last good ones are always kept.",
         ),
     ] = 20.0,
     new_run: Annotated[

@@ -20,13 +20,19 @@ def status(
         list[str] | None,
         typer.Option(
             "--peer",
+            metavar="LINK",
             help="An invitation link, or the address of a node; may be repeated [default: the run of this home]",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole status as JSON.")] = False,
     timeout_s: Annotated[
         float,
-        typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer. Public relays may add up to a minute."),
+        typer.Option(
+            "--timeout",
+            metavar="SECONDS",
+            min=0.1,
+            help="Seconds to wait for an answer. Public relays may add up to a minute.",
+        ),
     ] = 10.0,
     public_relays: CallsPublicRelaysOption = True,
     run: RunOption = None,

@@ -10,6 +10,9 @@ import typer
 
 from llm_node.cli.hosting import free_node_port, free_page_address
 from llm_node.cli.options import (
+    NETWORK_SECTION,
+    RUN_SECTION,
+    WATCHING_SECTION,
     AnnounceOption,
     CompileOption,
     DaysOption,
@@ -76,6 +79,7 @@ def train(
         Literal["stop", "resume", "new"],
         typer.Option(
             "--if-changed",
+            rich_help_panel=RUN_SECTION,
             help="If the options or files of an unfinished run have changed: stop with an error, resume it with the old "
             "ones, or begin a new run.",
         ),
@@ -88,6 +92,7 @@ def train(
         str | None,
         typer.Option(
             "--http",
+            rich_help_panel=WATCHING_SECTION,
             metavar="HOST:PORT",
             help="Address of the status page; 0.0.0.0:8080 shows the run's names and samples to everybody "
             "[default: 127.0.0.1:8080, or the next free port]",
@@ -97,6 +102,8 @@ def train(
         list[str] | None,
         typer.Option(
             "--listen",
+            rich_help_panel=NETWORK_SECTION,
+            metavar="ADDRESS",
             envvar="LLM_NODE_LISTEN",
             help="Address at which friends connect; /ip4/127.0.0.1/tcp/0 keeps other machines out [default: port 4001 or "
             "the next free one, on all interfaces]",

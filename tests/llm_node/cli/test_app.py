@@ -1,7 +1,10 @@
 """Help, version and usage messages of all commands."""
 
+import re
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import typer
@@ -9,54 +12,67 @@ import typer
 from llm_node.cli.app import app
 from tests.llm_node.cli.runner import done, invoke
 
-COMMANDS = [
-    ["init"],
-    ["bootstrap"],
-    ["train"],
-    ["join"],
-    ["doctor"],
-    ["estimate"],
-    ["status"],
-    ["generate"],
-    ["chat"],
-    ["evaluate"],
-    ["export"],
-    ["limits"],
-    ["pause"],
-    ["resume"],
-    ["runs"],
-    ["service"],
-    ["service", "install"],
-    ["service", "status"],
-    ["service", "remove"],
-    ["demo"],
-    ["plan"],
-    ["relay"],
-    ["invite"],
-    ["revoke"],
-    ["amend"],
-    ["mirror"],
-    ["checkpoints"],
-    ["rollback"],
-    ["finish"],
-    ["identity"],
-    ["identity", "show"],
-    ["identity", "backup"],
-    ["identity", "restore"],
-]
+
+def commands_below(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    yield words, command
+    for name, each in getattr(command, "commands", {}).items():
+        yield from commands_below(each, (*words, name))
 
 
-def test_the_list_of_commands_above_is_complete() -> None:
-    group = typer.main.get_command(app)
-    names = set(group.commands)  # type: ignore[attr-defined]
-    assert names == {command[0] for command in COMMANDS}
+COMMANDS = dict(commands_below(typer.main.get_command(app)))
 
 
-@pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
-def test_every_command_has_a_help_text(command: list[str]) -> None:
-    shown = done(*command, "--help")
-    assert "Usage" in shown
-    assert len(shown.splitlines()) > 5
+@pytest.fixture(autouse=True)
+def eighty_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+
+
+@pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
+def test_the_help_of_every_command_can_be_read_at_80_columns(words: tuple[str, ...]) -> None:
+    shown = done(*words, "--help")
+    command = COMMANDS[words]
+    assert shown.startswith("Usage: ")
+    assert max(map(len, shown.splitlines())) < 80
+    assert not re.search(r"<(bool|str|int|float|path)|x>=|<=x", shown), "Python's types mean nothing to a user"
+    assert max(len(line) - len(line.lstrip()) for line in shown.splitlines()) <= 26, "descriptions are wide"
+    text = " ".join(shown.split())
+    assert " ".join(command.help.split()) in text
+    for parameter in command.params:
+        if not parameter.hidden:
+            assert parameter.help, f"{parameter.name} has no help"
+            assert " ".join(parameter.help.split()) in text, "no word is cut"
+        if parameter.param_type_name == "option" and not parameter.hidden:
+            assert f"\n  {', '.join([*parameter.opts, *parameter.secondary_opts])}" in shown
+    for name in getattr(command, "commands", {}):
+        assert f"\n  {name} " in shown
+
+
+@pytest.mark.parametrize(
+    ("command", "needed", "rare"),
+    [
+        ("train", ["--model", "--data", "--lora", "--output", "--epochs"], ["--set", "--listen", "--heldout-tokens"]),
+        ("init", ["--model", "--data", "--lora", "--epochs"], ["--weights", "--stages", "--max-chars"]),
+        ("join", ["--peer", "--name"], ["--announce", "--precision", "--noise"]),
+    ],
+)
+def test_the_options_that_a_beginner_needs_come_first(command: str, needed: list[str], rare: list[str]) -> None:
+    first_section = done(command, "--help").partition("\nOptions:")[2].partition("\n\n")[0]
+    first = set(re.findall(r"^  (--[\w-]+)", first_section, flags=re.MULTILINE))
+    assert first >= set(needed)
+    assert not first & set(rare)
+
+
+def test_the_help_names_the_values_and_defaults_of_options() -> None:
+    text = " ".join(done("train", "--help").split())
+    for part in (
+        "--epochs NUMBER",
+        "--train-on answers|all",
+        "[default: answers]",
+        "[default: --compile]",
+        "[required]",
+    ):
+        assert part in text
+    assert "--script" not in done("join", "--help")
 
 
 def test_the_version_is_that_of_the_package() -> None:
