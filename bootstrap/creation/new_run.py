@@ -83,7 +83,7 @@ class RunRequest:
         from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
         heldout: the source of the held-out set, or the name of a split of `data`.
-        reading: the text column and the filter for `data` and `heldout`.
+        reading: the columns and the filter for `data` and `heldout`.
         train_on: see `DataSpec`.
         heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.

@@ -159,10 +159,22 @@ DaysOption = Annotated[
     float | None,
     typer.Option("--days", help="End the run after this many days. Time in which no peer trains does not count."),
 ]
-TextFieldOption = Annotated[
+PromptColumnOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--prompt-column",
+        metavar="NAME",
+        help="Column of a table with what the model is asked. Repeat it to join several columns.",
+    ),
+]
+AnswerColumnOption = Annotated[
     str,
     typer.Option(
-        "--text-field", metavar="NAME", show_default=False, help="Column of --data with the text [default: detected]"
+        "--answer-column",
+        metavar="NAME",
+        show_default=False,
+        help="Column of a table with what the model learns to write. Without --prompt-column, it has plain texts or "
+        "whole conversations [default: detected]",
     ),
 ]
 WhereOption = Annotated[

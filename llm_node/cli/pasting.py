@@ -4,6 +4,8 @@ A message names a command in backticks, as in `llm-node resume`. The code that w
 was started, and its text may also go to other peers, which must not see our paths. So the command is completed only when
 it is printed: with the path of the program if that is not on the PATH, and with the user's `--home` and `--run`.
 
+`llm-node ... --option VALUE` stands for the user's own command with further options.
+
 Write a command for another machine without backticks, so that it stays as it is. Quote paths with `shlex.quote`.
 """
 
@@ -66,6 +68,8 @@ def pasteable(text: str) -> str:
 
 def _with_options(arguments: str) -> str:
     words = arguments.split()
+    if words[:1] == ["..."]:
+        return shlex.join(sys.argv[1:]) + arguments.removeprefix("...")
     accepted = _flags.get(" ".join(words[:2])) or _flags.get(" ".join(words[:1]), set())
     missing = [flag for flag in _given if flag in accepted and flag not in words and "--help" not in words]
     return " ".join([arguments, *(shlex.join([flag, _given[flag]]) for flag in missing)])

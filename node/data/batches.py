@@ -238,7 +238,7 @@ async def open_source(
 
     Args:
         local_data: file or folder with the volunteer's text, for a run of kind `local`.
-        reading: its text column and filter.
+        reading: its columns and filter.
 
     Returns:
         The batch source and the held-out tokens [T].

@@ -26,7 +26,7 @@ class PeerOptions:
         name: shown on the status page.
         http: the address at which this peer serves the status page; None for no page.
         local_data: file or folder with the volunteer's local data, for runs whose data is of kind `local`.
-        reading: the text column and the filter for `local_data`.
+        reading: the columns and the filter for `local_data`.
         threads: number of threads for training; 0 for one per CPU core.
         max_rounds: leave after this many rounds; 0 stays until the run ends.
         device: torch device.

@@ -28,7 +28,7 @@ def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_p
     if change == "file":
         (data / "a.txt").write_text("second")
     elif change == "filter":
-        asked = replace(asked, reading=ReadOptions.parse("", where=["rating>=4"]))
+        asked = replace(asked, reading=ReadOptions.parse(where=["rating>=4"]))
     else:
         asked = replace(asked, length=RunLength(epochs=9))
     changed = SavedRun(home, asked)

@@ -10,7 +10,7 @@ import typer
 
 from llm_node.cli.commands.controls import controls_of, is_node_running, when_it_holds
 from llm_node.cli.commands.mirror import MirrorOption, RemoveMirrorOption, amend_mirrors
-from llm_node.cli.options import HomeOption, RunOption, TextFieldOption, WhereOption, seconds_in
+from llm_node.cli.options import AnswerColumnOption, HomeOption, PromptColumnOption, RunOption, WhereOption, seconds_in
 from llm_node.cli.output import say
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
@@ -62,7 +62,8 @@ def amend(
             "shares the rest of 1. May be repeated. The length stays, unless you change it too.",
         ),
     ] = None,
-    text_field: TextFieldOption = "",
+    prompt_column: PromptColumnOption = None,
+    answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
     max_chars: Annotated[
         int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
@@ -89,8 +90,10 @@ def amend(
     )
     length = RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days)
     options = replace(options, length=length)
-    if not data and (text_field or where or max_chars):
-        raise UserError("--text-field, --where and --max-chars apply only to new data; name it with --data")
+    if not data and (prompt_column or answer_column or where or max_chars):
+        raise UserError(
+            "--prompt-column, --answer-column, --where and --max-chars apply only to new data; name it with --data"
+        )
     if (mirror or remove_mirror) and not data and options == AmendOptions(from_round=from_round):
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
         return
@@ -105,7 +108,7 @@ def amend(
     changed_mirrors(controls.file.read().mirrors, added=mirror or [], removed=remove_mirror or [])
     if data:
         check_length_and_data(controls.file.read(), options, manifest=controls.manifest)
-        reading = ReadOptions.parse(text_field, where=where)
+        reading = ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where)
         options = replace(options, data=_prepare(controls, data, home=home, reading=reading, max_chars=max_chars))
     first = controls.amend(options, is_node_running=is_node_running(home))
     if data or length:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from llm_node.cli.commands.trained_model import DeviceOption
-from llm_node.cli.options import HomeOption, RunOption, TextFieldOption, WhereOption
+from llm_node.cli.options import AnswerColumnOption, HomeOption, PromptColumnOption, RunOption, WhereOption
 from llm_node.cli.output import say_json
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
@@ -24,7 +24,8 @@ def evaluate(
             "Of a folder with splits, the test split is used, or else the validation split.",
         ),
     ] = None,
-    text_field: TextFieldOption = "",
+    prompt_column: PromptColumnOption = None,
+    answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
     max_tokens: Annotated[
         int, typer.Option("--max-tokens", min=16, help="Use only this many tokens from the beginning of each --data.")
@@ -58,9 +59,9 @@ def evaluate(
     from model.data.reading.sources import parse_sources
     from node.runtime.home import Home, blobs_of
 
-    if where and not data:
-        raise UserError("--where filters only the records of --data; add --data, or leave it out")
-    reading = ReadOptions.parse(text_field, where=where)
+    if (prompt_column or answer_column or where) and not data:
+        raise UserError("--prompt-column, --answer-column and --where apply only to --data; add it, or leave them out")
+    reading = ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where)
     sources = [source.preferring("test", "validation") for source in parse_sources(data or [])]
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None

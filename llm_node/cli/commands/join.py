@@ -13,6 +13,7 @@ from llm_node.cli.options import (
     DATA_SECTION,
     MACHINE_SECTION,
     AnnounceOption,
+    AnswerColumnOption,
     CompileOption,
     EventsOption,
     HomeOption,
@@ -21,8 +22,8 @@ from llm_node.cli.options import (
     MemoryOption,
     NameOption,
     PortMappingOption,
+    PromptColumnOption,
     PublicRelaysOption,
-    TextFieldOption,
     ThreadsOption,
     TrainingDeviceOption,
     WhereOption,
@@ -74,7 +75,8 @@ def join(
             "The formats are those of `llm-node init`.",
         ),
     ] = None,
-    text_field: TextFieldOption = "",
+    prompt_column: PromptColumnOption = None,
+    answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
     noise: Annotated[
         float,
@@ -161,8 +163,8 @@ def join(
         raise UserError(
             "--follow cannot be used with --data, because only you decide which run sees your files; leave it out"
         )
-    if where and not data:
-        raise UserError("--where filters only the records of --data; add --data, or leave it out")
+    if (prompt_column or answer_column or where) and not data:
+        raise UserError("--prompt-column, --answer-column and --where apply only to --data; add it, or leave them out")
     link, given = link_and_addresses(peer)
     addresses = network_options(given, listen, announce, port=0)
     page = page_address(http)
@@ -180,7 +182,7 @@ def join(
         name=name,
         http=page,
         local_data=data,
-        reading=ReadOptions.parse(text_field, where=where),
+        reading=ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where),
         threads=threads,
         max_rounds=rounds,
         device=device,

@@ -1,11 +1,20 @@
-"""Finds the column that holds the text, from the first records of a file."""
+"""Chooses the columns that are trained, from the user's options and the first records of a file.
 
+Without options, a file must have conversations (conversations.py), or one column of text beside metadata. Any other table
+may hold prompts and answers, and training one of its columns would give a useless model. So it is refused, and the error
+suggests the options.
+"""
+
+import re
+import shlex
 from collections import Counter
+from dataclasses import dataclass
 from typing import Any
 
 from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns
-from model.data.reading.messages import as_message_list, is_message_list
-from model.data.reading.options import ReadOptions
+from model.data.reading.labels import LABEL_KEYS
+from model.data.reading.messages import as_message_list
+from model.data.reading.options import ReadOptions, comparable
 from model.data.reading.report import UnusableFileError, quoted
 
 Row = tuple[int, Any]
@@ -14,43 +23,144 @@ MAX_RECORD_CHARS = 64 * 1024 * 1024
 _TEXT_COLUMNS = frozenset({"text", "content", "contents", "document", "body", "article", "story", "raw_content"})
 RECORD_COLUMNS = _TEXT_COLUMNS | CONVERSATION_COLUMNS
 """An object with one of these fields is probably a record."""
+_PROMPT_WORDS = frozenset({
+    "prompt", "question", "instruction", "query", "input", "problem", "request", "customer", "user", "human", "q", "source",
+})  # fmt: skip
+_ANSWER_WORDS = frozenset({
+    "answer", "response", "reply", "completion", "output", "solution", "agent", "assistant", "bot", "target", "summary",
+    "translation", "label", "class", "category", "intent", "sentiment",
+})  # fmt: skip
+_METADATA_WORDS = frozenset({
+    "", "id", "uuid", "idx", "index", "no", "nr", "unnamed", "hash", "url", "link", "path", "file", "filename", "source",
+    "dump", "split", "date", "time", "timestamp", "year", "at", "created", "updated", "title", "author", "by", "lang",
+    "language", "license", "meta", "metadata", "count", "length", "size", "tokens",
+})  # fmt: skip
+_MAX_TABLE_COLUMNS = 3
+"""A text with more columns of unknown meaning than this belongs to a corpus, and those columns describe it."""
 _CLEAR_LEAD = 4
 """A column is clearly the longest if it has this many times the characters of the next one."""
 _MIN_PROSE_CHARS = 30
 _NUM_COLUMNS_SHOWN = 12
 
 
-def find_text_column(sample: list[Any], *, text_field: str, is_named: bool) -> str:
-    """The column for the records that are not conversations.
+@dataclass(frozen=True, slots=True)
+class ChosenColumns:
+    """The columns as the file spells them. `ReadOptions` explains `answer` and `prompts`.
+
+    Attributes:
+        is_given: the user has named them. Otherwise `answer` is used only for records that are not conversations.
+    """
+
+    answer: str
+    prompts: tuple[str, ...] = ()
+    is_given: bool = False
+
+
+def choose_columns(records: list[dict[str, Any]], *, reading: ReadOptions, is_named: bool) -> ChosenColumns:
+    """The columns that the user has named. If the file has none of them, they are detected, so that formats can be mixed.
 
     Args:
-        text_field: the user's choice, or "".
         is_named: the user named this very file. Other files of a folder may be settings or tables of names, so a column
             with an unknown name must hold sentences there.
 
     Raises:
-        UnusableFileError: there is no such column, or several could be meant.
+        UnusableFileError: a column is missing, or several could be meant.
     """
-    records = [record for record in sample if isinstance(record, dict)]
     columns = list(dict.fromkeys(column for record in records for column in record))
-    if not records or text_field in filter(None, columns):
-        return text_field or "text"
-    if text_field:
-        raise UnusableFileError(f"no column {quoted(text_field)}; give --text-field one of {_listed(columns)}")
+    spellings = {_typed(column).lower(): column for column in columns}
+    names = [reading.answer_column, *reading.prompt_columns] if reading.answer_column else []
+    found = [name if name in columns else spellings.get(_typed(name).lower(), "") for name in names]
+    if found and all(found):
+        return ChosenColumns(found[0], tuple(found[1:]), is_given=True)
+    if not any(found) and (not records or any(map(conversation_columns, records))):
+        return ChosenColumns("text")
+    candidates = _candidates(columns, records, reading)
+    if not any(found) and (column := _text_column(candidates, records, is_named=is_named)):
+        return ChosenColumns(column)
+    if names:
+        raise UnusableFileError(f"no column {quoted(names[found.index('')])}; name one of {listed(columns)}")
+    raise UnusableFileError(_advice(columns, candidates, records))
+
+
+def _typed(column: str) -> str:
+    """A name as it is written in a command. The heading of a spreadsheet may have line breaks."""
+    return " ".join("".join(char if char.isprintable() and char != "`" else " " for char in column).split())
+
+
+def _words(column: str) -> list[str]:
+    """For example ["ticket", "id"] for "TicketID" and for "ticket_id2"."""
+    return re.findall(r"[^\W\d_]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", column).lower()) or [""]
+
+
+def _candidates(columns: list[str], records: list[dict[str, Any]], reading: ReadOptions) -> list[str]:
+    """The columns that may hold a text, a prompt or an answer, unlike metadata and ratings."""
+    filtered = {condition.column for condition in reading.where} - _TEXT_COLUMNS
+    candidates = []
+    for column in columns:
+        values = [comparable(record.get(column)) for record in records]
+        words = _words(column)
+        has_text = any(value and isinstance(value, str) for value in values)
+        is_rating = words[-1] in LABEL_KEYS - _ANSWER_WORDS and not has_text
+        is_metadata = words[-1] in _METADATA_WORDS or column.lower() in filtered
+        if _has_messages(column, records) or not (is_rating or is_metadata or set(values) == {""}):
+            candidates.append(column)
+    return candidates
+
+
+def _has_messages(column: str, records: list[dict[str, Any]]) -> bool:
+    return any(as_message_list(record.get(column)) for record in records)
+
+
+def _text_column(candidates: list[str], records: list[dict[str, Any]], *, is_named: bool) -> str:
+    """The column that clearly holds plain text; empty if there is none."""
     sizes = _text_sizes(records)
-    if "text" in sizes or any(map(conversation_columns, records)):
-        return "text"
     known = [column for column in sizes if column.lower() in _TEXT_COLUMNS]
-    if len(known) == 1:
-        return known[0]
-    if not sizes and not _TEXT_COLUMNS.isdisjoint(columns):
-        return min(_TEXT_COLUMNS.intersection(columns))  # its first values are empty
-    if not sizes:
-        raise UnusableFileError(f"no column holds text or conversations (columns: {_listed(columns)})")
+    others = [column for column in candidates if column not in known]
+    if not sizes:  # the first texts may be empty
+        return min(_TEXT_COLUMNS.intersection(records[0]), default="")
+    if len(known) == 1 or "text" in known:
+        words = {word for column in others for word in _words(column)}
+        is_corpus = len(others) > _MAX_TABLE_COLUMNS and words.isdisjoint(_PROMPT_WORDS | _ANSWER_WORDS)
+        return "" if others and not is_corpus else "text" if "text" in known else known[0]
     longest = max(sizes, key=sizes.__getitem__)
-    if _is_clear(longest, sizes, records) and (is_named or _holds_sentences(longest, records)):
-        return longest
-    raise UnusableFileError(f"the text column is not clear (columns: {_listed(columns)}); name it with --text-field")
+    has_rival = any(column != longest for column in candidates) or any(
+        _CLEAR_LEAD * size > sizes[longest] for column, size in sizes.items() if column != longest
+    )
+    return longest if not has_rival and (is_named or _holds_sentences(longest, records)) else ""
+
+
+def _advice(columns: list[str], candidates: list[str], records: list[dict[str, Any]]) -> str:
+    """The error for a file whose columns are not clear. llm_node/cli/pasting.py completes its command."""
+    sizes = _text_sizes(records)
+    if len(candidates) < 2:
+        candidates = [column for column in columns if column in candidates or sizes[column]]
+    candidates = [column for column in candidates if _typed(column)]
+    chats = [column for column in candidates if _has_messages(column, records)]
+    if not candidates or not (sizes or chats):
+        return f"no column holds text or conversations (columns: {listed(columns)})"
+    if chats or len(candidates) == 1:
+        column = (chats or candidates)[0]
+        command = f"`llm-node ... --answer-column {shlex.quote(_typed(column))}`"
+        return f"the columns are not clear; to train only {quoted(column)}, run {command} (columns: {listed(columns)})"
+    prompt, answer = _likely_pair(candidates, sizes)
+    options = shlex.join(["--prompt-column", _typed(prompt), "--answer-column", _typed(answer)])
+    return (
+        f"the columns are not clear; if {quoted(prompt)} is the prompt and {quoted(answer)} is the answer, run "
+        f"`llm-node ... {options}`; --answer-column alone trains a column as plain text (columns: {listed(columns)})"
+    )
+
+
+def _likely_pair(candidates: list[str], sizes: Counter[str]) -> tuple[str, str]:
+    """A guess of prompt and answer: by their names, then by their sizes, and then by their order."""
+
+    def role(column: str) -> int:
+        return (not _ANSWER_WORDS.isdisjoint(_words(column))) - (not _PROMPT_WORDS.isdisjoint(_words(column)))
+
+    by_size = sorted(candidates, key=lambda column: -sizes[column])
+    pair = [min(by_size, key=role)]
+    pair.append(max((column for column in by_size if column not in pair), key=role))
+    prompt, answer = sorted(pair, key=lambda column: (role(column), candidates.index(column)))
+    return prompt, answer
 
 
 def check_filtered_columns(reading: ReadOptions, *, records: list[dict[str, Any]]) -> None:
@@ -60,19 +170,9 @@ def check_filtered_columns(reading: ReadOptions, *, records: list[dict[str, Any]
         columns = list(dict.fromkeys(key for part in records + turns if isinstance(part, dict) for key in part))
         if condition.column not in map(str.lower, columns):
             raise UnusableFileError(
-                f"no column {quoted(condition.column)} for --where (columns: {_listed(columns) or 'none'}); correct the "
+                f"no column {quoted(condition.column)} for --where (columns: {listed(columns) or 'none'}); correct the "
                 "name, or put ? after it to keep data without that column"
             )
-
-
-def _is_clear(longest: str, sizes: Counter[str], records: list[dict[str, Any]]) -> bool:
-    """Whether no other column competes. Beside a question or messages, the longest column is half a conversation."""
-    others = sizes.keys() - {longest}
-    if any(is_message_list(value) for record in records for value in record.values()):
-        return False
-    if others and not CONVERSATION_COLUMNS.isdisjoint(sizes):
-        return False
-    return all(sizes[longest] >= _CLEAR_LEAD * sizes[column] for column in others)
 
 
 def _holds_sentences(column: str, records: list[dict[str, Any]]) -> bool:
@@ -91,6 +191,7 @@ def _text_sizes(records: list[dict[str, Any]]) -> Counter[str]:
     return sizes
 
 
-def _listed(columns: list[str]) -> str:
+def listed(columns: list[str]) -> str:
+    """The first of these names, for a message."""
     num_more = len(columns) - _NUM_COLUMNS_SHOWN
     return ", ".join(map(quoted, columns[:_NUM_COLUMNS_SHOWN])) + (f" and {num_more} more" if num_more > 0 else "")

@@ -4,10 +4,11 @@ A record that cannot be converted completely is skipped. With a turn left out, t
 question that it has not seen.
 """
 
+from collections.abc import Iterable
 from typing import Any
 
 from model.data.documents import REASONING_KEYS, Conversation, SourcePlace
-from model.data.reading.labels import LABEL_KEYS, Labels, has_partial_weight
+from model.data.reading.labels import Labels, has_partial_weight
 from model.data.reading.messages import (
     as_message_list,
     from_json,
@@ -31,6 +32,9 @@ CONVERSATION_COLUMNS = frozenset(
 MEDIA_COLUMNS = frozenset({"image", "images", "audio", "audios", "video", "videos"})
 _SIDE_COLUMNS = frozenset({"system", "system_prompt", "tools", "functions"})
 _QUESTION_COLUMNS = frozenset({"input", "context", "history", *REASONING_KEYS})
+NAMED_PAIR = ("--prompt-column", "--answer-column")
+BESIDE_NAMED_PAIR = frozenset({*_SIDE_COLUMNS, *REASONING_KEYS})
+"""These columns are read even if the user has named the prompt and the answer."""
 _PARTIAL_WEIGHT = "its weight counts as 1; use only 0 and 1"
 
 
@@ -53,16 +57,26 @@ def conversation_columns(record: dict[str, Any]) -> tuple[str, ...]:
     return ()
 
 
-def unread_columns(record: dict[str, Any]) -> set[str]:
-    """The columns of a conversation's record that have text which is not used."""
+def used_columns(record: dict[str, Any]) -> set[str]:
+    """The columns that are read if the record is a conversation; empty if it is none."""
     if not (columns := conversation_columns(record)):
         return set()
-    read = {*columns, *_SIDE_COLUMNS, *LABEL_KEYS}
+    used = {*columns, *_SIDE_COLUMNS}
     if columns[0] in PREFERENCE_COLUMNS:
-        read |= CONVERSATION_COLUMNS
-    elif len(columns) == 2 and not as_message_list(record[columns[0]]):
-        read |= _QUESTION_COLUMNS
-    return {column for column in record.keys() - read if may_be_text(record[column])}
+        used |= CONVERSATION_COLUMNS
+    elif len(columns) == 2:
+        used |= set(REASONING_KEYS) if as_message_list(record[columns[0]]) else _QUESTION_COLUMNS
+    return used
+
+
+def named_pair(record: dict[str, Any], *, prompts: tuple[str, ...], answer: str) -> dict[str, Any]:
+    """The values of the columns that the user has named, under the keys `NAMED_PAIR`.
+
+    Raises:
+        UnusableRecordError: the prompt is empty or is not text.
+    """
+    messages = as_message_list(record.get(prompts[0])) if len(prompts) == 1 else None
+    return dict(zip(NAMED_PAIR, [messages or _user_turn(record, prompts), record.get(answer)], strict=True))
 
 
 def last_answer(record: dict[str, Any]) -> Any:
@@ -161,8 +175,12 @@ def _report_unread_fields(turn: dict[str, Any], place: SourcePlace, labels: Labe
 
 def _question(record: dict[str, Any], column: str) -> list[Any]:
     """An instruction, and the input or context that it refers to."""
-    columns = dict.fromkeys([column, "input", "context"])
-    parts = [to_message({"role": "user", "content": record.get(name) or ""})["content"] for name in columns]
+    return _user_turn(record, dict.fromkeys([column, "input", "context"]))
+
+
+def _user_turn(record: dict[str, Any], columns: Iterable[str]) -> list[Any]:
+    values = (record.get(column) for column in columns)
+    parts = [to_message({"role": "user", "content": value})["content"] for value in values if value or value == 0]
     if not any(part.strip() for part in parts):
         raise UnusableRecordError("the question is empty")
     return [{"role": "user", "content": "\n\n".join(part for part in parts if part.strip())}]

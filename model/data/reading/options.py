@@ -1,4 +1,4 @@
-"""The user's options for reading records: `--text-field` and the conditions of `--where`."""
+"""The user's options for reading records: the names of columns, and the conditions of `--where`."""
 
 import math
 import operator
@@ -69,15 +69,29 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """`text_field` is the column with the text or the messages; if it is empty, the column is detected in each file."""
+    """Without `answer_column`, the columns are detected in each file.
 
-    text_field: str = ""
+    Attributes:
+        prompt_columns: their values are joined to give the user's message.
+        answer_column: has the answers. Without `prompt_columns`, it has plain texts or whole conversations.
+    """
+
+    prompt_columns: tuple[str, ...] = ()
+    answer_column: str = ""
     where: tuple[Condition, ...] = ()
 
     @classmethod
-    def parse(cls, text_field: str, *, where: Sequence[str] | None) -> Self:
-        """Raises UserError if a condition is not valid."""
-        return cls(text_field, tuple(map(Condition.parse, where or ())))
+    def parse(
+        cls, *, prompt_columns: Sequence[str] | None = None, answer_column: str = "", where: Sequence[str] | None = None
+    ) -> Self:
+        """Raises UserError if a condition is not valid, or if the columns cannot be a prompt and its answer."""
+        if prompt_columns and not answer_column:
+            raise UserError(
+                "--prompt-column needs --answer-column; add it, with the column that the model should learn"
+            )
+        if answer_column in (prompt_columns or ()):
+            raise UserError(f"{quoted(answer_column)} cannot be both the prompt and the answer; name two columns")
+        return cls(tuple(prompt_columns or ()), answer_column, tuple(map(Condition.parse, where or ())))
 
 
 DEFAULT_READING = ReadOptions()

@@ -7,17 +7,21 @@ from itertools import chain
 from typing import Any
 
 from model.data.documents import Conversation, Document, SourcePlace
-from model.data.reading.columns import Row, check_filtered_columns, find_text_column
+from model.data.reading.columns import ChosenColumns, Row, check_filtered_columns, choose_columns, listed
 from model.data.reading.conversations import (
+    BESIDE_NAMED_PAIR,
     CONVERSATION_COLUMNS,
+    NAMED_PAIR,
     conversation_columns,
     last_answer,
+    named_pair,
     to_conversation,
-    unread_columns,
+    used_columns,
 )
 from model.data.reading.labels import LABEL_KEYS, Labels, class_columns
 from model.data.reading.messages import as_message_list
 from model.data.reading.options import ReadOptions
+from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableRecordError, quoted
 from model.data.reading.text import REPLACED, clean, cut
 
@@ -28,28 +32,28 @@ _MAX_SAMPLE_CHARS = 4 * 1024 * 1024
 def read_records(
     rows: Iterator[Row], name: str, report: ReadReport, *, reading: ReadOptions, is_named: bool
 ) -> Iterator[Document]:
-    """The documents in the rows. A conversation wins over a text beside it, unless `text_field` names the text.
+    """The documents in the rows. A conversation wins over a text beside it, unless the user has named the text.
 
     Raises:
-        UnusableFileError: see `find_text_column`, which also explains the arguments, and `check_filtered_columns`.
+        UnusableFileError: see `choose_columns`, which also explains the arguments, and `check_filtered_columns`.
     """
-    text_field = reading.text_field
     sample = _sample(rows)
-    if not text_field and _has_capitalised_columns(sample):
+    if _has_capitalised_columns(sample):
         sample = list(map(_in_lower_case, sample))
         rows = map(_in_lower_case, rows)
-    column = find_text_column([record for _, record in sample], text_field=text_field, is_named=is_named)
-    if column != "text" and not text_field:
-        report.note(f"the text is the column {quoted(column)}; --text-field chooses another", name)
     records = [record for _, record in sample if isinstance(record, dict)]
-    _note_ignored_columns(records, name, report, is_chosen=bool(text_field))
     check_filtered_columns(reading, records=records)
+    chosen = choose_columns(records, reading=reading, is_named=is_named)
+    notes = _ColumnNotes(name, chosen=chosen, reading=reading, report=report)
+    notes.state_choice(records)
     classes = class_columns([(record, last_answer(record)) for record in records if conversation_columns(record)])
     labels = Labels(name, where=reading.where, classes=classes, report=report)
     for line, record in chain(sample, rows):
         place = SourcePlace(name, line)
+        if isinstance(record, dict):
+            notes.name_unread([record])
         try:
-            document = _document(record, column, place, is_chosen=bool(text_field), labels=labels, report=report)
+            document = _document(record, chosen, place, reading=reading, labels=labels, report=report)
             documents = _cleaned(document, place, report)
         except UnusableRecordError as error:
             report.skip(str(error), place)
@@ -61,11 +65,53 @@ def read_records(
     labels.note_idle_conditions()
 
 
-def _note_ignored_columns(records: list[dict[str, Any]], name: str, report: ReadReport, *, is_chosen: bool) -> None:
-    with suppress(RecursionError):  # such a record is reported when it is read
-        if not is_chosen and (unread := sorted(set().union(*map(unread_columns, records)))):
-            names = ", ".join(map(quoted, unread[:5]))
-            report.note(f"these columns are not read: {names}; move what the model needs into the conversation", name)
+class _ColumnNotes:
+    """Tells the report which columns of the file `name` are trained, and which are not read."""
+
+    def __init__(self, name: str, *, chosen: ChosenColumns, reading: ReadOptions, report: ReadReport) -> None:
+        self._name = name
+        self._chosen = chosen
+        self._reading = reading
+        self._report = report
+        self._seen: set[str] = set()
+
+    def state_choice(self, records: list[dict[str, Any]]) -> None:
+        """Call this with the first records."""
+        chosen = self._chosen
+        pair = [*chosen.prompts, chosen.answer]
+        if not chosen.is_given:
+            if self._reading.answer_column:
+                self._note(f"there is no column {quoted(self._reading.answer_column)}, so the columns were detected")
+            record = next(filter(conversation_columns, records), {})
+            if len(columns := conversation_columns(record)) == 2 and columns[0] not in PREFERENCE_COLUMNS:
+                more = [column for column in ("input", "context") if column in record and column not in columns]
+                pair = [columns[0], *more, columns[1]]
+        if len(pair) > 1:
+            self._note(f"the prompt is the column {listed(pair[:-1])}, and the answer is {quoted(pair[-1])}")
+        elif chosen.answer != "text" and not chosen.is_given:
+            self._note(f"the text is the column {quoted(chosen.answer)}; --answer-column chooses another")
+        self.name_unread(records)
+
+    def name_unread(self, records: list[dict[str, Any]]) -> None:
+        """Names each column once. labels.py reports on labels and ratings."""
+        new = dict.fromkeys(column for record in records for column in record if column not in self._seen)
+        if not new:
+            return
+        self._seen.update(new)
+        chosen = self._chosen
+        used = {chosen.answer, *chosen.prompts, *(BESIDE_NAMED_PAIR if chosen.prompts else ())}
+        if not chosen.is_given:
+            with suppress(RecursionError):  # such a record is reported when it is read
+                used.update(*map(used_columns, records))
+        filters = LABEL_KEYS.union(condition.column for condition in self._reading.where)
+        unread = [column for column in new if column not in used and column.lower() not in filters]
+        if unread := [column for column in unread if column or any(record.get(column) for record in records)]:
+            self._note(
+                f"these columns are not read: {listed(unread)}; --prompt-column and --answer-column choose others"
+            )
+
+    def _note(self, text: str) -> None:
+        self._report.note(text, self._name)
 
 
 def _sample(rows: Iterator[Row]) -> list[Row]:
@@ -95,11 +141,19 @@ def _in_lower_case(row: Row) -> Row:
 
 
 def _document(
-    record: Any, column: str, place: SourcePlace, *, is_chosen: bool, labels: Labels, report: ReadReport
+    record: Any, chosen: ChosenColumns, place: SourcePlace, *, reading: ReadOptions, labels: Labels, report: ReadReport
 ) -> Document:
+    column = chosen.answer
     if not isinstance(record, dict):
         record = {column: record}
-    if not is_chosen and (columns := conversation_columns(record)):
+    if chosen.prompts:
+        # An answer in a column such as `label` must not also be taken for a mark on that answer.
+        named = {column, *chosen.prompts}
+        filtered = {condition.column for condition in reading.where}
+        rest = {key: value for key, value in record.items() if key not in named or key.lower() in filtered}
+        pair = named_pair(record, prompts=chosen.prompts, answer=column)
+        return to_conversation(rest | pair, NAMED_PAIR, place, labels=labels, report=report)
+    if not chosen.is_given and (columns := conversation_columns(record)):
         return to_conversation(record, columns, place, labels=labels, report=report)
     value = record.get(column)
     if as_message_list(value):

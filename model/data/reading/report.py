@@ -123,7 +123,7 @@ class ReadReport:
         self._ignored_fields.add(reason, place)
 
     def note(self, choice: str, file: str) -> None:
-        """Records a choice that the user should check, such as the text column."""
+        """Records a choice that the user should check, such as the trained columns."""
         self._notes.add(choice, SourcePlace(file))
 
     def skipped_lines(self) -> list[str]:

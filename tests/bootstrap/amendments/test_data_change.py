@@ -182,7 +182,7 @@ def large_swarm(folder: Path, source: str, length: RunLength) -> VirtualSwarm:
         organiser=ORGANISER.peer_id,
         model="1m",
         data=[source],
-        reading=ReadOptions.parse("", where=["rating>=4"]),
+        reading=ReadOptions.parse(where=["rating>=4"]),
         length=length,
         overrides=TINY | {"sync.total_s": 0, "inner.step_sequences": 16},
     )

@@ -17,7 +17,9 @@ from llm_node.cli.app import app
 from llm_node.cli.pasting import pasteable
 from llm_node.cli.printing import print_message
 from node.events import NodeEvent
+from protocol.errors import DataError
 from tests.llm_node.cli.runner import done, invoke
+from tests.model.data.reading.files import read, turns, written
 from tests.net.process import ROOT
 
 
@@ -60,6 +62,20 @@ def test_the_program_is_named_so_that_the_shell_finds_it(tmp_path: Path, monkeyp
     assert pasteable("`llm-node demo`") == f"`{shlex.quote(sys.executable)} -m llm_node demo`"
 
 
+@pytest.mark.parametrize("heading", ["agent", "Agent's\n`best` $reply", "--x"])
+def test_the_command_for_an_unclear_table_is_the_users_own_with_the_columns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, heading: str
+) -> None:
+    table = written(tmp_path / "my table.csv", f'customer,"{heading}"\nHi,Hello\n')
+    given = ["train", "--model", "1m", "--data", str(table), f"--home={tmp_path}"]
+    monkeypatch.setattr(sys, "argv", ["llm-node", *given])
+    with pytest.raises(DataError) as caught:
+        read(table)
+    program, *arguments = shlex.split(re.findall("`(llm-node .*?)`", pasteable(str(caught.value)))[0])
+    assert [program, *arguments[:-1]] == ["llm-node", *given, "--prompt-column", "customer", "--answer-column"]
+    assert turns(read(table, arguments[-1], prompts=["customer"])[0][0]) == ["user: Hi", "*assistant: Hello"]
+
+
 def test_a_narrow_terminal_does_not_break_a_command() -> None:
     output = io.StringIO()
     command = "`llm-node demo --peers 3 --rounds 10 --seed 1`"
@@ -96,6 +112,8 @@ def test_every_command_in_a_message_is_complete() -> None:
     assert len(commands) > 20
     program = typer.main.get_command(app)
     for line in commands:
+        if line.startswith("..."):  # the user's own command
+            continue
         words = ["1" if word.isupper() else word for word in line.split()]
         command: Any = program
         while hasattr(command, "commands"):

@@ -11,10 +11,12 @@ from model.data.reading.report import ReadReport
 from model.data.reading.sources import parse_sources, read_source
 
 
-def read(location: Path | str, text_field: str = "", *, where: Sequence[str] = ()) -> tuple[list[Any], str]:
+def read(
+    location: Path | str, answer: str = "", *, prompts: Sequence[str] = (), where: Sequence[str] = ()
+) -> tuple[list[Any], str]:
     """All documents, and the report for the user."""
     report = ReadReport()
-    reading = ReadOptions.parse(text_field, where=where)
+    reading = ReadOptions.parse(prompt_columns=prompts, answer_column=answer, where=where)
     documents = list(read_source(parse_sources([str(location)])[0], report, reading=reading))
     assert report.total_bytes in (None, report.done_bytes)
     return documents, "\n".join(report.lines())

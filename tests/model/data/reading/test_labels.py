@@ -111,7 +111,7 @@ def test_only_the_chosen_answer_is_trained(tmp_path: Path, record: dict[str, Any
 
 
 def test_the_class_of_a_plain_text_does_not_exclude_it(tmp_path: Path) -> None:
-    texts, report = read(written(tmp_path / "a.jsonl", jsonl({"text": "A dull film", "label": 0})))
+    texts, report = read(written(tmp_path / "a.jsonl", jsonl({"text": "A dull film", "label": 0})), "text")
     assert texts == ["A dull film"]
     assert "whatever their 'label' is" in report
 
@@ -152,4 +152,4 @@ def test_a_label_that_names_a_class_excludes_no_answer(tmp_path: Path, key: str,
 def test_the_report_says_what_a_filter_has_missed(tmp_path: Path, where: str, note: str) -> None:
     first = {"text": "one", "rating": 5, "label": 0, "tags": ["spam"], "id": 1234567890123456789}
     second = {"text": "two", "rating": "n/a", "id": 1234567890123456788}
-    assert note in read(written(tmp_path / "a.jsonl", jsonl(first, second)), where=[where])[1]
+    assert note in read(written(tmp_path / "a.jsonl", jsonl(first, second)), "text", where=[where])[1]
