@@ -400,7 +400,7 @@ class _SwarmWatch:
         if swarm.has_diverged:
             parts.append("diverged")
         if swarm.heldout_loss is not None:
-            parts.append(f"held-out loss {loss_text(swarm.heldout_loss)}")
+            parts.append(f"{self._node.facts.manifest.evaluation_set} loss {loss_text(swarm.heldout_loss)}")
         parts.append(f"{speed_text(swarm.tokens_per_s)} {unit}/s")
         self._node.events.detail(
             "swarm",

@@ -30,6 +30,7 @@ from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
 from node.checkpoints.available_snapshots import final_patience_s, lists, vouched_snapshots
 from node.checkpoints.stage_backup import serve_copies
+from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
@@ -402,6 +403,8 @@ class Approval:
             node.control_gossip.read_file()
             last_loss = last_loss if last_loss is not None and math.isfinite(last_loss) else None
             last = "are unusable" if last_loss is None else f"have {last_loss:.3f}"
+            if last_loss is not None and may_need_memorizing(self._manifest):
+                last += f". {MEMORIZE_REMEDY}"
             loss = earlier.loss or 0.0
             node.events.info(
                 "earlier_model",

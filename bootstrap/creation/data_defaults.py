@@ -13,6 +13,8 @@ HELDOUT_TOKENS = 8192
 """The size of the public held-out set, and of the private one, if the data is large."""
 HELDOUT_SHARE = 0.08
 """Conversations are held out whole, so this leaves some room below `heldout_limit`."""
+MIN_CONVERSATIONS_TO_HOLD_OUT = 21
+"""Of fewer, `heldout_limit` allows at most one. Its loss says little, and the model would never learn it."""
 NUM_SEQUENCES = 512
 """Small data is divided into about this many sequences, so that the run has enough steps."""
 MIN_SEQUENCE_TOKENS = 128

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bootstrap.creation.data_defaults import HELDOUT_SHARE, HELDOUT_TOKENS, choose_heldout_size, heldout_limit
+from bootstrap.creation.data_defaults import HELDOUT_SHARE, HELDOUT_TOKENS, MIN_CONVERSATIONS_TO_HOLD_OUT, choose_heldout_size, heldout_limit
 from model.data.batches import has_sequence
 from model.data.dataset import hold_out, split_position
 from model.data.shards import boundary, token_dtype
@@ -75,7 +75,9 @@ class HeldoutChooser:
         if any(part.public for part in parts):
             return self._padded(parts)
         if any(source.counts.num_conversations for source in self.sources):
-            raise UserError("there are too few conversations to hold one out for testing; add more conversations")
+            raise UserError(
+                "there are too few conversations to hold one out for testing; add more conversations, or --memorize"
+            )
         raise self._too_little(self._window_tokens * len(self.sources), ", or use a lower --set inner.sequence_tokens")
 
     @property
@@ -98,6 +100,8 @@ class HeldoutChooser:
     def _limited_part(self, source: HeldoutSource, share_tokens: int) -> HeldoutPart:
         """Under a tenth of the source's tokens, and of its conversations."""
         counts = source.counts
+        if counts.is_chat and counts.num_conversations < MIN_CONVERSATIONS_TO_HOLD_OUT:
+            return HeldoutPart([])
         chosen = choose_heldout_size(sum(each.counts.num_tokens for each in self.sources))
         most = heldout_limit(counts.num_tokens)
         public = min(max(share_tokens, self._window_tokens), int(HELDOUT_SHARE * counts.num_tokens))

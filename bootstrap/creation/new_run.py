@@ -86,6 +86,7 @@ class RunRequest:
         reading: the columns and the filter for `data` and `heldout`.
         train_on: see `DataSpec`.
         heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
+        memorize: whether to hold nothing out, however large the data is (memorizing.py).
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
         max_chars: use at most this many characters of each source; 0 means all.
         is_open: whether a bare address is enough to join.
@@ -102,6 +103,7 @@ class RunRequest:
     reading: ReadOptions = DEFAULT_READING
     train_on: Literal["answers", "all"] = "answers"
     heldout_tokens: int = 0
+    memorize: bool = False
     seed: int = 0
     max_chars: int = 0
     is_open: bool = False
@@ -373,8 +375,10 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
     Raises:
         UserError: a source does not exist, or the options contradict each other.
     """
+    if request.memorize and request.heldout_tokens:
+        raise UserError("--memorize holds nothing out, so it excludes --heldout-tokens; use only one")
     return RunData(
-        run_sources(request.data, request.heldout),
+        run_sources(request.data, request.heldout, memorize=request.memorize),
         reading=request.reading,
         max_chars=request.max_chars,
         heldout_tokens=request.heldout_tokens,

@@ -8,6 +8,7 @@ from pathlib import Path
 from bootstrap.creation.data_defaults import MIN_SOURCE_SAMPLE_TOKENS, choose_sample_tokens, choose_sequence_tokens
 from bootstrap.creation.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
 from bootstrap.creation.large_data import PartsJob, first_share
+from bootstrap.creation.memorizing import MAX_ADVISED_TOKENS, complete_shard, is_too_small_to_hold_out, training_sample
 from bootstrap.creation.run_sources import RunSource
 from bootstrap.creation.source_reader import Progress, SourceReader, SourceResult
 from model.data.batches import has_sequence
@@ -123,23 +124,33 @@ class RunData:
         width = token_dtype(draft.model.vocab_size).itemsize
         with temporary_token_file(width) as file:
             self._tokenise(encoder, file)
+            data = draft.data.model_copy(update={"memorizes": self._should_memorize()})
+            draft = draft.model_copy(update={"optional_data": data})
             held = self._hold_out(draft, file, has_private=private is not None)
             self.num_heldout_examples = sum(file.is_whole(piece) for part in held for piece in part.pieces)
-            heldout = _store_heldout(draft, held, store, private)
             training = self._mix(draft, file, held[: len(self._trained)]) if self._trained else []
             part = self._store_shards(draft, file, sum(training), store, SHARD_TOKENS) if self._trained else None
             if self._trained and part is None:
                 raise UserError(_TOO_LITTLE)
             shards = {"index": part.index, "num_shards": part.num_shards} if part else {}
+            train_tokens = part.num_tokens if part and data.memorizes else sum(training)
+            measured = held
+            if data.memorizes:
+                measured = [HeldoutPart([], training_sample(file, draft, train_tokens=train_tokens))]
             self.notes.append(self._totals_line(draft, sum(training), held))
-            self.notes += self._overlap_lines(encoder, file, held) if self._trained else []
+            self.notes += self._memorizing_lines(draft, train_tokens)
+            self.notes += self._overlap_lines(encoder, file, held) if self._trained and not data.memorizes else []
         training += [0] * (len(held) - len(training))
         sizes = [len(each.public) // width for each in held]
         sources = [
             SourceSpec(name=result.name, train_tokens=num_training, heldout_tokens=num_heldout)
             for result, num_training, num_heldout in zip(self.results, training, sizes, strict=True)
         ]
-        found = {"heldout": heldout, "heldout_tokens": sum(sizes), "train_tokens": sum(training)}
+        found = {
+            "heldout": _store_heldout(draft, measured, store, private),
+            "heldout_tokens": sum(len(each.public) for each in measured) // width,
+            "train_tokens": train_tokens,
+        }
         if job is not None and not self.has_reached_end:
             self.job = job
             found["expected_tokens"] = round(sum(training) / job.first_share)
@@ -152,7 +163,7 @@ class RunData:
     def store_more(self, manifest: Manifest, store: BlobStore, *, private: Path) -> DataPart | None:
         """Like `store`, for a published run, whose held-out set stays. None if there is too little text for a sequence."""
         encoder = run_encoder(manifest, Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer))
-        held = store.read(BlobId(manifest.data.heldout))
+        held = b"" if manifest.memorizes else store.read(BlobId(manifest.data.heldout))
         with contextlib.suppress(OSError):  # small runs have none
             held += read_state(private_text_file(private, manifest.data.heldout))
         heldout = HeldoutFilter(decode_tokens(held, manifest.model.vocab_size))
@@ -205,8 +216,9 @@ class RunData:
         width = token_dtype(draft.model.vocab_size).itemsize
         report = ReadReport(total_bytes=num_tokens * width)
         entries = []
-        for shard in make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens):
-            report.done_bytes += len(shard)
+        for pieces in make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens):
+            shard = complete_shard(pieces, draft) if draft.memorizes else pieces
+            report.done_bytes += len(pieces)
             self._progress("Storing the shards", report)
             if len(shard) // width > draft.inner.sequence_tokens and has_sequence(shard, draft):
                 entries.append((str(store.put(shard)), len(shard) // width))
@@ -234,8 +246,31 @@ class RunData:
         # The size of a download is unknown, so each must suffice alone.
         return [total * sizes[reader] / sum(sizes.values()) if reader in sizes else total for reader in self._trained]
 
+    @property
+    def _is_memorizing_asked(self) -> bool:
+        return not any(result.use.is_tested for result in self.results)
+
+    @property
+    def _is_heldout_asked(self) -> bool:
+        return bool(self._heldout_tokens) or len(self._trained) < len(self._readers)
+
+    def _should_memorize(self) -> bool:
+        is_small = is_too_small_to_hold_out([result.counts for result in self.results])
+        return self._is_memorizing_asked or (is_small and not self._is_heldout_asked)
+
+    def _memorizing_lines(self, draft: Manifest, train_tokens: int) -> list[str]:
+        if not draft.memorizes:
+            is_advised = draft.is_fine_tuning and train_tokens <= MAX_ADVISED_TOKENS and not self._is_heldout_asked
+            return ["If the model must learn every example, as in a list of facts, add --memorize"] * is_advised
+        plan = "The data is too small to hold any out, so the model will memorize it"
+        if self._is_memorizing_asked:
+            plan = "The model will memorize the data"
+        return [f"{plan}; the loss is measured on the training set"]
+
     def _hold_out(self, draft: Manifest, file: TokenFile, *, has_private: bool) -> list[HeldoutPart]:
         """A part for each source."""
+        if draft.memorizes:
+            return [HeldoutPart([])] * len(self.results)
         sources = []
         for number, result in enumerate(self.results):
             if result.use.is_tested:
@@ -284,7 +319,8 @@ class RunData:
             unit = "Tokens"
             trained = train_tokens
             heldout = sum(piece.num_tokens for part in held for piece in part.pieces)
-        return f"{unit}: {f'{trained:,} trained, ' if trained else ''}{heldout:,} held out for measuring the loss"
+        rest = "none held out" if draft.memorizes else f"{heldout:,} held out for measuring the loss"
+        return f"{unit}: {f'{trained:,} trained, ' if trained else ''}{rest}"
 
     def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[HeldoutPart]) -> list[int]:
         """Choose the training pieces of all sources, and return the number of tokens of each."""
@@ -307,7 +343,7 @@ class RunData:
                     f"with these weights only {num_used:,} tokens of {result.name} would be trained, because no source is "
                     f"used more than {MAX_EPOCHS} times; raise its weight, or add text to the smallest source"
                 )
-        if sum(sizes) <= draft.inner.sequence_tokens:
+        if sum(sizes) <= draft.inner.sequence_tokens and not draft.memorizes:
             raise UserError(_TOO_LITTLE)
         piece_tokens = _piece_tokens(draft)
         for number, each in enumerate(held):

@@ -25,8 +25,8 @@ class RunSource(NamedTuple):
     split_of: int | None = None
 
 
-def run_sources(data: Sequence[str], heldout: str | None) -> list[RunSource]:
-    """The sources of `data`, and then those that are only held out.
+def run_sources(data: Sequence[str], heldout: str | None, *, memorize: bool = False) -> list[RunSource]:
+    """The sources of `data`, and then those that are only held out. With `memorize`, none is held out or tested.
 
     Raises:
         UserError: the options contradict each other.
@@ -34,13 +34,16 @@ def run_sources(data: Sequence[str], heldout: str | None) -> list[RunSource]:
     """
     if "local" in data and len(data) > 1:
         raise UserError("--data local cannot be mixed with other data; use only one of them")
+    if memorize and (heldout is not None or "local" in data):
+        other = "--data local" if "local" in data else "--heldout"
+        raise UserError(f"--memorize measures the loss on the training data, so it excludes {other}; use only one")
     if "local" in data and heldout is None:
         raise UserError("a run with --data local needs text for testing the model; name public text with --heldout")
     trained = [] if "local" in data else parse_sources(data)
-    splits = _heldout_splits(trained, heldout)
+    splits = {} if memorize else _heldout_splits(trained, heldout)
     if heldout is None or splits:
         sources = [
-            RunSource(each, is_trained=True, is_tested=index not in splits) for index, each in enumerate(trained)
+            RunSource(each, is_trained=True, is_tested=index not in splits and not memorize) for index, each in enumerate(trained)
         ]
         sources += [RunSource(each, is_trained=False, is_tested=True, split_of=index) for index, each in splits.items()]
     else:

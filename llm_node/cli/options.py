@@ -252,6 +252,14 @@ HeldoutTokensOption = Annotated[
         help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
     ),
 ]
+MemorizeOption = Annotated[
+    bool,
+    typer.Option(
+        "--memorize",
+        help="Learn every example by heart, as for a list of facts: hold nothing out, and train for 25 epochs or more "
+        "unless you set a length. Up to 20 short conversations are memorized without this option.",
+    ),
+]
 ThreadsOption = Annotated[
     int,
     typer.Option(

@@ -53,7 +53,7 @@ def shortness_warning(manifest: Manifest, budget: Budget) -> str:
 
 
 def repetition_warning(manifest: Manifest, budget: Budget, *, source_epochs: float) -> str:
-    """A warning if the run repeats its data more than MAX_EPOCHS times; otherwise empty.
+    """A warning if the run repeats its data more than MAX_EPOCHS times; otherwise empty. Memorizing needs that.
 
     Args:
         source_epochs: how often the shards already contain the source that mixing repeats most.
@@ -61,7 +61,7 @@ def repetition_warning(manifest: Manifest, budget: Budget, *, source_epochs: flo
     train_tokens = manifest.data.train_tokens
     budget = whole_run(manifest, budget)
     tokens = manifest.sync.total_tokens or outlook(manifest, budget).tokens
-    if not train_tokens or (epochs := source_epochs * tokens / train_tokens) <= MAX_EPOCHS + 0.01:
+    if manifest.memorizes or not train_tokens or (epochs := source_epochs * tokens / train_tokens) <= MAX_EPOCHS + 0.01:
         return ""
     if epochs <= default_epochs(manifest) + 0.01:  # tiny data needs them for enough steps
         return ""
@@ -74,4 +74,5 @@ def repetition_warning(manifest: Manifest, budget: Budget, *, source_epochs: flo
     return (
         f"Too much repetition: {reader} {data} {times} times, but more than {MAX_EPOCHS} times help little and can "
         f"overfit; use --epochs {advised:g}, or add more --data"
+        + ". If the model must learn every example, add --memorize instead" * manifest.is_fine_tuning
     )

@@ -98,7 +98,8 @@ def _data(data: DataSpec) -> str:
 def _training(trained: TrainedModel) -> list[str]:
     facts = [f"These are the weights after round {trained.round} of run `{trained.manifest.run_id}`."]
     if trained.approved_loss is not None:
-        facts.append(f"Loss on the organiser's held-out text: {trained.approved_loss:.3f} nats per token.")
+        text = "a sample of the training data" if trained.manifest.memorizes else "the organiser's held-out text"
+        facts.append(f"Loss on {text}: {trained.approved_loss:.3f} nats per token.")
     if trained.own_tokens:
         facts.append(f"The peer that exported this model trained on {trained.own_tokens:,} tokens itself.")
     records = _last_records(trained.manifest, trained.run_folder) if trained.run_folder else []
@@ -113,7 +114,8 @@ def _training(trained: TrainedModel) -> list[str]:
     ]
     if earlier := [round for round, _ in losses if round <= trained.round]:
         median = statistics.median(loss for round, loss in losses if round == max(earlier))
-        facts.append(f"Held-out loss that peers claim for round {max(earlier)}: {median:.3f} nats per token (median).")
+        kind = trained.manifest.evaluation_set.capitalize()
+        facts.append(f"{kind} loss that peers claim for round {max(earlier)}: {median:.3f} nats per token (median).")
     return facts
 
 

@@ -166,7 +166,7 @@ class Snapshots:
         if loss is None:
             await self._check_distance(ref, weights)
         elif not loss < limit:
-            raise _UnusableError(f"their held-out loss of {loss:.2f} is too high")
+            raise _UnusableError(f"their loss of {loss:.2f} is too high")
         return Downloaded(ref, weights, loss)
 
     def _approved_loss(self, ref: SnapshotRef) -> float:
@@ -229,7 +229,7 @@ class Snapshots:
         num_donors = len(self.offers.holders(found.ref))
         text = f"Downloaded the weights of round {found.ref.round} from {peers_text(num_donors)}"
         if found.loss is not None:
-            text += f"; held-out loss {loss_text(found.loss)}"
+            text += f"; {self.offers.run.manifest.evaluation_set} loss {loss_text(found.loss)}"
         self._node.events.info("snapshot_adopted", text, round=found.ref.round, loss=found.loss, donors=num_donors)
         self.withdraw(lambda held: held.round == found.ref.round)
         self.hold(found.ref)

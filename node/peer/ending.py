@@ -467,5 +467,5 @@ def report_end(events: EventLog, outcome: Outcome, *, loss: float | None, sees_a
         known = "" if sees_all else " that this peer sees"
         text = f"The run has ended. {holders} of the {peers} peers{known} hold the same model as this one"
     if loss is not None:
-        text += f"; held-out loss {loss_text(loss)}"
+        text += f"; loss {loss_text(loss)}"
     events.info("finished", text, loss=loss, agreed=outcome.is_common, holders=holders, peers=peers, sees_all=sees_all)

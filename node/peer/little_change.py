@@ -6,6 +6,9 @@ FEW_STEPS = 20
 """A few steps can lower the loss a lot without changing the model's answers."""
 LEAST_FALL = 0.02
 """The held-out loss must fall by this share of its initial value, or the user gets a warning."""
+MEMORIZED_LOSS = 0.1
+"""Above this loss on its own training answers, a model gets some of them wrong."""
+MEMORIZE_REMEDY = "If the model must learn every example, as in a list of facts, train again with --memorize"
 
 
 def little_change_warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int = 0) -> str:
@@ -17,6 +20,16 @@ def little_change_warning(manifest: Manifest, *, before: float | None, after: fl
     """
     if manifest.custom:  # a script counts its own steps, and its loss may have any scale
         return ""
+    warning = _warning(manifest, before=before, after=after, num_steps=num_steps)
+    return f"{warning} {MEMORIZE_REMEDY}." if warning and may_need_memorizing(manifest) else warning
+
+
+def may_need_memorizing(manifest: Manifest) -> bool:
+    """Whether `--memorize` is a possible remedy if the held-out loss of this run does not fall."""
+    return manifest.custom is None and manifest.is_fine_tuning and manifest.data.kind != "local" and not manifest.memorizes
+
+
+def _warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int) -> str:
     longer = "more --days" if manifest.sync.total_s else "more --epochs or --tokens"
     if 0 < num_steps < FEW_STEPS:
         other = "more data" if manifest.inner.steps_grow else "a lower inner.step_sequences"
@@ -24,7 +37,14 @@ def little_change_warning(manifest: Manifest, *, before: float | None, after: fl
             f"The run took only {num_steps} step{'s' * (num_steps > 1)}, so it has hardly changed the model; "
             f"train again with {longer}, or with {other}."
         )
-    if before is None or after is None or after <= (1 - LEAST_FALL) * before:
+    if before is None or after is None:
+        return ""
+    if manifest.memorizes:
+        # With --train-on all, the loss includes questions, which no model can predict.
+        if after <= MEMORIZED_LOSS or manifest.data.train_on == "all":
+            return ""
+        return f"The model has not yet memorized all of its data; train again with {longer}."
+    if after <= (1 - LEAST_FALL) * before:
         return ""
     if after > (1 + LEAST_FALL) * before:
         return (

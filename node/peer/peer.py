@@ -225,6 +225,7 @@ class Peer:
             stage=self._assignment.stage,
             agreed=None if outcome is None else outcome.is_common,
             is_handed_over=outcome is not None and outcome.is_handed_over,
+            evaluation_set=self.manifest.evaluation_set,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
             divergence=divergence_remedy(is_custom=bool(self.manifest.custom)) if progress.has_diverged else "",

@@ -25,6 +25,8 @@ class Summary:
     """Whether this peer has the same final model as the others; None if it left before the run ended."""
     is_handed_over: bool = False
     """Whether the bootstrap node has approved this peer's final model."""
+    evaluation_set: str = "held-out"
+    """What the two losses are measured on."""
     unit: str = "tokens"
     """What `tokens` counts."""
     privacy: str = ""

@@ -19,6 +19,7 @@ from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.private_streams import open_private, serve_private
 from protocol.run.records import ExchangeOutcome, Loss, PauseReason, Standing
+from protocol.run.manifest import EvaluationSet
 from protocol.version import FORMAT, checked_version, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
@@ -94,6 +95,8 @@ class RunStatus(_Strict):
     """What all fields with `tokens` in their name count, in the plural."""
     has_loss: bool
     """Whether the peers measure a held-out loss."""
+    evaluation_set: EvaluationSet = "held-out"
+    """What all fields with `heldout` in their name are measured on. A run that memorizes its data holds nothing out."""
 
 
 class StageStatus(_Strict):

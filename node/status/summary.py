@@ -181,6 +181,7 @@ class _DocumentBuilder:
             is_custom=manifest.custom is not None,
             unit=manifest.unit,
             has_loss=manifest.custom is None or manifest.custom.has_loss,
+            evaluation_set=manifest.evaluation_set,
         )
 
     def _swarm(self, diverged: list[PeerRecord]) -> SwarmStatus:
@@ -428,7 +429,7 @@ class _DocumentBuilder:
             found.append(f"{name} reports that its training has diverged.")
         elif record.heldout_loss is not None and record.heldout_loss > self._max_loss:
             found.append(
-                f"{name} reports a held-out loss of {record.heldout_loss:.3g}, which is worse than guessing. "
+                f"{name} reports a loss of {record.heldout_loss:.3g}, which is worse than guessing. "
                 "It is left out of the curve."
             )
         lag = self._round - record.round

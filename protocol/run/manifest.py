@@ -187,6 +187,9 @@ class TokenizerSpec(Section):
     """How the model writes conversations; empty for a model of plain text. Exported models have it too."""
 
 
+EvaluationSet = Literal["held-out", "training-set"]
+
+
 class SourceSpec(Section):
     """One `--data` of the run."""
 
@@ -210,6 +213,8 @@ class DataSpec(Section):
     """Merkle root of the held-out tokens on which every peer measures the loss."""
     heldout_tokens: int = Field(ge=17, le=4_194_304)
     """Number of held-out tokens."""
+    memorizes: bool = False
+    """Whether the model must learn every example. Then nothing is held out, and heldout is a sample of the training data."""
     train_tokens: int = Field(ge=0, lt=2**63)
     """Number of training tokens in all shards; 0 when kind is local."""
     expected_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
@@ -693,6 +698,16 @@ class Manifest(Section):
     def run_id(self) -> RunId:
         """SHA-256 of the canonical form."""
         return RunId(hashlib.sha256(self.canonical()).hexdigest())
+
+    @property
+    def memorizes(self) -> bool:
+        """See `DataSpec.memorizes`."""
+        return self.custom is None and self.data.memorizes
+
+    @property
+    def evaluation_set(self) -> EvaluationSet:
+        """What the loss is measured on. Messages put this before the word "loss"."""
+        return "training-set" if self.memorizes else "held-out"
 
     @property
     def blobs(self) -> list[str]:

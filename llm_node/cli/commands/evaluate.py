@@ -77,7 +77,7 @@ def evaluate(
     heldout = compare(start, trained, heldout_tokens(trained, store))
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
     document = evaluation_document(
-        trained, in_total(heldout, "held-out"), sources=heldout, others=others, scores=scores
+        trained, in_total(heldout, trained.manifest.evaluation_set), sources=heldout, others=others, scores=scores
     )
     if as_json:
         say_json(document)

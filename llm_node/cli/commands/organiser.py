@@ -27,6 +27,7 @@ from llm_node.cli.options import (
     HttpOption,
     ListenOption,
     LoraOption,
+    MemorizeOption,
     ModelOption,
     NameOption,
     PortMappingOption,
@@ -72,6 +73,7 @@ _LANGUAGE_OPTIONS = (
     "stages",
     "max_chars",
     "heldout_tokens",
+    "memorize",
 )
 
 
@@ -118,6 +120,7 @@ def init(
             "books:0.3 --data code:0.7` [default: stdlib]",
         ),
     ] = None,
+    memorize: MemorizeOption = False,
     epochs: EpochsOption = None,
     tokens: TokensOption = None,
     days: DaysOption = None,
@@ -189,6 +192,7 @@ def init(
         reading=ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where),
         train_on=train_on,
         heldout_tokens=heldout_tokens,
+        memorize=memorize,
         seed=seed,
         max_chars=max_chars,
         is_open=is_open,

@@ -23,6 +23,7 @@ from llm_node.cli.options import (
     HeldoutTokensOption,
     HomeOption,
     LoraOption,
+    MemorizeOption,
     MemoryOption,
     ModelOption,
     PortMappingOption,
@@ -66,6 +67,7 @@ def train(
     name: Annotated[
         str, typer.Option("--name", show_default=False, help="Name of the run [default: that of the data]")
     ] = "",
+    memorize: MemorizeOption = False,
     epochs: EpochsOption = None,
     tokens: TokensOption = None,
     days: DaysOption = None,
@@ -145,6 +147,7 @@ def train(
         data=data,
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,
+        memorize=memorize,
         reading=ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where),
         train_on=train_on,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),

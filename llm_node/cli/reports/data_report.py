@@ -67,7 +67,7 @@ def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobS
         if result.use.is_trained and num_trained > 1:
             share = 100 * source.train_tokens / manifest.data.train_tokens
             details.append(f"{share:.0f} % of the run's tokens{_repetition(result.epochs)}")
-        if result.use.is_tested and not source.heldout_tokens:
+        if result.use.is_tested and not source.heldout_tokens and not manifest.memorizes:
             details.append("No held-out loss of its own: it is too small, or its conversations are too long")
         if result.use.is_trained or not num_trained:
             details += sample_lines(result, tokenizer)

@@ -112,7 +112,8 @@ def summary_lines(summary: Summary) -> list[str]:
         f"failed: {summary.exchanges_failed}. Sent {size(summary.sent_bytes)}, received {size(summary.received_bytes)}."
     ]
     if summary.heldout_loss_start is not None and summary.heldout_loss_end is not None:
-        lines.append(f"Held-out loss {summary.heldout_loss_start:.3f} → {summary.heldout_loss_end:.3f} nats per token.")
+        change = f"{summary.heldout_loss_start:.3f} → {summary.heldout_loss_end:.3f}"
+        lines.append(f"{summary.evaluation_set.capitalize()} loss {change} nats per token.")
     if summary.privacy:
         lines.append(summary.privacy)
     if summary.finished and not (summary.is_handed_over or summary.divergence):

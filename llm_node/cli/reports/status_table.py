@@ -71,9 +71,9 @@ def render_status(document: StatusDocument) -> RenderableType:
 
 def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
     rounds = f"round {swarm.round}" + (f" of {run.total_rounds}" if run.total_rounds else "")
-    heldout = "held-out loss not measured yet"
+    heldout = f"{run.evaluation_set} loss not measured yet"
     if swarm.heldout_loss is not None:
-        heldout = f"held-out loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round})"
+        heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round})"
     parts = [
         *([heldout] if run.has_loss else []),
         rounds + (f", {duration(swarm.run_left_s)} left" if swarm.run_left_s else ""),

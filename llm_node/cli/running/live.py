@@ -114,7 +114,7 @@ class LiveView:
         rows: list[tuple[str, RenderableType]] = [
             ("round", _round(peer, self._console.width)),
             ("run", _run(peer)),
-            ("loss", f"{loss_text(progress.train_loss)} training · {held_out} held-out"),
+            ("loss", f"{loss_text(progress.train_loss)} training · {held_out} {peer.manifest.evaluation_set}"),
             ("speed", speed),
             ("swarm", f"{others_text} · {amount}"),
             ("saved", f"{duration(time.monotonic() - self._saved_at_s)} ago" if self._saved_at_s else "not yet"),

@@ -232,7 +232,7 @@ def result_lines(trained: TrainedModel, folder: Path) -> list[str]:
     except UserError as error:
         return [f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."]
     heldout = heldout_tokens(trained, store)
-    losses = in_total(compare(start, trained, heldout), "held-out")
+    losses = in_total(compare(start, trained, heldout), manifest.evaluation_set)
     examples = write_examples(start, trained, np.concatenate([*heldout.values()]))
     approved = ControlFile(folder, manifest).read().approved
     num_steps = approved.ledger.num_steps if approved is not None and approved.round == trained.round else 0
@@ -243,7 +243,7 @@ def result_lines(trained: TrainedModel, folder: Path) -> list[str]:
     return [
         *(line for example in examples for line in _example_lines(example)),
         "",
-        f"Held-out loss: {losses.start.mean:.3f} before, {losses.trained.mean:.3f} after{steps}",
+        f"{losses.name.capitalize()} loss: {losses.start.mean:.3f} before, {losses.trained.mean:.3f} after{steps}",
         *([f"warning: {warning}"] if warning else []),
     ]
 

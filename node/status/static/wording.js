@@ -22,11 +22,17 @@ const CUSTOM = {
   "join-how": "Install llm-node, get the training script from the organiser, and run it with this invitation link. You can stop at any time.",
   "join-memory-label": "Free memory, besides the script's",
 };
+// A run that memorizes its data holds nothing out.
+const MEMORIZING = {
+  "heldout-label": "On a fixed sample of it",
+  "peers-heldout": "Training-set loss",
+};
 
 export function drawWording({ run }) {
   const heading = run.unit.charAt(0).toUpperCase() + run.unit.slice(1);
   setTexts({
     ...(run.is_custom ? CUSTOM : LANGUAGE_MODEL),
+    ...(run.evaluation_set === "training-set" ? MEMORIZING : {}),
     unit: run.unit,
     "axis-unit": heading,
     "peers-speed": `${heading}/s`,

@@ -17,7 +17,7 @@ def test_both_held_out_sets_take_under_a_tenth(num_tokens: int) -> None:
     assert chosen == (8192, 8192) if num_tokens > 200_000 else chosen.private_tokens == 0
 
 
-@pytest.mark.parametrize(("num", "least"), [(8, 7), (20, 19), (50, 46), (91, 82), (300, 271)])
+@pytest.mark.parametrize(("num", "least"), [(21, 19), (50, 46), (91, 82), (300, 271)])
 def test_most_of_a_few_conversations_are_trained_and_the_report_says_so(tmp_path: Path, num: int, least: int) -> None:
     made = prepare(tmp_path, write_records(tmp_path / "chats.jsonl", pairs(num)))
     trained = made.trained.count("Answer")
@@ -27,9 +27,9 @@ def test_most_of_a_few_conversations_are_trained_and_the_report_says_so(tmp_path
     assert not made.private
 
 
-def test_one_conversation_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="add more conversations"):
-        prepare(tmp_path, write_records(tmp_path / "chats.jsonl", pairs(1)))
+def test_one_conversation_cannot_be_both_trained_and_held_out(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="add more conversations, or --memorize"):
+        prepare(tmp_path, write_records(tmp_path / "chats.jsonl", pairs(1)), heldout_tokens=20)
 
 
 @pytest.mark.slow

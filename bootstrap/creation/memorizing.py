@@ -1,0 +1,63 @@
+"""Prepares the data of a run whose model must learn every example, such as a list of facts.
+
+Such a run holds nothing out. A sample of its training data takes the place of the held-out set, so
+the checks of partners and checkpoints work as in any other run. The loss on that sample keeps
+falling while the model overfits, so the run ends with its last weights.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from bootstrap.creation.data_defaults import MIN_CONVERSATIONS_TO_HOLD_OUT, choose_heldout_size
+from model.data.packing import has_conversations
+from model.data.shards import boundary, decode_tokens
+from model.data.token_counts import TokenCounts
+from model.data.token_file import TokenFile
+from protocol.run.manifest import Manifest
+
+MAX_DEFAULT_TOKENS = 4096
+"""Larger data is memorized only on request, because the additional epochs would take a CPU too long."""
+MAX_ADVISED_TOKENS = 200_000
+"""The report names `--memorize` for fine-tuning data of up to this size."""
+_LEAST_SAMPLE_TOKENS = 2048
+
+
+def is_too_small_to_hold_out(counts: Sequence[TokenCounts]) -> bool:
+    """Whether these sources are so few short conversations that they are memorized by default."""
+    return (
+        all(each.is_chat for each in counts)
+        and sum(each.num_conversations for each in counts) < MIN_CONVERSATIONS_TO_HOLD_OUT
+        and sum(each.num_tokens for each in counts) <= MAX_DEFAULT_TOKENS
+    )
+
+
+def training_sample(file: TokenFile, draft: Manifest, *, train_tokens: int) -> bytes:
+    """The stored tokens on which the loss is measured. The file must have its training pieces."""
+    window_tokens = draft.inner.sequence_tokens + 1
+    missing = max(choose_heldout_size(train_tokens).public_tokens, _LEAST_SAMPLE_TOKENS, window_tokens)
+    parts = []
+    for piece in file.shuffled_pieces():
+        if missing <= 0:
+            break
+        part = piece if piece.is_conversation else piece.first(window_tokens)
+        parts.append(file.read(part))
+        missing -= part.num_tokens
+    return _extended(b"".join(parts), draft, text_tokens=0)
+
+
+def complete_shard(shard: bytes, draft: Manifest) -> bytes:
+    """A shard of which each epoch trains every token, however short it is.
+
+    The windows of plain text skip up to two sequences at the ends of a shard (model/data/batches.py).
+    """
+    return _extended(shard, draft, text_tokens=2 * draft.inner.sequence_tokens)
+
+
+def _extended(data: bytes, draft: Manifest, *, text_tokens: int) -> bytes:
+    """At least one window. Conversations get boundaries, which packing ignores. Plain text begins again."""
+    tokens = decode_tokens(data, draft.model.vocab_size)
+    missing = max(draft.inner.sequence_tokens + 1 - len(tokens), 0)
+    if has_conversations(tokens):
+        return data + np.full(missing, boundary(tokens.dtype), tokens.dtype).tobytes()
+    return np.resize(tokens, len(tokens) + max(missing, text_tokens)).tobytes()
