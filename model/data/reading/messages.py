@@ -118,7 +118,8 @@ def may_be_text(value: Any) -> bool:
 
 def to_tools(value: Any) -> list[dict[str, Any]] | None:
     """Descriptions of tools, each like {"type": "function", "function": {...}}. None if there are none."""
-    tools = [from_json(tool, "the tools") for tool in _as_list(from_json(value or [], "the tools") or [])]
+    listed = from_json(without_nulls(value or [], kept=("default",)), "the tools")
+    tools = [from_json(tool, "the tools") for tool in _as_list(listed or [])]
     if not all(isinstance(tool, dict) for tool in tools):
         raise UnusableRecordError("the tools are not a list of objects")
     return [_tool(tool) for tool in tools] or None
@@ -138,7 +139,7 @@ def _tool_call(call: Any) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise UnusableRecordError("a tool call has no name")
-    arguments = _first(function, ("arguments", "parameters", "input", "args")) or {}
+    arguments = without_nulls(_first(function, ("arguments", "parameters", "input", "args")) or {})
     for _ in range(2):  # some datasets have encoded them twice
         arguments = from_json(arguments, "the arguments of a tool call")
     if not isinstance(arguments, dict):
@@ -165,6 +166,19 @@ def _part_text(part: Any) -> str:
     if not isinstance(text, str):
         raise UnusableRecordError("the content of a message is not text")
     return text
+
+
+def without_nulls(value: Any, *, kept: tuple[str, ...] = ()) -> Any:
+    """A nested value without the fields that are None, except those named in `kept`.
+
+    Arrow gives all objects in a column the same fields, and fills in None. `datasets` writes these into JSON files too.
+    A string of JSON stays as it is, because its nulls are the author's.
+    """
+    if isinstance(value, dict):
+        return {key: without_nulls(item, kept=kept) for key, item in value.items() if item is not None or key in kept}
+    if isinstance(value, list) and value and not isinstance(value[0], int | float):
+        return [without_nulls(item, kept=kept) for item in value]
+    return value
 
 
 def _first(fields: dict[str, Any], keys: tuple[str, ...]) -> Any:

@@ -5,6 +5,7 @@ from typing import IO, Any
 
 from model.data.reading.columns import Row
 from model.data.reading.conversations import CONVERSATION_COLUMNS, MEDIA_COLUMNS
+from model.data.reading.messages import without_nulls
 from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableFileError
 from protocol.errors import DataError
@@ -58,12 +59,4 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Ite
 
 def without_absent_fields(row: dict[str, Any]) -> dict[str, Any]:
     """Arrow gives all objects in a column the same fields, and fills in None. This takes those fields out again."""
-    return {column: _pruned(value) if isinstance(value, list) else value for column, value in row.items()}
-
-
-def _pruned(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _pruned(item) for key, item in value.items() if item is not None}
-    if isinstance(value, list) and value and not isinstance(value[0], int | float):
-        return [_pruned(item) for item in value]
-    return value
+    return {column: without_nulls(value) if isinstance(value, list) else value for column, value in row.items()}

@@ -97,6 +97,17 @@ def test_tools_and_arguments_in_json_strings_are_decoded(tmp_path: Path) -> None
     assert conversation.answers == (1, 3)
 
 
+def test_null_arguments_and_properties_are_dropped_unless_they_are_in_a_json_string(tmp_path: Path) -> None:
+    properties = {"a": {"default": None, "enum": None}, "room": None}
+    tool = {"type": "function", "function": FUNCTION | {"parameters": {"type": "object", "properties": properties}}}
+    given = {"a": 1, "room": None, "range": [{"from": 0, "to": None}, None]}
+    calls = [{"name": "add", "arguments": arguments} for arguments in (given, json.dumps(given))]
+    conversation = read_one(tmp_path, {"messages": [USER, ANSWER | {"tool_calls": calls}], "tools": [tool]})
+    arguments = [call["function"]["arguments"] for call in conversation.messages[1]["tool_calls"]]
+    assert arguments == [{"a": 1, "range": [{"from": 0}, None]}, given]
+    assert conversation.tools == [{"type": "function", "function": FUNCTION}]
+
+
 def test_function_calls_of_sharegpt_become_tool_calls(tmp_path: Path) -> None:
     values = {"human": "Hi", "function_call": json.dumps(CALL["function"]), "observation": "1", "gpt": "Hello"}
     messages = [{"from": role, "value": value} for role, value in values.items()]

@@ -97,6 +97,8 @@ def test_a_wrong_filter_is_refused_in_one_line(tmp_path: Path, where: str, reaso
         {"prompt": [USER], "chosen": [GOOD], "rejected": [BAD]},
         {"prompt": "Hi", "chosen": [USER, GOOD], "rejected": [USER, BAD], "messages": [USER, BAD]},
         {"conversations": [USER], "chosen": GOOD, "rejected": BAD},
+        {"chosen_messages": [USER, GOOD], "rejected_messages": [USER, BAD]},
+        {"messages": [USER], "chosen_messages": [GOOD], "rejected_messages": [BAD]},
         {"chosen": "\n\nHuman: Hi\n\nAssistant: Hello", "rejected": "\n\nHuman: Hi\n\nAssistant: Go away"},
     ],
 )
