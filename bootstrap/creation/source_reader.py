@@ -97,6 +97,7 @@ class SourceReader:
             documents = self._sampled(documents, encoder, wanted_tokens)
         for document in encoder.encode(documents, result.read, name=result.name):
             self._add(document, file, number)
+        file.end_source(result.counts.drop_prefix)
         if not result.counts.num_tokens:
             raise UserError(f"all text of {result.name} is also in an earlier --data or held out; leave it out")
 
@@ -114,6 +115,7 @@ class SourceReader:
             result.num_heldout_copies += kept is not document
             if kept is not None:
                 self._add(kept, file, number)
+        file.end_source(result.counts.drop_prefix)
 
     def reserve(self, file: TokenFile) -> None:
         """Keep the documents of this held-out source from being trained."""

@@ -21,7 +21,8 @@ def hold_out(
     Short texts are taken first. Of long texts only the beginning is taken, so that the held-out set is varied.
 
     Args:
-        max_tokens: conversations are only taken whole, so the result may exceed `num_tokens`, but never this number.
+        max_tokens: conversations are only taken whole, with all their records (turns.py). So the result may exceed
+            `num_tokens`, but never this number.
     """
     limit = max(1, num_tokens // 4)
     held: dict[bytes, Piece] = {}
@@ -31,13 +32,17 @@ def hold_out(
         for document in file.documents(source):
             if total >= num_tokens or len(held) >= max_documents:
                 return list(held.values())
-            if document.num_tokens > limit and not takes_long and not document.is_conversation:
-                continue
             taken = held[document.digest].num_tokens if document.digest in held else 0
-            piece = document if document.is_conversation else document.first(min(taken + num_tokens - total, most))
-            if 0 < piece.num_tokens - taken <= max_tokens - total:
-                held[document.digest] = piece
-                total += piece.num_tokens - taken
+            if document.is_conversation:
+                pieces = [] if taken or document.num_tokens > max_tokens - total else file.group(document)
+            elif takes_long or document.num_tokens <= limit:
+                pieces = [document.first(min(taken + num_tokens - total, most))]
+            else:
+                continue
+            added = sum(piece.num_tokens for piece in pieces) - taken
+            if 0 < added <= max_tokens - total and len(held) + len(pieces) <= max_documents:
+                held |= {piece.digest: piece for piece in pieces}
+                total += added
     return list(held.values())
 
 

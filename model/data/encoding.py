@@ -24,6 +24,7 @@ from model.data.reading.report import ReadReport, UnusableRecordError
 from model.data.samples import Rendered, SampleWriter, TrainingSample
 from model.data.shards import Tokens, boundary, token_dtype
 from model.data.tokenizer import Tokenizer
+from model.data.turns import TurnHashes, turn_hashes
 from protocol.errors import DataError
 
 T = TypeVar("T")
@@ -63,6 +64,7 @@ class Encoded(NamedTuple):
     num_bytes: int
     num_samples: int = 0
     question: Question = Question()
+    hashes: TurnHashes = TurnHashes()
 
     @property
     def is_conversation(self) -> bool:
@@ -183,7 +185,8 @@ class Encoder:
             report.omit_answer(self._too_long, place)
         for reason in rendered.changes:
             report.change_answer(reason, place)
-        return Encoded(np.concatenate(parts), hashlib.sha256(data).digest(), len(data), len(parts), question)
+        digest = hashlib.sha256(data).digest()
+        return Encoded(np.concatenate(parts), digest, len(data), len(parts), question, turn_hashes(rendered.conversation))
 
     def _fitted(
         self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from model.data.encoding import Encoder
+from model.data.encoding import Encoded, Encoder
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
@@ -34,7 +34,7 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
 def read_local_data(
     path: Path, manifest: Manifest, tokenizer_json: bytes, *, reading: ReadOptions
 ) -> tuple[Tokens, str]:
-    """The tokens of a file or folder without duplicates, and what was read, repaired and skipped, in one line.
+    """The tokens of a file or folder without duplicates and prefixes, and what was read, repaired and skipped, in one line.
 
     Raises:
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
@@ -43,7 +43,7 @@ def read_local_data(
     source = Source(str(path.absolute()))
     report = ReadReport()
     counts = TokenCounts()
-    documents: dict[bytes, Tokens] = {}
+    documents: dict[bytes, Encoded] = {}
     for document in encoder.encode(read_source(source, report, reading=reading), report, name=source.name):
         if len(document.tokens) > MAX_TOKENS_PER_BYTE * document.num_bytes + _MAX_ADDED_TOKENS:
             raise DataError(
@@ -51,10 +51,13 @@ def read_local_data(
                 "text, so it may repeat the text; join another run"
             )
         counts.add(document, is_duplicate=document.digest in documents)
-        documents.setdefault(document.digest, document.tokens)
+        documents.setdefault(document.digest, document)
+    prefixes = {prefix for document in documents.values() for prefix in document.hashes.prefixes}
+    for document in [each for each in documents.values() if each.hashes.whole in prefixes]:
+        counts.drop_prefix(documents.pop(document.digest))
     if counts.num_tokens <= manifest.inner.sequence_tokens:
         raise DataError(
             f"{path} has only {counts.num_tokens:,} tokens, but more than {manifest.inner.sequence_tokens:,} are needed; "
             + " | ".join(["add text", *report.skipped_lines()[:2]])
         )
-    return np.concatenate(list(documents.values())), "; ".join([*report.lines(), *counts.lines()])
+    return np.concatenate([each.tokens for each in documents.values()]), "; ".join([*report.lines(), *counts.lines()])

@@ -9,7 +9,7 @@ from model.data.encoding import Encoded
 
 @dataclass
 class TokenCounts:
-    """The counts of one source. Duplicates are counted only in `num_duplicates`.
+    """The counts of one source. Duplicates and prefixes (turns.py) are counted only as such.
 
     Attributes:
         num_trained: tokens that count in the loss.
@@ -20,6 +20,7 @@ class TokenCounts:
     num_trained: int = 0
     num_bytes: int = 0
     num_duplicates: int = 0
+    num_prefixes: int = 0
     num_documents: int = 0
     num_conversations: int = 0
     num_samples: int = 0
@@ -33,14 +34,22 @@ class TokenCounts:
         """Count a document."""
         if is_duplicate:
             self.num_duplicates += 1
-            return
-        self.num_documents += 1
-        self.num_tokens += len(document.tokens)
-        self.num_trained += int(np.count_nonzero(document.tokens >= 0))
-        self.num_bytes += document.num_bytes
+        else:
+            self._count(document, 1)
+
+    def drop_prefix(self, document: Encoded) -> None:
+        """Take back a conversation that was counted, because a longer one contains it."""
+        self.num_prefixes += 1
+        self._count(document, -1)
+
+    def _count(self, document: Encoded, sign: int) -> None:
+        self.num_documents += sign
+        self.num_tokens += sign * len(document.tokens)
+        self.num_trained += sign * int(np.count_nonzero(document.tokens >= 0))
+        self.num_bytes += sign * document.num_bytes
         if document.is_conversation:
-            self.num_conversations += 1
-            self.num_samples += document.num_samples
+            self.num_conversations += sign
+            self.num_samples += sign * document.num_samples
 
     def lines(self, *, is_trained: bool = True) -> list[str]:
         """The counts in words."""
@@ -48,6 +57,11 @@ class TokenCounts:
         percent = f"{100 * share:.0f}" if share >= 0.01 else f"{100 * share:.2g}"
         use = "are trained" if is_trained else "count in the loss"
         lines = [f"{self.num_tokens:,} tokens, of which {percent} % {use}; duplicates dropped: {self.num_duplicates:,}"]
+        if self.num_prefixes:
+            lines.append(
+                "Records that a longer one continues are dropped, so that their answers are trained only once: "
+                f"{self.num_prefixes:,}"
+            )
         if self.num_samples > self.num_conversations:
             lines.append(
                 f"{self.num_conversations:,} conversations give {self.num_samples:,} samples, because the chat template "

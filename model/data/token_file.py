@@ -1,19 +1,23 @@
 """Keeps tokenised documents on disk, drops duplicates, and shuffles them, in constant memory.
 
 The tokens are appended to one temporary file. A temporary SQLite database lists the documents by their hash. So a
-duplicate is found at once, and the order of the hashes is a shuffle that is the same on every machine.
+duplicate is found at once, and the order of the hashes is a shuffle that is the same on every machine. The database also
+finds the records that belong to one conversation (turns.py).
 """
 
 import hashlib
 import os
 import sqlite3
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from typing import IO, NamedTuple
 
+import numpy as np
+
 from model.data.documents import Document
 from model.data.encoding import Encoded, Question
+from model.data.turns import GREETING_CONVERSATIONS, HASH_BYTES, group_of
 from protocol.errors import DataError
 
 
@@ -48,6 +52,11 @@ class TokenFile:
             "CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source, question, question_start) "
             "WITHOUT ROWID"
         )
+        index.execute("CREATE TABLE conversations (digest, whole, turns, num_bytes, num_samples)")
+        index.execute("CREATE TABLE prefixes (whole PRIMARY KEY) WITHOUT ROWID")
+        index.execute("CREATE TABLE earlier_turns (turn, last, PRIMARY KEY (turn, last)) WITHOUT ROWID")
+        index.execute("CREATE TABLE members (digest PRIMARY KEY, source, group_hash) WITHOUT ROWID")
+        index.execute("CREATE INDEX groups ON members (source, group_hash)")
         index.execute("CREATE TABLE reserved (digest PRIMARY KEY) WITHOUT ROWID")
         index.execute("CREATE TABLE pieces (digest, start, size, is_conversation)")
 
@@ -65,7 +74,53 @@ class TokenFile:
             return False
         self._file.write(document.tokens.data)
         self._num_tokens += len(document.tokens)
+        if (hashes := document.hashes).turns:
+            sizes = document.num_bytes, document.num_samples
+            conversation = document.digest, hashes.whole, b"".join(hashes.turns), *sizes
+            self._index.execute("INSERT INTO conversations VALUES (?, ?, ?, ?, ?)", conversation)
+            self._index.executemany("INSERT OR IGNORE INTO prefixes VALUES (?)", zip(hashes.prefixes))
+            earlier = [(turn, hashes.turns[-1]) for turn in hashes.turns[:-1]]
+            self._index.executemany("INSERT OR IGNORE INTO earlier_turns VALUES (?, ?)", earlier)
         return True
+
+    def end_source(self, on_prefix: Callable[[Encoded], None]) -> None:
+        """Call this after the last document of each source. It drops the source's prefixes, and groups its other records.
+
+        Args:
+            on_prefix: is called with each dropped record.
+        """
+        index = self._index
+        query = (
+            "SELECT digest, start, size, num_bytes, num_samples FROM conversations JOIN documents USING (digest) "
+            "WHERE whole IN prefixes"
+        )
+        for digest, start, size, *sizes in index.execute(query):
+            tokens = np.frombuffer(self.read(Piece(digest, start, size, True)), f"<i{self._token_bytes}")
+            on_prefix(Encoded(tokens, digest, *sizes))
+        index.execute("DELETE FROM documents WHERE digest IN (SELECT digest FROM conversations WHERE whole IN prefixes)")
+        if index.execute("SELECT 1 FROM earlier_turns").fetchone():  # data with single turns has no groups
+            self._group_conversations()
+        for table in ("conversations", "prefixes", "earlier_turns"):
+            index.execute(f"DELETE FROM {table}")
+
+    def _group_conversations(self) -> None:
+        query = (
+            "SELECT turn FROM earlier_turns WHERE last NOT IN (SELECT turn FROM earlier_turns) "
+            "GROUP BY turn HAVING count(*) >= ?"
+        )
+        greetings = {turn for (turn,) in self._index.execute(query, (GREETING_CONVERSATIONS,))}
+        query = "SELECT digest, source, turns FROM conversations JOIN documents USING (digest)"
+        for digest, source, joined in self._index.execute(query):
+            turns = [joined[start : start + HASH_BYTES] for start in range(0, len(joined), HASH_BYTES)]
+            self._index.execute("INSERT INTO members VALUES (?, ?, ?)", (digest, source, group_of(turns, greetings)))
+
+    def group(self, document: Piece) -> list[Piece]:
+        """A document, and all other records of its source that belong to the same conversation."""
+        query = (
+            "SELECT digest, start, size, is_conversation FROM documents WHERE digest IN (SELECT other.digest FROM "
+            "members AS own JOIN members AS other USING (source, group_hash) WHERE own.digest = ?) ORDER BY digest"
+        )
+        return [*map(Piece._make, self._index.execute(query, (document.digest,)))] or [document]
 
     def documents(self, source: int) -> Iterator[Piece]:
         """The documents of a source in the order of their hashes."""
