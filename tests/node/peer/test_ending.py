@@ -92,6 +92,7 @@ async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_wit
     assert_one_model(swarm, "a", "b")
     (chosen,) = swarm.events("organiser", "earlier_model")
     assert chosen["loss"] == min(each.approved.loss or 0.0 for each in kept(swarm)) < chosen["last_loss"]
+    assert swarm.recorded["organiser"].texts("earlier_model")[0].endswith("train again with --memorize")
     assert approved_round(swarm) == 6
     assert has_weights(swarm, "a", exported(swarm))
     assert has_weights(swarm, "a", exported(swarm, round=chosen["round"]))

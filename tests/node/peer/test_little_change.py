@@ -2,9 +2,8 @@
 
 import pytest
 
-from bootstrap.creation.new_run import NO_HASH, planned_run
+from bootstrap.creation.new_run import planned_run
 from node.peer.little_change import little_change_warning
-from protocol.run.manifest import InitialStateSpec, Manifest
 
 
 @pytest.mark.parametrize(
@@ -25,19 +24,14 @@ def test_the_warning_names_the_cause_and_a_remedy(
     assert ("--epochs" in warning) == bool(warning) == bool(words)
 
 
-def fine_tuning(*, memorizes: bool) -> Manifest:
-    run = planned_run("1m")
-    data = run.data.model_copy(update={"memorizes": memorizes})
-    return run.model_copy(update={"optional_data": data, "initial_state": InitialStateSpec(files=[NO_HASH])})
-
-
 @pytest.mark.parametrize(("after", "num_steps"), [(3.0, 0), (3.5, 500), (2.9, 10)])
-def test_fine_tuning_that_ends_with_an_early_or_worse_model_names_memorizing(after: float, num_steps: int) -> None:
-    warning = little_change_warning(fine_tuning(memorizes=False), before=3.0, after=after, num_steps=num_steps)
+def test_a_run_that_ends_with_an_early_or_worse_model_names_memorizing(after: float, num_steps: int) -> None:
+    warning = little_change_warning(planned_run("1m"), before=3.0, after=after, num_steps=num_steps)
     assert warning.endswith("train again with --memorize.")
 
 
 def test_a_run_that_memorizes_must_reach_a_low_loss() -> None:
-    run = fine_tuning(memorizes=True)
+    run = planned_run("1m")
+    run = run.model_copy(update={"optional_data": run.data.model_copy(update={"memorizes": True})})
     assert not little_change_warning(run, before=3.0, after=0.01, num_steps=100)
     assert little_change_warning(run, before=3.0, after=0.5, num_steps=100).endswith("more --epochs or --tokens.")

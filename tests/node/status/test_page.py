@@ -338,6 +338,16 @@ async def test_a_custom_run_is_shown_with_its_own_unit_and_loss(
         await _check_fit(page, f"custom-{name}")
 
 
+async def test_the_loss_of_a_run_that_memorizes_is_not_called_held_out(
+    browser: BrowserContext, full: StatusDocument
+) -> None:
+    document = replaced(full, run=replaced(full.run, evaluation_set="training-set"))
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#heldout-label")).to_have_text("On a fixed sample of it")
+        await expect(page.locator("#peers-heldout")).to_have_text("Training-set loss")
+        assert "unseen" not in await page.locator("body").inner_text()
+
+
 async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, full: StatusDocument) -> None:
     points = [replaced(each, round=round) for round, each in enumerate(full.curve.points)]
     texts = {120: "The peak learning rate is 0.001", 250: "Rounds last 3 s (automatic pace)", 9000: "<b>later</b>"}
