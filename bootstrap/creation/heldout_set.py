@@ -7,7 +7,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bootstrap.creation.data_defaults import HELDOUT_SHARE, HELDOUT_TOKENS, MIN_CONVERSATIONS_TO_HOLD_OUT, choose_heldout_size, heldout_limit
+from bootstrap.creation.data_defaults import (
+    HELDOUT_SHARE,
+    HELDOUT_TOKENS,
+    MIN_CONVERSATIONS_TO_HOLD_OUT,
+    choose_heldout_size,
+    heldout_limit,
+)
 from model.data.batches import has_sequence
 from model.data.dataset import hold_out, split_position
 from model.data.shards import boundary, token_dtype

@@ -43,7 +43,8 @@ def run_sources(data: Sequence[str], heldout: str | None, *, memorize: bool = Fa
     splits = {} if memorize else _heldout_splits(trained, heldout)
     if heldout is None or splits:
         sources = [
-            RunSource(each, is_trained=True, is_tested=index not in splits and not memorize) for index, each in enumerate(trained)
+            RunSource(each, is_trained=True, is_tested=index not in splits and not memorize)
+            for index, each in enumerate(trained)
         ]
         sources += [RunSource(each, is_trained=False, is_tested=True, split_of=index) for index, each in splits.items()]
     else:

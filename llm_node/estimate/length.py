@@ -74,5 +74,6 @@ def repetition_warning(manifest: Manifest, budget: Budget, *, source_epochs: flo
     return (
         f"Too much repetition: {reader} {data} {times} times, but more than {MAX_EPOCHS} times help little and can "
         f"overfit; use --epochs {advised:g}, or add more --data"
-        + ". If the model must learn every example, add --memorize instead" * bool(manifest.sync.total_tokens)
+        + ". If the model must learn every example, add --memorize instead"
+        * bool(manifest.sync.total_tokens)
     )

@@ -186,7 +186,9 @@ class Encoder:
         for reason in rendered.changes:
             report.change_answer(reason, place)
         digest = hashlib.sha256(data).digest()
-        return Encoded(np.concatenate(parts), digest, len(data), len(parts), question, turn_hashes(rendered.conversation))
+        return Encoded(
+            np.concatenate(parts), digest, len(data), len(parts), question, turn_hashes(rendered.conversation)
+        )
 
     def _fitted(
         self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]

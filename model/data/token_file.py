@@ -97,7 +97,9 @@ class TokenFile:
         for digest, start, size, *sizes in index.execute(query):
             tokens = np.frombuffer(self.read(Piece(digest, start, size, True)), f"<i{self._token_bytes}")
             on_prefix(Encoded(tokens, digest, *sizes))
-        index.execute("DELETE FROM documents WHERE digest IN (SELECT digest FROM conversations WHERE whole IN prefixes)")
+        index.execute(
+            "DELETE FROM documents WHERE digest IN (SELECT digest FROM conversations WHERE whole IN prefixes)"
+        )
         if index.execute("SELECT 1 FROM earlier_turns").fetchone():  # data with single turns has no groups
             self._group_conversations()
         for table in ("conversations", "prefixes", "earlier_turns"):

@@ -119,7 +119,11 @@ def report_divergence(losses: LossHistory, *, manifest: Manifest, progress: Prog
     progress.has_diverged = losses.has_diverged
     if losses.has_diverged:
         loss = losses.too_high
-        sign = "the loss is not finite" if loss is None else f"the {manifest.evaluation_set} loss has risen to {loss_text(loss)}"
+        sign = (
+            "the loss is not finite"
+            if loss is None
+            else f"the {manifest.evaluation_set} loss has risen to {loss_text(loss)}"
+        )
         text = f"Training has diverged: {sign}. {divergence_remedy(is_custom=manifest.custom is not None)}"
         events.warn("run_diverged", text, until=["run_recovered"], loss=loss)
     else:

@@ -59,7 +59,9 @@ class HeldoutEvaluation:
         if loss is not None:
             progress.count_heldout_loss(loss.mean, round)
             sources = ", ".join(f"{name} {each:.3f}" for name, each in (loss.sources or {}).items())
-            text = f"Round {round}: {self._run.manifest.evaluation_set} loss {loss_text(loss.mean)}" + (f" ({sources})" if sources else "")
+            text = f"Round {round}: {self._run.manifest.evaluation_set} loss {loss_text(loss.mean)}" + (
+                f" ({sources})" if sources else ""
+            )
             self._events.detail("heldout_loss", text, round=round, loss=round_to(loss.mean), sources=loss.sources)
             self._state.losses.count_loss(loss.mean, train_loss=progress.train_loss, manifest=manifest)
             report_divergence(

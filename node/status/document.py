@@ -17,9 +17,9 @@ from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
+from protocol.run.manifest import EvaluationSet
 from protocol.run.private_streams import open_private, serve_private
 from protocol.run.records import ExchangeOutcome, Loss, PauseReason, Standing
-from protocol.run.manifest import EvaluationSet
 from protocol.version import FORMAT, checked_version, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport

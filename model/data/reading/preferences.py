@@ -6,7 +6,12 @@ from typing import Any
 from model.data.reading.messages import ROLE_KEYS, as_message_list
 from model.data.reading.report import UnusableRecordError
 
-_PAIRS = (("chosen", "rejected"), ("chosen_messages", "rejected_messages"), ("chosen_response", "rejected_response"), ("response_chosen", "response_rejected"))
+_PAIRS = (
+    ("chosen", "rejected"),
+    ("chosen_messages", "rejected_messages"),
+    ("chosen_response", "rejected_response"),
+    ("response_chosen", "response_rejected"),
+)
 PREFERENCE_COLUMNS = frozenset(column for pair in _PAIRS for column in pair)
 _PROMPT_COLUMNS = "prompt", "instruction", "question", "query", "input", "messages", "conversations", "conversation"
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant): ?")

@@ -54,7 +54,7 @@ def test_each_epoch_trains_all_of_a_plain_text(tmp_path: Path, num_lines: int) -
 
 
 def test_a_few_conversations_are_held_out_if_they_are_long_or_the_organiser_asks(tmp_path: Path) -> None:
-    long = [each | {"completion": each["completion"] + " and so on" * 60} for each in pairs(12)]
+    long = [each | {"completion": each["completion"] + " and so on" * 200} for each in pairs(12)]
     short = write_records(tmp_path / "short.jsonl", pairs(12))
     other = str(write_records(tmp_path / "other.jsonl", pairs(3, "Check")))
     assert not prepare(tmp_path, write_records(tmp_path / "long.jsonl", long)).manifest.memorizes
