@@ -16,8 +16,8 @@ LARGE_DATA_TOKENS = 100_000_000
 TINY_DATA_EPOCHS = 10
 """Tiny data is repeated up to this often, so that the run has enough steps."""
 MEMORIZING_EPOCHS = 25
-MEMORIZING_STEPS = 100
-"""A run that memorizes its data takes at least this many of both. They sufficed for twelve facts (docs/log.md)."""
+MEMORIZING_SEQUENCES = 100
+"""A run that memorizes its data trains at least this many of both. They sufficed for twelve facts (docs/log.md)."""
 TOKENS_PER_PARAMETER = 20
 """For a new model (Hoffmann et al., arXiv 2203.15556)."""
 DAY_S = 86_400.0
@@ -42,7 +42,7 @@ def default_epochs(manifest: Manifest) -> float:
     """The length that suits the model and the data, whose size must be known."""
     tokens = manifest.train_tokens
     if manifest.memorizes:
-        return max(MEMORIZING_EPOCHS, math.ceil(MEMORIZING_STEPS * manifest.inner.sequence_tokens / tokens))
+        return max(MEMORIZING_EPOCHS, math.ceil(MEMORIZING_SEQUENCES * manifest.inner.sequence_tokens / tokens))
     if not manifest.is_fine_tuning:
         return min(TOKENS_PER_PARAMETER * manifest.num_parameters / tokens, MAX_EPOCHS)
     usual = min(math.ceil(LARGE_DATA_TOKENS / tokens), FINE_TUNING_EPOCHS)

@@ -44,7 +44,7 @@ def test_the_traffic_per_day_is_given_for_every_number_of_partners(run: Run, par
 
 def summary(**changes: object) -> Summary:
     zeros: dict[str, object] = {field.name: 0 for field in fields(Summary)}
-    values = zeros | {"stage": None, "agreed": None, "unit": "tokens"}
+    values = zeros | {"stage": None, "agreed": None, "unit": "tokens", "evaluation_set": "held-out"}
     loss = {"heldout_loss_start": None, "heldout_loss_end": None, "time_to_first_step_s": None, "finished": False}
     return Summary(**(values | loss | changes))  # type: ignore[arg-type]
 
