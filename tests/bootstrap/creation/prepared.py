@@ -41,7 +41,7 @@ def prepare(folder: Path, *sources: Path | str, **changes: Any) -> Prepared:
     (private := folder / "private").mkdir(exist_ok=True)
     data = run_data(asked)
     made = make_run(asked, store, data=data, private=private)
-    tokenizer = Tokenizer(store.read(made.tokenizer_blob))
+    tokenizer = Tokenizer.of_run(store.read(made.tokenizer_blob), made.tokenizer)
 
     def text(blobs: list[bytes]) -> str:
         parts = between_boundaries(decode_tokens(b"".join(blobs), made.model.vocab_size))
