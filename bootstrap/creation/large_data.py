@@ -6,11 +6,11 @@ position instead. Parts grow quickly, so there are few of them.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from bootstrap.creation.run_sources import RunSource
 from model.data.reading.options import ReadOptions
@@ -68,6 +68,18 @@ def first_share(source_tokens: Sequence[float]) -> float:
 def job_file(private: Path, manifest: Manifest) -> Path:
     """The file with the `PartsJob` of a run. It is not named by the run's id, because the manifest may still be edited."""
     return private / f"{str(manifest.data.index)[:16]}-{manifest.data.expected_tokens}.parts.json"
+
+
+def move_sources(path: Path, moves: Mapping[str, str]) -> None:
+    """Give the sources of a saved `PartsJob` their new absolute paths. Raises UserError if the file cannot be written."""
+    try:
+        job = PartsJob.model_validate_json(path.read_bytes())
+    except (OSError, ValidationError):  # most runs have none, and later_parts.py reports a damaged one
+        return
+    for number, use in enumerate(job.sources):
+        if use.source.location in moves:
+            job.sources[number] = use._replace(source=replace(use.source, location=moves[use.source.location]))
+    job.save(path)
 
 
 def _with_absolute_path(use: RunSource) -> RunSource:

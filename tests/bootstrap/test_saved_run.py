@@ -1,13 +1,16 @@
 """Which run `llm-node train` continues."""
 
+import os
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from bootstrap.creation.large_data import PartsJob, job_file
 from bootstrap.creation.new_run import planned_run
 from bootstrap.creation.run_length import RunLength
-from bootstrap.saved_run import SavedRun, peer_home
+from bootstrap.creation.run_sources import run_sources
+from bootstrap.saved_run import SavedRun, earlier_name, peer_home
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
 from node.runtime.home import Home
@@ -38,6 +41,58 @@ def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_p
         changed.find("stop")
     assert changed.find("resume") == manifest
     assert changed.find("new") is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("a/train.txt", "a/train.txt"),
+        ("a/train.txt", "b/train (1).txt"),
+        ("a:2", "b:2"),
+        ("a,split=train", "b,split=train"),
+    ],
+)
+def test_the_same_contents_continue_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str
+) -> None:
+    def upload(argument: str, text: str, time_s: int) -> None:
+        file = Path(argument) if "/" in argument else Path(argument[0], "train.txt")
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(text)
+        os.utime(file, (time_s, time_s))
+        file.with_name("test.txt").write_text("tests")
+
+    monkeypatch.chdir(tmp_path)
+    home = Home.at(tmp_path / "home")
+    upload(old, "first", 1)
+    asked = request(tmp_path, data=[old])
+    SavedRun(home, asked).save(manifest := planned_run("1m"))
+    path = job_file(home.organiser_folder(), manifest)
+    PartsJob(sources=run_sources([old], None), reading=asked.reading, max_chars=0, extents=[1], first_share=0.1).save(
+        path
+    )
+    upload(new, "first", 2)
+    again = replace(asked, data=[new])
+    assert earlier_name(home, replace(again, name="renamed")) == asked.name
+    assert SavedRun(home, again).find("new") == manifest
+    [use] = PartsJob.model_validate_json(path.read_bytes()).sources
+    assert use.source.location == str(tmp_path / (new if "/" in new else "b")), "the rest is read from the new place"
+    upload(new, "other", 3)
+    assert earlier_name(home, replace(again, name="renamed")) == "renamed"
+    assert SavedRun(home, again).has_changed
+
+
+def test_files_with_the_same_paths_and_times_are_not_read_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = Home.at(tmp_path / "home")
+    (data := tmp_path / "a.txt").write_text("first")
+    asked = request(tmp_path, data=[str(data)])
+    SavedRun(home, asked).save(manifest := planned_run("1m"))
+    os.utime(data, (1, 1))
+    assert SavedRun(home, asked).find("new") == manifest
+    monkeypatch.delattr("bootstrap.saved_run._content_hash")
+    assert SavedRun(home, asked).find("new") == manifest
 
 
 def test_an_export_into_the_data_folder_does_not_change_the_data(tmp_path: Path) -> None:

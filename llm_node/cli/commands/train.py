@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -133,6 +134,7 @@ def train(
     page_address(http)
     from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
+    from bootstrap.saved_run import earlier_name
     from llm_node.cli.whole_run.train import Hosting, run_training  # takes seconds, so it comes after the checks
     from node.peer.options import PeerOptions
     from node.runtime.home import Home
@@ -154,6 +156,8 @@ def train(
         must_end=True,
         overrides=overrides,
     )
+    if not name:
+        request = replace(request, name=earlier_name(place, request))
     hosting = Hosting(
         listen=addresses["listen"],
         announce=addresses["announce"],
