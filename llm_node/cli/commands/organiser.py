@@ -114,7 +114,7 @@ def init(
         typer.Option(
             "--data",
             metavar="SOURCE[:WEIGHT]",
-            help="Text or conversations to train on: a file or folder (text, json, jsonl, csv or parquet, also compressed), "
+            help="Text or conversations to train on: a file or folder (text, JSON, tables, PDF, Word or HTML), "
             "a dataset on the Hugging Face Hub, an https address, `stdlib` (the source code of Python's standard library) or "
             "`local` (each volunteer trains on local data). May be repeated, with weights that hold in tokens: `--data "
             "books:0.3 --data code:0.7` [default: stdlib]",

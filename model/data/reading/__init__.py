@@ -1,5 +1,5 @@
 """Turns an argument of `--data` into texts and conversations.
 
 Start with sources.py. It gets bytes from local.py or web.py, or rows from the Hub. readers.py recognises the format, and
-records.py finds the texts and conversations.
+records.py finds the texts and conversations. office.py reads PDF, Word, HTML and Excel.
 """

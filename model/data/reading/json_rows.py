@@ -14,7 +14,6 @@ from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row
 from model.data.reading.messages import ROLE_KEYS
 from model.data.reading.report import ReadReport, UnusableFileError, quoted
 from model.data.reading.streams import CHUNK_BYTES, as_file
-from model.data.reading.text import INVALID
 
 _WRAPPER_KEYS = frozenset({"data", "train", "rows", "records", "items", "examples", "instances", "documents", "texts"})
 _TOO_LONG = f"a record has more than {MAX_RECORD_CHARS:,} characters; write one record per line"
@@ -98,11 +97,11 @@ def json_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Iter
 
 
 def _for_ijson(text: str) -> bytes:
-    """Rewrites what Python's `json` accepts and ijson does not. Invalid characters become NUL, which is counted later."""
+    """Rewrites what Python's `json` accepts and ijson does not. Half a surrogate pair becomes NUL, which is counted later."""
     text = _ODD_NUMBER.sub(_plain_number, text)
     if _SURROGATE.search(text):
         text = _ESCAPE.sub(lambda match: match[1] or r"\u0000", text)
-    return text.replace("\ufeff", "").replace(INVALID, r"\u0000").encode()
+    return text.replace("\ufeff", "").encode()
 
 
 def _plain_number(match: re.Match[str]) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from model.data.documents import Document, SourcePlace
 from model.data.reading.folders import iter_paths
+from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS
 from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
@@ -24,6 +25,8 @@ _DESCRIPTION = re.compile(
     r"|(dataset_infos?|dataset_dict|state|croissant|datapackage|(dataset-)?metadata)\.(json|ya?ml)",
     re.IGNORECASE,
 )
+_LISTED_SUFFIXES = frozenset({*DOCUMENT_SUFFIXES, *OTHER_FORMATS, ".txt", ".csv", ".tsv", ".xlsx"})
+"""The user probably meant to train on such files, so the report lists those that are skipped."""
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 
 
@@ -51,7 +54,7 @@ def read_local(path: Path, report: ReadReport, *, reading: ReadOptions, split: s
                 raise UnusableFileError("describes the dataset")
             yield from _read(file, name, report, reading=reading, is_named=num_files == 1)
         except UnusableFileError as error:
-            report.skip(str(error), SourcePlace(name))
+            report.skip(str(error), SourcePlace(name), is_listed=format_suffix(name) in _LISTED_SUFFIXES)
         report.done_bytes = end_bytes
 
 

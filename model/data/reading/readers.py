@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import re
 import tempfile
@@ -15,14 +16,15 @@ from typing import TextIO
 from model.data.documents import Document, SourcePlace
 from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row, check_filtered_columns
 from model.data.reading.json_rows import has_one_record_per_line, json_rows, jsonl_rows
+from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, document_text, excel_sheets
 from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import COMPRESSED_SUFFIXES, as_file, decompressed, look_ahead
-from model.data.reading.text import decode, encoding_of, read_text
+from model.data.reading.text import check_encoding, decode, decode_head, read_text
 
-RECORD_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")
+RECORD_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".xlsx")
 _HEAD_BYTES = 256 * 1024
 _JSON_LINE = re.compile(r'{"(text|messages)":')
 """How files of JSON lines usually begin, whatever their names are."""
@@ -69,9 +71,23 @@ def read_file(file: InputFile, report: ReadReport, *, reading: ReadOptions) -> I
 def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
     start_bytes = report.done_bytes
     head_bytes, chunks = look_ahead(decompressed(_counted(file.chunks, report)), _HEAD_BYTES)
-    head = head_bytes.decode(encoding_of(head_bytes), "replace").lstrip("\ufeff")
+    head = decode_head(head_bytes)
     suffix = _format(file, head)
+    if (
+        suffix == ".txt"
+        and (reading.answer_column or head_bytes.startswith(codecs.BOM_UTF16_LE))
+        and _has_tab_columns(head)
+    ):
+        suffix = ".tsv"  # Excel's "Unicode Text" and "Text (Tab delimited)"
     if not head:
+        return
+    if suffix == ".xlsx":
+        yield from _sheet_documents(file, b"".join(chunks), report, reading)
+        return
+    if suffix in DOCUMENT_SUFFIXES:
+        check_filtered_columns(reading, records=[])
+        text = document_text(b"".join(chunks), file.name, report, suffix=suffix)
+        yield from read_text(StringIO(text), file.name, report)
         return
     if suffix == ".parquet" or head_bytes.startswith(_PARQUET):
         rows = _parquet_rows(file, chunks, report, start_bytes)
@@ -82,6 +98,18 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Ite
         yield from read_text(decode(as_file(chunks)), file.name, report)
         return
     yield from read_records(rows, file.name, report, reading=reading, is_named=file.is_named)
+
+
+def _sheet_documents(file: InputFile, content: bytes, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
+    """A workbook with several sheets is read like a folder of tables."""
+    sheets = excel_sheets(content, file.name, report)
+    for name, rows in sheets.items():
+        try:
+            yield from read_records(rows, name, report, reading=reading, is_named=file.is_named and len(sheets) == 1)
+        except UnusableFileError as error:
+            if len(sheets) == 1:
+                raise
+            report.skip(str(error), SourcePlace(name), is_listed=True)
 
 
 def _counted(chunks: Iterator[bytes], report: ReadReport) -> Iterator[bytes]:
@@ -95,16 +123,28 @@ def _format(file: InputFile, head: str) -> str:
     suffix = format_suffix(file.name)
     if head.startswith("version https://git-lfs."):
         raise UnusableFileError("only a Git LFS pointer; fetch the data with `git lfs pull`")
-    if (file.path is None or suffix in RECORD_SUFFIXES) and _WEB_PAGE.match(head):
+    if (file.path is None or suffix in (*RECORD_SUFFIXES, ".pdf", ".docx")) and _WEB_PAGE.match(head):
         raise UnusableFileError("a web page instead of data, perhaps a login page; use the address of the raw file")
-    if suffix in RECORD_SUFFIXES:
+    if head.startswith("%PDF-"):
+        return ".pdf"
+    if suffix in OTHER_FORMATS:
+        raise UnusableFileError(f"this format is not read; save it as {OTHER_FORMATS[suffix]}")
+    if suffix in RECORD_SUFFIXES or suffix in DOCUMENT_SUFFIXES:
         return suffix
+    if not suffix and _WEB_PAGE.match(head):
+        return ".html"
     if _JSON_LINE.match(head):
         return ".jsonl"
     return ".json" if (file.is_named or suffix in ("", ".txt")) and _JSON_RECORD.match(head) else suffix
 
 
+def _has_tab_columns(head: str) -> bool:
+    lines = head.splitlines()[:2]
+    return len(lines) == 2 and all("\t" in line.strip() for line in lines)
+
+
 def _text_rows(name: str, chunks: Iterator[bytes], report: ReadReport, *, suffix: str, head: str) -> Iterator[Row]:
+    check_encoding(head)
     text = decode(as_file(chunks))
     head = head.replace("\r\n", "\n").replace("\r", "\n")
     if suffix in (".csv", ".tsv"):

@@ -10,6 +10,7 @@ from protocol.helpers.safe_text import escaped
 _MAX_KINDS = 40
 _MAX_VARIANTS = 5
 _MAX_REASON_CHARS = 400
+_MAX_LISTED_FILES = 20
 _KIND = re.compile(r"[^:'\"(]{0,80}")
 """The beginning of a reason, before it quotes anything from the data."""
 
@@ -35,6 +36,7 @@ def _counted(number: int, noun: str) -> str:
 class _Occurrences:
     first: SourcePlace
     number: int = 0
+    further_files: list[str] = field(default_factory=list)
 
 
 class _ReasonCounts:
@@ -44,7 +46,7 @@ class _ReasonCounts:
         self.total = 0
         self._kinds: dict[str, dict[str, _Occurrences]] = {}
 
-    def add(self, reason: str, place: SourcePlace) -> None:
+    def add(self, reason: str, place: SourcePlace, *, is_listed: bool = False) -> None:
         self.total += 1
         reason = reason[:_MAX_REASON_CHARS]
         kind = _KIND.findall(reason)[0]
@@ -53,7 +55,10 @@ class _ReasonCounts:
         variants = self._kinds.setdefault(kind, {})
         if reason not in variants and len(variants) >= _MAX_VARIANTS:
             reason = f"{kind.strip()} (others)"
-        variants.setdefault(reason, _Occurrences(place)).number += 1
+        found = variants.setdefault(reason, _Occurrences(place))
+        if is_listed and found.number and len(found.further_files) < _MAX_LISTED_FILES:
+            found.further_files.append(place.file)
+        found.number += 1
 
     def entries(self) -> list[tuple[str, _Occurrences]]:
         """The most frequent reason comes first."""
@@ -65,6 +70,8 @@ class _ReasonCounts:
         for reason, found in self.entries():
             amount = _counted(found.number, noun or ("record" if found.first.line else "file"))
             place = "first: " * (found.number > 1) + escaped(str(found.first))
+            if found.further_files:
+                place += f"; also {', '.join(map(escaped, found.further_files))}"
             lines.append(f"{verb} {amount} ({place}): {escaped(reason, _MAX_REASON_CHARS)}")
         return lines
 
@@ -101,14 +108,19 @@ class ReadReport:
     def num_repaired(self) -> int:
         return self._repaired.total
 
-    def skip(self, reason: str, place: SourcePlace, *, was_read: bool = False) -> None:
-        """Counts a record or a file that is not used. `was_read` takes it out of `num_records` again."""
-        self._skipped.add(reason, place)
+    def skip(self, reason: str, place: SourcePlace, *, was_read: bool = False, is_listed: bool = False) -> None:
+        """Counts a record or a file that is not used.
+
+        Args:
+            was_read: takes it out of `num_records` again.
+            is_listed: names the file even if it is not the first with this reason.
+        """
+        self._skipped.add(reason, place, is_listed=is_listed)
         self.num_records -= was_read
 
-    def repair(self, reason: str, place: SourcePlace) -> None:
-        """Counts a record that is used in a changed form."""
-        self._repaired.add(reason, place)
+    def repair(self, reason: str, place: SourcePlace, *, is_listed: bool = False) -> None:
+        """Counts a record that is used in a changed form. `skip` explains `is_listed`."""
+        self._repaired.add(reason, place, is_listed=is_listed)
 
     def omit_answer(self, reason: str, place: SourcePlace) -> None:
         """Counts an answer that is not trained, in a record that is not skipped for this reason."""

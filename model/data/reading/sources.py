@@ -25,6 +25,7 @@ from model.data.documents import Document
 from model.data.reading.columns import Row, check_filtered_columns
 from model.data.reading.folders import iter_paths
 from model.data.reading.local import folder_splits, read_local
+from model.data.reading.office import DOCUMENT_SUFFIXES
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.reading.parquet_rows import require_extra, without_absent_fields
 from model.data.reading.readers import RECORD_SUFFIXES, format_suffix
@@ -176,7 +177,9 @@ def _checked_address(address: str) -> str:
 
 
 def _looks_like_path(name: str) -> bool:
-    has_suffix = format_suffix(name) in (*RECORD_SUFFIXES, ".txt", ".md") or name.endswith(COMPRESSED_SUFFIXES)
+    has_suffix = format_suffix(name) in (*RECORD_SUFFIXES, *DOCUMENT_SUFFIXES, ".txt", ".md") or name.endswith(
+        COMPRESSED_SUFFIXES
+    )
     return has_suffix or os.path.lexists(name.partition("/")[0])
 
 

@@ -1,8 +1,10 @@
 """Plain text: decoding, repairing, cutting and sampling.
 
-Files must be in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Invalid bytes are replaced, and the rest of the
-file is used. A text of more than `DOCUMENT_CHARS` characters is cut at line ends into several documents. So memory use
-stays small, and a part of a single large file can be held out.
+Files must be in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Others are refused, because an encoding cannot be
+guessed safely: most bytes are valid in most of them. Where a file is only damaged, its invalid lines or records are skipped.
+
+A text of more than `DOCUMENT_CHARS` characters is cut at line ends into several documents. So memory use stays small, and a
+part of a single large file can be held out.
 """
 
 import codecs
@@ -13,13 +15,19 @@ from itertools import islice
 from typing import TextIO
 
 from model.data.documents import SourcePlace
-from model.data.reading.report import ReadReport, UnusableFileError
+from model.data.reading.report import ReadReport, UnusableFileError, UnusableRecordError
 
 DOCUMENT_CHARS = 256 * 1024
 _SAMPLE_PIECE_CHARS = 64 * 1024
-INVALID = "\udc80"
-"""Stands for bytes that cannot be decoded, until they are counted. Then it is replaced by U+FFFD, which valid text may
-contain too."""
+_INVALID = "\ufdd0"
+"""Stands for bytes that cannot be decoded. Unicode reserves it for such internal use; valid text may contain U+FFFD."""
+_MIN_VALID_PER_INVALID = 10
+"""With fewer valid characters beyond ASCII for each invalid one, a file is in another encoding. Some bytes of Shift-JIS and
+GBK are valid UTF-8 by chance."""
+_NOT_UTF8 = (
+    'not UTF-8; save the file again as UTF-8 (in Excel: "CSV UTF-8"), or convert it: iconv -f cp1252 -t utf-8 OLD > NEW '
+    "(cp1252 is Western European, cp1250 Central European, cp1251 Cyrillic, cp932 Japanese, gbk Chinese)"
+)
 REPLACED = "invalid characters were replaced"
 _UNUSABLE_CHARS = re.compile("[\0\ud800-\udfff]")
 """NUL, and characters that UTF-8 cannot encode. JSON can contain them as escapes, for example half an emoji where a text
@@ -27,12 +35,33 @@ was cut off."""
 
 
 def decode(binary: BufferedReader) -> TextIO:
-    """The text of a file, with `INVALID` for invalid bytes and with Unix line ends."""
+    """The text of a file, with `_INVALID` for invalid bytes and with Unix line ends."""
     return TextIOWrapper(binary, encoding_of(binary.peek(4)), "llm-node-mark")
 
 
+def decode_head(head: bytes) -> str:
+    """The text of a file's first bytes, which may end inside a character."""
+    return codecs.getincrementaldecoder(encoding_of(head))("llm-node-mark").decode(head).lstrip("\ufeff")
+
+
+def check_encoding(head: str) -> None:
+    """Raises UnusableFileError if the file that begins with `head` is in an encoding that is not read."""
+    if re.match(r"[^\n\0]*\n?\0", head):
+        raise UnusableFileError("binary, or UTF-16 without a byte order mark; save the file again as UTF-8")
+    num_invalid = head.count(_INVALID)
+    num_valid = len(head) - len(head.encode("ascii", "ignore")) - num_invalid
+    if num_valid < _MIN_VALID_PER_INVALID * num_invalid:
+        raise UnusableFileError(_NOT_UTF8)
+
+
 def clean(text: str) -> tuple[str, int, int]:
-    """The text without invalid characters, its size in UTF-8, and the number of characters that were replaced."""
+    """The text without invalid characters, its size in UTF-8, and the number of characters that were replaced.
+
+    Raises:
+        UnusableRecordError: a part of the text could not be decoded.
+    """
+    if _INVALID in text:
+        raise UnusableRecordError(_NOT_UTF8)
     # A file that was joined from several files also has byte order marks inside.
     text = text.replace("\ufeff", "")
     if "\0" not in text:
@@ -51,12 +80,14 @@ def read_text(file: TextIO, name: str, report: ReadReport) -> Iterator[str]:
         UnusableFileError: the first document is not text.
     """
     is_counted = is_repaired = False
+    first_line = 1
     for piece in _pieces(file):
-        document, num_bytes, num_invalid = clean(piece)
         if not is_counted and "\0" in piece:
             raise UnusableFileError("binary; convert it to text, .jsonl or .parquet")
-        if not is_counted and num_invalid > len(piece) / 2:
-            raise UnusableFileError("not UTF-8; convert it, for example with iconv")
+        if not is_counted:
+            check_encoding(piece)
+        document, num_bytes, num_invalid = clean(_valid_lines(piece, SourcePlace(name, first_line), report))
+        first_line += piece.count("\n")
         if num_invalid and not is_repaired:
             report.repair(REPLACED, SourcePlace(name))
             is_repaired = True
@@ -65,6 +96,18 @@ def read_text(file: TextIO, name: str, report: ReadReport) -> Iterator[str]:
             report.num_bytes += num_bytes
             is_counted = True
             yield document
+
+
+def _valid_lines(text: str, start: SourcePlace, report: ReadReport) -> str:
+    if _INVALID not in text:
+        return text
+    kept = []
+    for number, line in enumerate(StringIO(text), start.line):
+        if _INVALID in line:
+            report.skip(_NOT_UTF8, SourcePlace(start.file, number))
+        else:
+            kept.append(line)
+    return "".join(kept)
 
 
 def cut(text: str) -> Iterable[str]:
@@ -100,7 +143,7 @@ def encoding_of(head: bytes) -> str:
 
 def _mark_invalid(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeDecodeError)
-    return INVALID, error.end
+    return _INVALID, error.end
 
 
 codecs.register_error("llm-node-mark", _mark_invalid)

@@ -73,10 +73,10 @@ def test_a_bad_first_line_of_json_lines_in_a_json_file_costs_one_record(tmp_path
 
 
 def test_invalid_characters_in_an_array_are_replaced(tmp_path: Path) -> None:
-    content = b'["a\\ud83d b", "\\ude42", "caf\xe9", "\\ud83d\\ude42 \\\\ud83d"]'
+    content = b'["a\\ud83d b", "\\ude42", "\\ud83d\\ude42 \\\\ud83d"]'
     texts, summary = read(written(tmp_path / "a.json", content))
-    assert texts == ["a\ufffd b", "\ufffd", "caf\ufffd", "🙂 \\ud83d"]
-    assert "repaired 3 records (first: a.json line 1)" in summary
+    assert texts == ["a\ufffd b", "\ufffd", "🙂 \\ud83d"]
+    assert "repaired 2 records (first: a.json line 1)" in summary
     assert read(written(tmp_path / "a.json", json.dumps(["🙂" * 999] * 50).encode("utf-16")))[0] == ["🙂" * 999] * 50
 
 

@@ -6,17 +6,62 @@ from pathlib import Path
 import pytest
 
 from model.data.reading.text import DOCUMENT_CHARS, sample_texts
-from tests.model.data.reading.files import read
+from protocol.errors import DataError
+from tests.model.data.reading.files import read, turns, written
+
+LAYOUTS = {"a.txt": "text\n{}\n", "a.csv": "text\n{}\n", "a.jsonl": '{{"text": "{}"}}\n', "a.json": '["{}"]'}
 
 
-def test_only_the_invalid_bytes_of_a_text_file_are_replaced(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", LAYOUTS)
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("cp1251", "Как вернуть чайник?"),
+        ("cp1252", "Schöne Grüße"),
+        ("cp1252", "Only one character is not ASCII. " * 100 + "It’s this."),
+        ("shift_jis", "返品の方法を教えてください"),
+        ("gbk", "为什么系统要学习模型"),
+        ("utf-16-le", "Как вернуть чайник?"),
+        ("utf-16-be", "Plain words"),
+    ],
+    ids=lambda value: value[:9],
+)
+def test_another_encoding_is_refused_with_the_remedy(tmp_path: Path, name: str, encoding: str, text: str) -> None:
+    with pytest.raises(DataError, match=r"save the file again as UTF-8|binary; convert"):
+        read(written(tmp_path / name, LAYOUTS[name].format(text).encode(encoding)))
+
+
+@pytest.mark.parametrize(
+    "start", ["naïve café " * 20, "a" * 300_000], ids=["damaged", "another encoding far from the start"]
+)
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        ("a.txt", "%s\n%s\n%s"),
+        ("a.csv", "text\n%s\n%s\n%s"),
+        ("a.jsonl", '"%s"\n"%s"\n"%s"'),
+        ("a.json", '["%s", "%s", "%s"]'),
+    ],
+)
+def test_only_the_lines_with_invalid_bytes_are_skipped(tmp_path: Path, start: str, name: str, layout: str) -> None:
+    content = layout.encode() % (start.encode(), b"caf\xe9", "\ufffd was here before".encode())
+    texts, summary = read(written(tmp_path / name, content))
+    assert "".join(texts).replace("\n", "") == f"{start}\ufffd was here before"
+    assert f"skipped 1 record ({name} line {3 if name == 'a.csv' else 2}): not UTF-8; save" in summary
+
+
+def test_a_late_nul_is_replaced(tmp_path: Path) -> None:
     text = "a line of text\n" * 50_000
-    (tmp_path / "damaged.txt").write_bytes(b"caf\xe9 " + text.encode() + b"\xff\0 end")
-    (tmp_path / "whole.txt").write_text("\ufffd was here before", encoding="utf-8")
-    texts, summary = read(tmp_path)
-    assert "".join(texts) == f"caf\ufffd {text}\ufffd\ufffd end\ufffd was here before"
-    assert "repaired 1 file (damaged.txt): invalid characters were replaced" in summary
-    assert "repaired 1, skipped 0" in summary
+    texts, summary = read(written(tmp_path / "a.txt", f"{text}\0 end"))
+    assert "".join(texts) == f"{text}\ufffd end"
+    assert "repaired 1 file (a.txt): invalid characters were replaced" in summary
+
+
+def test_the_unicode_text_of_excel_is_a_table(tmp_path: Path) -> None:
+    [conversation], _ = read(
+        written(tmp_path / "a.txt", "\ufeffquestion\tanswer\r\nКак?\tТак.\r\n".encode("utf-16-le"))
+    )
+    assert turns(conversation) == ["user: Как?", "*assistant: Так."]
 
 
 @pytest.mark.parametrize(

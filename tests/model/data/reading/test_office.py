@@ -1,0 +1,161 @@
+"""Reading PDF, Word, HTML and Excel files."""
+
+import datetime
+import sys
+import zipfile
+from io import BytesIO
+from pathlib import Path
+from typing import Any
+
+import openpyxl
+import pytest
+
+from protocol.errors import DataError
+from tests.model.data.reading.files import read, turns, written
+
+LOCK = f"/Encrypt<</Filter/Standard/V 1/R 2/P -4/O<{'1' * 64}>/U<{'2' * 64}>>>/ID[<00><00>]"
+
+
+def pdf(*pages: str, trailer: str = "") -> bytes:
+    """Each page is given by its lines. An empty page is like a scan."""
+    kids = " ".join(f"{3 + 2 * number} 0 R" for number in range(len(pages)))
+    objects = ["<</Type/Catalog/Pages 2 0 R>>", f"<</Type/Pages/Kids[{kids}]/Count {len(pages)}>>"]
+    font = "<</Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica/Encoding/WinAnsiEncoding>>>>>>"
+    for page in pages:
+        stream = "BT /F 12 Tf 14 TL 50 700 Td " + "".join(f"({line}) Tj T* " for line in page.splitlines()) + "ET"
+        objects.append(
+            f"<</Type/Page/Parent 2 0 R/MediaBox[0 0 600 800]/Resources{font}/Contents {len(objects) + 2} 0 R>>"
+        )
+        objects.append(f"<</Length {len(stream)}>>stream\n{stream}\nendstream")
+    body = "".join(f"{number} 0 obj\n{each}\nendobj\n" for number, each in enumerate(objects, 1))
+    return f"%PDF-1.3\n{body}trailer<</Root 1 0 R{trailer}>>\n%%EOF".encode("cp1252")
+
+
+def docx(body: str) -> bytes:
+    content = BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        namespace = "http://schemas.openxmlformats.org/wordprocessingml/2006/main"
+        archive.writestr("word/document.xml", f'<document xmlns="{namespace}"><body>{body}</body></document>')
+    return content.getvalue()
+
+
+def paragraph(text: str) -> str:
+    return f"<p><r><t>{text}</t></r></p>"
+
+
+def xlsx(**sheets: list[list[Any]]) -> bytes:
+    book = openpyxl.Workbook()
+    for title, rows in sheets.items():
+        sheet = book.create_sheet(title)
+        sheet.sheet_state = "hidden" if title == "secret" else "visible"
+        for row in rows:
+            sheet.append(row)
+    content = BytesIO()
+    book.save(content)
+    return content.getvalue()
+
+
+def test_a_folder_of_documents_gives_their_text(tmp_path: Path) -> None:
+    row = f"<tbl><tr><tc>{paragraph('Kettle')}</tc><tc>{paragraph('9 €')}</tc></tr></tbl>"
+    page = "<title>T</title><style>p{top:0}</style><nav>Home</nav><h1>Tea</h1><p>Milk &amp; <b>s</b>ugar<script>f()</script>"
+    written(tmp_path / "a.PDF", pdf("Schöne Grüße\nfrom a ket-\ntle", "Page two"))
+    written(tmp_path / "b.docx", docx(paragraph("Привет") + "<p><del><r><delText>gone</delText></r></del></p>" + row))
+    written(tmp_path / "c.html", page)
+    written(tmp_path / "download", pdf("No suffix"))
+    texts, summary = read(tmp_path)
+    assert [text.replace("\n\n", "\n") for text in texts] == [
+        "Schöne Grüße\nfrom a kettle\nPage two\n",
+        "Привет\nKettle  9 €\n",
+        "Tea\nMilk & sugar\n",
+        "No suffix\n",
+    ]
+    assert summary.endswith("from 4 files; repaired 0, skipped 0")
+
+
+@pytest.mark.parametrize(
+    ("start", "encoding"),
+    [
+        ("", "utf-8"),
+        ("", "utf-16"),
+        ('<meta charset="windows-1251">', "cp1251"),
+        ('<meta charset="windows-1251">', "utf-8"),
+        ('<?xml version="1.0" encoding="koi8-r"?>', "koi8-r"),
+    ],
+)
+def test_a_page_is_read_in_its_encoding(tmp_path: Path, start: str, encoding: str) -> None:
+    assert read(written(tmp_path / "a.html", f"{start}<p>Привет</p>".encode(encoding)))[0] == ["Привет\n"]
+
+
+@pytest.mark.parametrize(
+    ("suffix", "content", "reason"),
+    [
+        ("pdf", pdf(""), "it has no text; if it has pictures of text, run text recognition"),
+        ("pdf", pdf("Secret", trailer=LOCK), "it has a password"),
+        ("pdf", pdf("Cut off")[:60], "damaged"),
+        ("docx", docx(paragraph("Cut off"))[:60], "damaged"),
+        ("docx", b"\xd0\xcf\x11\xe0\0", "it has a password or an old format"),
+        ("xlsx", b"a,b", "damaged"),
+        ("html", "<p>Привет".encode("cp1251"), "not UTF-8"),
+        ("html", b"<script>f()</script>", "it has no text"),
+        ("rtf", rb"{\rtf1 Hello}", "this format is not read; save it as .docx"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_each_unusable_document_is_named(tmp_path: Path, suffix: str, content: bytes, reason: str) -> None:
+    for name in "abc":
+        path = written(tmp_path / f"{name}.{suffix}", content)
+    written(tmp_path / "good.txt", "good")
+    texts, summary = read(tmp_path)
+    assert texts == ["good"]
+    assert f"skipped 3 files (first: a.{suffix}; also b.{suffix}, c.{suffix}): {reason}" in summary
+    with pytest.raises(DataError, match=reason):
+        read(path)
+
+
+def test_a_pdf_with_scanned_pages_is_named(tmp_path: Path) -> None:
+    texts, summary = read(written(tmp_path / "a.pdf", pdf("Cover", "", "")))
+    assert texts == ["Cover\n"]
+    assert "(a.pdf): pages without readable text are left out" in summary
+
+
+@pytest.mark.parametrize(
+    ("name", "package"),
+    [("a.pdf", "pypdfium2"), ("a.docx", "mammoth"), ("a.htm", "inscriptis"), ("a.xlsx", "openpyxl")],
+)
+def test_a_folder_is_not_read_without_the_library(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, package: str
+) -> None:
+    written(tmp_path / name, "content")
+    written(tmp_path / "b.txt", "text")
+    monkeypatch.setitem(sys.modules, package, None)
+    with pytest.raises(DataError, match=rf"needs the package {package}; .* pip install .*{package}"):
+        read(tmp_path)
+
+
+def test_a_sheet_is_a_table(tmp_path: Path) -> None:
+    rows: list[list[Any]] = [
+        ["Support log"],
+        [],
+        [None, "customer", "agent"],
+        [None, "Когда?", datetime.date(2020, 1, 2)],
+    ]
+    rows += [[None, "How much?", 0.1 + 0.2], [None, "How many?", 3.0]]
+    path = written(tmp_path / "a.xlsx", xlsx(log=rows))
+    with pytest.raises(DataError, match="--prompt-column customer --answer-column agent`"):
+        read(path)
+    conversations, summary = read(path, "agent", prompts=["customer"])
+    assert list(map(turns, conversations)) == [
+        ["user: Когда?", "*assistant: 2020-01-02"],
+        ["user: How much?", "*assistant: 0.3"],
+        ["user: How many?", "*assistant: 3"],
+    ]
+    assert "(a.xlsx sheet log line 1): above the row with the names" in summary
+
+
+def test_sheets_and_columns_that_are_not_read_are_named(tmp_path: Path) -> None:
+    table = [["Question", "Answer"], ["Hi", "Hello", "a remark"]]
+    path = written(tmp_path / "a.xlsx", xlsx(one=table, sums=[["x"], [1]], secret=table, two=table))
+    conversations, summary = read(path)
+    assert list(map(turns, conversations)) == [["user: Hi", "*assistant: Hello"]] * 2
+    for named in ("sheet sums): no column holds text", "sheet secret): a hidden sheet", "not read: 'c'"):
+        assert named in summary
