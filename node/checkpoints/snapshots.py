@@ -166,7 +166,7 @@ class Snapshots:
         if loss is None:
             await self._check_distance(ref, weights)
         elif not loss < limit:
-            raise _UnusableError(f"their loss of {loss:.2f} is too high")
+            raise _UnusableError(f"their {self.offers.run.manifest.evaluation_set} loss of {loss:.2f} is too high")
         return Downloaded(ref, weights, loss)
 
     def _approved_loss(self, ref: SnapshotRef) -> float:
