@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -37,7 +38,7 @@ from node.audits.auditor import Auditor
 from node.checkpoints.disk_check import repair_small_files
 from node.data.initial_files import fetch_initial_files
 from node.data.shard_supply import listed_shards
-from node.events import EventLog
+from node.events import PROGRESS_INTERVAL_S, EventLog
 from node.learners.pipeline.planning.plan_book import PlanBook
 from node.learners.script.custom_weights import fetch_custom_weights
 from node.runtime.compute import Compute, ThreadCompute
@@ -57,7 +58,7 @@ from node.swarm.announcement import Announcement
 from node.swarm.control_file import ControlFile
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import LocalResources
-from node.units import loss_text, speed_text
+from node.units import done_text, duration, losses_text, speed_text
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.discovery.checkup import Checkups
 from protocol.discovery.directory import validate_entry
@@ -366,11 +367,16 @@ async def _store_link_addresses(node: StatusNode, controls: Controls) -> None:
 
 
 class _SwarmWatch:
-    """Reports the event `swarm` whenever the number of peers or the round changes, and `notice` for new problems."""
+    """Reports the event `swarm` whenever the number of peers or the round changes, and `notice` for new problems.
+
+    The event `progress` has the same text for logs. It comes at a steady rate while peers train, and when their number changes.
+    """
 
     def __init__(self, node: StatusNode) -> None:
         self._node = node
         self._last: tuple[int, ...] = ()
+        self._num_training: int | None = None
+        self._progress_due_s = math.inf
         self._has_diverged = False
         self._missing_stages: list[int] = []
         self._harmful: set[str] = set()
@@ -385,6 +391,11 @@ class _SwarmWatch:
         if state != self._last:
             self._last = state
             self._report_swarm(swarm, unit=status.run.unit)
+        now_s = asyncio.get_running_loop().time()
+        if swarm.training != self._num_training or (swarm.training and now_s >= self._progress_due_s):
+            self._num_training = swarm.training
+            self._progress_due_s = now_s + PROGRESS_INTERVAL_S - self._node.heartbeat_s / 2
+            self._node.events.detail("progress", _swarm_text(swarm, unit=status.run.unit))
         self._report_missing_stages(status)
         self._warn(status)
 
@@ -396,15 +407,9 @@ class _SwarmWatch:
         self._missing_stages = missing
 
     def _report_swarm(self, swarm: SwarmStatus, *, unit: str) -> None:
-        parts = [f"{swarm.training} of {swarm.peers} peers training", f"round {swarm.round}"]
-        if swarm.has_diverged:
-            parts.append("diverged")
-        if swarm.heldout_loss is not None:
-            parts.append(f"{self._node.facts.manifest.evaluation_set} loss {loss_text(swarm.heldout_loss)}")
-        parts.append(f"{speed_text(swarm.tokens_per_s)} {unit}/s")
         self._node.events.detail(
             "swarm",
-            " · ".join(parts),
+            _swarm_text(swarm, unit=unit),
             peers=swarm.peers,
             training=swarm.training,
             round=swarm.round,
@@ -425,6 +430,20 @@ class _SwarmWatch:
         for text in self._unreported.intersection(status.notices):
             self._unreported.remove(text)
             events.warn("notice", text)
+
+
+def _swarm_text(swarm: SwarmStatus, *, unit: str) -> str:
+    """The most important parts come first, because a terminal cuts off the line."""
+    parts = [
+        f"{swarm.training} of {swarm.peers} peers training",
+        "diverged" * swarm.has_diverged,
+        done_text(swarm.done_share),
+        f"about {duration(swarm.run_left_s)} left" if swarm.training and swarm.run_left_s else "",
+        losses_text(swarm.train_loss, swarm.heldout_loss),
+        f"{speed_text(swarm.tokens_per_s)} {unit}/s" if swarm.training else "",
+        f"round {swarm.round}",
+    ]
+    return " · ".join(filter(None, parts))
 
 
 def read_manifest(path: Path) -> Manifest:

@@ -25,6 +25,8 @@ from protocol.run.records import PeerRecord
 Level = Literal["detail", "info", "warning"]
 
 MAX_LOG_BYTES = 16 << 20
+PROGRESS_INTERVAL_S = 30.0
+"""Output that is not a terminal gets a line of progress this often."""
 
 _HASH = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 """Run and blob ids. Only their first digits are shown."""

@@ -69,6 +69,18 @@ def loss_text(loss: float | None) -> str:
     return f"{loss:.3f}" if 0.1 <= abs(loss) < 1000 or loss == 0 else f"{loss:.3g}"
 
 
+def losses_text(training: float | None, heldout: float | None) -> str:
+    """Such as "loss 3.250 training, 3.012 held-out". A missing loss is left out."""
+    named = (("training", training), ("held-out", heldout))
+    parts = [f"{loss_text(loss)} {name}" for name, loss in named if loss is not None]
+    return f"loss {', '.join(parts)}" if parts else ""
+
+
+def done_text(share: float | None) -> str:
+    """Such as "34 % done"; empty for a run without an end. It is rounded down, so that 100 % means the end."""
+    return "" if share is None else f"{int(100 * share)} % done"
+
+
 def speed_text(per_s: float) -> str:
     """Like `count`, but a small number has one decimal. A custom run may train less than one of its units per second."""
     return f"{per_s:.1f}" if 0 < per_s < 10 else count(per_s)

@@ -36,9 +36,9 @@ MIN_GAP_S = 45.0
 
 
 class RoundFilter:
-    """Passes events on, but after the first rounds only the routine lines of about one round per minute.
+    """Passes events on to a user's script, but after the first rounds only the exchanges of about one round per minute.
 
-    Rounds of a few seconds would otherwise fill a service's log. `--events` and events.jsonl still have all of them.
+    Rounds of a few seconds would otherwise fill the script's log. Rounds without a partner are left out.
     """
 
     def __init__(self, listener: Listener, *, clock: Callable[[], float] = time.monotonic) -> None:
@@ -47,12 +47,11 @@ class RoundFilter:
         self._round = -1
         self._shown_at_s = 0.0
         self._num_shown = 0
-        self._num_training = 0
 
     def __call__(self, event: NodeEvent) -> None:
-        if event.name == "swarm" and event.fields["training"] != self._num_training:
-            self._num_training = event.fields["training"]
-        elif event.name in ("exchange", "swarm") and event.fields["round"] != self._round:
+        if event.name == "exchange" and event.fields["outcome"] == "alone":
+            return
+        if event.name == "exchange" and event.fields["round"] != self._round:
             if self._num_shown >= NUM_FIRST_ROUNDS and self._clock() < self._shown_at_s + MIN_GAP_S:
                 return
             self._round = event.fields["round"]

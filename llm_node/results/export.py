@@ -28,7 +28,7 @@ from model.formats.huggingface_export import (
 from model.formats.published_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
 from model.formats.wrapped_export import adapted_names, export_weights
 from protocol.errors import NoGgufError, UserError
-from protocol.run.manifest import HUB_NAME, Dtype
+from protocol.run.manifest import HUB_NAME, Dtype, Manifest
 
 
 def export_model(
@@ -48,7 +48,7 @@ def export_model(
     if options.base and not manifest.is_fine_tuning:
         raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
     base = _base_for_adapters(trained, options) if options.adapter else ""
-    dtype = _dtype(trained, options)
+    dtype = _dtype(manifest, options)
 
     def write(new: Path) -> None:
         if options.format == "gguf":
@@ -121,8 +121,13 @@ def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
     )
 
 
-def _dtype(trained: TrainedModel, options: ExportOptions) -> Dtype:
-    published = trained.manifest.initial_state.published
+def export_bytes(manifest: Manifest) -> int:
+    """The size of the weights in an export with the default options."""
+    return manifest.num_parameters * (4 if _dtype(manifest, ExportOptions()) == "float32" else 2)
+
+
+def _dtype(manifest: Manifest, options: ExportOptions) -> Dtype:
+    published = manifest.initial_state.published
     return options.dtype or (published.dtype if published and not options.adapter else "float32")
 
 
@@ -192,7 +197,7 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
         settings=settings,
         weights=MergedWeights(model.network if isinstance(model, WrappedModel) else model),
         tokenizer=tokenizer,
-        precision=options.quantize or _dtype(trained, options),
+        precision=options.quantize or _dtype(manifest, options),
         texts={"general.name": manifest.name, "tokenizer.chat_template": template},
     )
     return warnings

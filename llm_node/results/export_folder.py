@@ -20,6 +20,7 @@ import psutil
 
 from model.data.reading.folders import EXPORT_RECORD
 from model.formats.published_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
+from node.units import size
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
 
@@ -37,10 +38,11 @@ def is_model_file(name: str) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in (*_WEIGHTS, *_DESCRIPTIONS, *FILE_NAMES))
 
 
-def folder_for_run(wanted: Path, run: str, *, may_rename: bool) -> Path:
-    """Check a folder before training begins. It must be new or empty, or hold an export of this run.
+def folder_for_run(wanted: Path, run: str | None, *, may_rename: bool) -> Path:
+    """Check a folder before training begins. It must be new or empty, or hold an unchanged export of this run.
 
     Args:
+        run: the run's id; None while that is not known, and then an export of any run passes.
         may_rename: if it is taken, append -2, -3 and so on to its name.
 
     Raises:
@@ -48,22 +50,53 @@ def folder_for_run(wanted: Path, run: str, *, may_rename: bool) -> Path:
     """
     folder = wanted
     number = 1
-    while _is_taken(folder, run):
+    while problem := _why_taken(folder, run):
         if not may_rename:
-            raise UserError(f"{folder} exists and is not an empty folder; name another with --output")
+            raise UserError(f"{folder} {problem}; name a new or empty folder with --output")
         number += 1
         folder = wanted.with_name(f"{wanted.name}-{number}")
-    nearest = next(path for path in (folder, *folder.absolute().parents) if os.path.exists(path))
-    if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
-        raise UserError(f"cannot write in {nearest}; name another folder for the model with --output")
+    path = Path(os.path.realpath(folder))
+    nearest = _nearest_existing(path)
+    try:  # the permissions do not tell what root, or a network drive, can write
+        with tempfile.TemporaryDirectory(prefix=f"{_TEMPORARY}{os.getpid()}-", dir=nearest) as trial:
+            (trial / path.relative_to(nearest)).mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UserError(
+            f"cannot write {folder}: {error.strerror}; name another folder for the model with --output"
+        ) from None
     return folder
 
 
-def _is_taken(folder: Path, run: str) -> bool:
+def check_room(folder: Path, num_bytes: float, *, home: Path, home_bytes: float) -> None:
+    """Raise UserError if a model of this size will not fit into `folder`, after training has added `home_bytes` to `home`."""
+    nearest = _nearest_existing(Path(os.path.realpath(folder)))
+    disk = shutil.disk_usage(nearest)
+    needed = num_bytes + (home_bytes if nearest.stat().st_dev == home.stat().st_dev else 0)
+    if disk.total and disk.free < needed:  # some network drives report no sizes
+        raise UserError(
+            f"the disk of {folder} has {size(disk.free)} free, but training and the model need about {size(needed)} there; "
+            "free some space, or name a folder on another disk with --output"
+        )
+
+
+def _nearest_existing(path: Path) -> Path:
+    return next(each for each in (path, *path.parents) if os.path.exists(each))
+
+
+def _why_taken(folder: Path, run: str | None) -> str:
     try:
-        return bool(os.listdir(folder)) and not _read_record(folder)[0].startswith(run)
+        present = set(os.listdir(folder))
+        identity, recorded = _read_record(folder)
+        versions = _versions(folder, _model_files(folder, present, recorded))
     except OSError:
-        return os.path.lexists(folder)
+        return "exists, and is not a folder that can be read" if os.path.lexists(folder) else ""
+    if not present:
+        return ""
+    if not identity:
+        return "has other files"
+    if run is not None and not identity.startswith(f"{run} huggingface "):
+        return "has another model"
+    return "" if versions.items() <= recorded.items() else "has a model that was changed after its export"
 
 
 def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, force: bool) -> list[str]:
@@ -80,7 +113,7 @@ def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, 
     try:
         folder = Path(os.path.realpath(folder))
         _replaceable(folder, identity=identity, force=force)  # before the slow part
-        nearest = next(path for path in (folder, *folder.parents) if path.exists())
+        nearest = _nearest_existing(folder)
         _remove_leftovers(nearest)
         with tempfile.TemporaryDirectory(prefix=f"{_TEMPORARY}{os.getpid()}-", dir=nearest) as temporary:
             new = Path(temporary) / "new"

@@ -103,14 +103,16 @@ def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> int:
 def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
     """The space for two checkpoints and for the downloads, of which `stored_bytes` are here already."""
     downloads = _first_bytes(manifest)
-    optimizer_bytes = 0
     if not manifest.custom:
         downloads += stored_shards_bytes(manifest) - _first_shard_bytes(manifest)
-        optimizer_bytes = 8 if manifest.inner.optimizer == "adamw" else 4
-    checkpoint = (
-        _checkpoint_bytes(manifest, optimizer_bytes=optimizer_bytes) * manifest.num_trained / manifest.pipeline.stages
-    )
-    return max(0.0, downloads - stored_bytes) + _NUM_CHECKPOINTS * checkpoint
+    return max(0.0, downloads - stored_bytes) + checkpoints_bytes(manifest)
+
+
+def checkpoints_bytes(manifest: Manifest) -> float:
+    """The space for the two checkpoints that a peer keeps."""
+    optimizer_bytes = 0 if manifest.custom else 8 if manifest.inner.optimizer == "adamw" else 4
+    per_weight = _checkpoint_bytes(manifest, optimizer_bytes=optimizer_bytes)
+    return _NUM_CHECKPOINTS * per_weight * manifest.num_trained / manifest.pipeline.stages
 
 
 def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path | None) -> None:

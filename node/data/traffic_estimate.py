@@ -1,4 +1,4 @@
-"""What a peer receives in a day. It sends about as much. The activations of a pipeline are not included."""
+"""What a peer receives in a day, or in a shorter run. It sends about as much. The activations of a pipeline are not included."""
 
 from typing import NamedTuple
 
@@ -14,8 +14,8 @@ FAST_GPU_FLOPS = 75e12
 """The speed that is assumed if a peer's own is not known: that of an RTX 4090 with a large model, 45 % of its peak."""
 
 
-class DailyTraffic(NamedTuple):
-    """Bytes per day in each direction. The total includes snapshots, the directory and the training text."""
+class TrafficEstimate(NamedTuple):
+    """Bytes in each direction. The total includes snapshots, the directory and the training text."""
 
     per_partner_bytes: float
     text_bytes: float
@@ -28,22 +28,25 @@ def daily_traffic(
     control: Control | None = None,
     tokens_per_s: float | None = None,
     round_s: float | None = None,
-) -> DailyTraffic:
+    days: float = 1.0,
+) -> TrafficEstimate:
     """The traffic of a peer that has as many partners as the run allows.
 
     Args:
         control: has the run's amendments.
         tokens_per_s: the speed at which the peer reads text; None for that of a fast GPU.
         round_s: None for the shortest rounds that the run allows.
+        days: for how long the peer trains.
     """
-    per_partner = manifest.payload_bytes * 86_400 / (round_s or manifest.sync.shortest_round_s)
+    seconds = 86_400 * days
+    per_partner = manifest.payload_bytes * seconds / (round_s or manifest.sync.shortest_round_s)
     # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers share the work of sending it.
-    snapshots = 4 * manifest.num_trained / manifest.pipeline.stages * 86_400 / manifest.sync.snapshot_interval_s
+    snapshots = 4 * manifest.num_trained / manifest.pipeline.stages * seconds / manifest.sync.snapshot_interval_s
     if tokens_per_s is None:
         tokens_per_s = FAST_GPU_FLOPS * manifest.pipeline.stages / (FLOPS_PER_WEIGHT * manifest.num_parameters)
-    text = _text_bytes(manifest, control, num_tokens=86_400 * tokens_per_s)
-    total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY + text
-    return DailyTraffic(per_partner, text, total)
+    text = _text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
+    total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY * days + text
+    return TrafficEstimate(per_partner, text, total)
 
 
 def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:

@@ -40,6 +40,7 @@ class PeerOptions:
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
         script: the connection to the user's script that trains a custom model; None if this process trains our decoder.
         limits_home: the home with the owner's limits, if it is not this peer's own.
+        is_organisers_own: whether `llm-node train` runs this peer beside the bootstrap node.
         age_s: seconds since the command was started; they are part of the time to the first step.
     """
 
@@ -60,6 +61,7 @@ class PeerOptions:
     follows: bool = False
     script: ScriptChannel | None = None
     limits_home: Home | None = None
+    is_organisers_own: bool = False
     age_s: float = 0.0
 
     def may_follow(self, manifest: Manifest) -> bool:

@@ -189,6 +189,15 @@ class RunState:
         return {bootstrap_node: record} if record is not None and record.role == "bootstrap" else {}
 
     @property
+    def done_share(self) -> float | None:
+        """How much of the run is done, for people; None if it has no end. Unlike `planned_share_done`, it follows `finish`."""
+        facts = self.facts
+        if not (facts.total_rounds or facts.ledger.units.total):
+            return None
+        time_share = 0.0 if self.clock.started_at_s is None else self.time_share_of(facts.total_rounds)
+        return min(1.0, max(facts.ledger.used_share, time_share))
+
+    @property
     def planned_share_done(self) -> float:
         """The share of the run's planned length that is done; 0 if it has none."""
         return max(

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TextIO
+from unittest import mock
 
 import psutil
 
@@ -47,9 +48,13 @@ PAUSE_S = 0.2
 
 
 def main_with_pauses() -> None:
-    """`llm-node` with a pause after each inner step, so that trainers of several tests do not slow each other down."""
+    """`llm-node` with a pause after each inner step, so that trainers of several tests do not slow each other down.
+
+    A log gets a line of progress in every second.
+    """
     for kind in (FullModelLearner, PipelineSteps):
         kind.step = _with_pause(kind.step)  # type: ignore[assignment,method-assign]
+    mock.patch("llm_node.cli.running.progress_log.PROGRESS_INTERVAL_S", 1.0).start()
     main()
 
 

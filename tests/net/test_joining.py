@@ -109,6 +109,6 @@ def test_a_reachable_organiser_and_a_friend_behind_a_router_contact_no_third_par
 def test_an_organiser_behind_a_router_can_do_without_third_parties(machines: Machines, option: str) -> None:
     machines.add(organiser="home")
     organiser = machines.train(option)
-    organiser.read_until("Round 3:")
+    organiser.read_until(r"· round ([3-9]|\d\d+) ·")
     assert machines.public.traffic_bytes() == 0
     assert NOTICE not in organiser.output

@@ -36,10 +36,11 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
     with swarm.running(*arguments) as first:
         assert int(read_until(first, r"Examples: (\d+) trained")) >= 54
         page = read_until(first, r"Status page: (\S+)")
-        first_loss = float(read_until(first, r"Round 0: held-out loss (\S+)"))
+        read_until(first, "Traffic: almost none")
+        first_loss = float(read_until(first, r"% done · .* left · loss \S+ training, (\S+) held-out"))
         with urlopen(f"{page}api/v1/status") as answer:
             assert json.load(answer)["run"]["name"] == "chats"
-        read_until(first, "no partner was free")
+        read_until(first, r"· round [1-9]\d* · alone")
         children = psutil.Process(first.pid).children()
         first.send_signal(signal.SIGINT)
         read_until(first, "The same command continues")
@@ -52,6 +53,7 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
         assert int(read_until(second, r"Training from round (\d+)")) > 0
         friend = swarm.join("friend", f"--peer={link}")
         friend.wait_for_averaging()
+        read_until(second, "Traffic: up to .* in the whole run")
         assert swarm.command("amend", "--lr=0.005", home).returncode == 0
         read_until(second, "The peak learning rate is 0.005")
         assert swarm.command("finish", "--in=3s", home).returncode == 0

@@ -14,6 +14,8 @@ from bootstrap.creation.source_reader import Progress, SourceResult
 from model.data.reading.report import ReadReport
 from model.data.shards import Tokens, boundary
 from model.data.tokenizer import Tokenizer
+from node.events import PROGRESS_INTERVAL_S
+from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Manifest
@@ -26,7 +28,7 @@ _MAX_PART_CHARS = 240
 
 @contextmanager
 def progress_bar() -> Iterator[Progress]:
-    """A bar with rate and time left on standard error, if that is a terminal. It disappears after the block."""
+    """A bar with rate and time left on standard error, which disappears after the block. A file or pipe gets lines instead."""
     console = Console(stderr=True)
     columns = (
         bars.TextColumn("{task.description:.32}", markup=False),
@@ -38,9 +40,14 @@ def progress_bar() -> Iterator[Progress]:
     with bars.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
         shown: ReadReport | None = None
         updated_s = 0.0
+        printed_s = time.monotonic()
 
         def update(doing: str, report: ReadReport) -> None:
-            nonlocal shown, updated_s
+            nonlocal shown, updated_s, printed_s
+            if not console.is_terminal and time.monotonic() >= printed_s + PROGRESS_INTERVAL_S:
+                printed_s = time.monotonic()
+                total = f" of {size(report.total_bytes)}" if report.total_bytes else ""
+                console.out(f"{time.strftime('%H:%M:%S')} {doing}: {size(report.done_bytes)}{total}", highlight=False)
             if report is not shown:
                 shown = report
                 for task in bar.task_ids:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import math
+from functools import partial
 from typing import TYPE_CHECKING
 
+from bootstrap.creation.run_length import DAY_S
+from llm_node.estimate.peer_kinds import PEER_KINDS
+from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
@@ -35,8 +40,17 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
         *([stages] if pipeline.stages > 1 else []),
         f"Length: {_length(manifest, control)}",
         f"{_rounds(manifest, control).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
-        *_traffic_lines(manifest, control),
+        *traffic_lines(manifest, control),
         f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
+    ]
+
+
+def host_lines(manifest: Manifest, control: Control) -> list[str]:
+    """The shorter description for `llm-node train`, whose peer gets everything from this machine."""
+    return [
+        _model_line(manifest, control),
+        f"Length: {_length(manifest, control)}",
+        "Traffic: almost none until a friend joins",
     ]
 
 
@@ -81,22 +95,39 @@ def _length(manifest: Manifest, control: Control) -> str:
     return f"{epochs} epoch{'s' * (epochs != '1')} ({tokens})"
 
 
-def _traffic_lines(manifest: Manifest, control: Control) -> list[str]:
-    """What a peer sends and receives in a day."""
+def traffic_lines(manifest: Manifest, control: Control) -> list[str]:
+    """What a peer sends and receives in the whole run, or in a day if the run can take longer."""
     sync, num_stages = manifest.sync, manifest.pipeline.stages
-    traffic = daily_traffic(manifest, control=control)
+    length = control.length(manifest)
+    run_s = _longest_run_s(manifest, control)
+    estimate = partial(daily_traffic, manifest, control=control)
+    span = "a day each way"
+    if run_s < DAY_S:
+        tokens_per_s = length.total_tokens / run_s or None
+        estimate = partial(estimate, days=run_s / DAY_S, tokens_per_s=tokens_per_s)
+        span = "each way in the whole run" + f" if that takes {duration(run_s)}" * (not length.total_s)
+    traffic = estimate()
     part = f", of which {size(traffic.per_partner_bytes)} per partner" if sync.partners else ""
-    lines = [f"Traffic: up to {size(traffic.total_bytes)} a day each way{part}"]
+    lines = [f"Traffic: up to {size(traffic.total_bytes)} {span}{part}"]
     if (round_s := RoundTimes(sync, control.pace_changes).newest_s) > sync.shortest_round_s:
-        now_bytes = daily_traffic(manifest, control=control, round_s=round_s).total_bytes
+        now_bytes = estimate(round_s=round_s).total_bytes
         lines.append(
             f"That is with the shortest rounds; with rounds of {duration(round_s)} it is up to {size(now_bytes)}"
         )
-    if traffic.text_bytes > 0.01 * traffic.total_bytes:
+    if traffic.text_bytes > 0.01 * traffic.total_bytes and run_s >= DAY_S:
         lines.append(
             f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer may download less"
         )
     return lines if num_stages == 1 else [*lines, "Stages also exchange activations, which can fill the whole uplink"]
+
+
+def _longest_run_s(manifest: Manifest, control: Control) -> float:
+    """The run's length, or the time that one small CPU needs for its tokens; infinite if that is not known."""
+    length = control.length(manifest)
+    if length.total_s or not length.total_tokens or manifest.custom:
+        return length.total_s or math.inf
+    seconds = length.total_tokens * FLOPS_PER_WEIGHT * manifest.num_parameters / PEER_KINDS["cpu"].flops
+    return seconds + manifest.sync.planned_round_s  # a run ends with a round
 
 
 def limits_line(limits: Limits) -> str:

@@ -101,8 +101,7 @@ class LiveView:
             missing = missing_stages(peer.node.directory.neighbourhood.values(), num_stages)
             text = missing_stages_text(missing, num_stages) if missing else "The other stages are not ready yet"
             return _rows([("waiting", text)])
-        records = peer.node.directory.peers.values()
-        others = sum(record.role == "trainer" and record.state != "paused" for record in records)
+        others = num_other_peers(peer)
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"
         held_out = loss_text(progress.heldout_loss)
         if progress.first_heldout_loss is not None and progress.heldout_loss != progress.first_heldout_loss:
@@ -152,8 +151,13 @@ def _round(peer: Peer, width: int) -> RenderableType:
     return line
 
 
-def _run(peer: Peer) -> str:
-    """The epochs that the swarm has done, and the time left."""
+def num_other_peers(peer: Peer) -> int:
+    """The other trainers that are online and not paused."""
+    return sum(record.role == "trainer" and record.state != "paused" for record in peer.node.directory.peers.values())
+
+
+def time_left(peer: Peer) -> str:
+    """The time until the end of the run, or why there is none."""
     manifest, session = peer.manifest, peer.session
     left = "time left not known yet" if manifest.has_end or session.run.facts.control.length_changes else "no fixed end"
     if 0 < session.run.facts.total_rounds <= peer.progress.round:
@@ -162,11 +166,15 @@ def _run(peer: Peer) -> str:
         position = peer.progress.round if session.run.clock.started_at_s is None else session.run.clock.position
         left_s = session.run.facts.times.between_s(position, rounds)
         left = f"{'about ' * (rounds != session.run.facts.total_rounds)}{duration(left_s)} left"
-    if not manifest.train_tokens:
-        return left
-    return (
-        f"{epochs_done_text(session.run.facts.ledger.epochs, session.run.facts.ledger.total_epochs(manifest))} · {left}"
-    )
+    return left
+
+
+def _run(peer: Peer) -> str:
+    """The epochs that the swarm has done, and the time left."""
+    if not peer.manifest.train_tokens:
+        return time_left(peer)
+    ledger = peer.session.run.facts.ledger
+    return f"{epochs_done_text(ledger.epochs, ledger.total_epochs(peer.manifest))} · {time_left(peer)}"
 
 
 def _exchanges(peer: Peer) -> RenderableType:
@@ -175,7 +183,8 @@ def _exchanges(peer: Peer) -> RenderableType:
     table.add_column(width=9)
     for _ in range(4):
         table.add_column(no_wrap=True, overflow="ellipsis")
-    notes = list(peer.progress.recent)[-NUM_EXCHANGES:]
+    has_others = num_other_peers(peer) > 0
+    notes = [note for note in peer.progress.recent if has_others or note.outcome != "alone"][-NUM_EXCHANGES:]
     for note in reversed(notes):
         took = "" if note.partner is None else f"{note.seconds:.1f} s"
         outcome = Text(note.outcome, style=OUTCOME_STYLE[note.outcome])

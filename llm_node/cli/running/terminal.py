@@ -28,9 +28,10 @@ from bootstrap.controls import Controls
 from bootstrap.serve import RunSource, ServeOptions, serve_run
 from llm_node.cli.options import IS_RESTART
 from llm_node.cli.pasting import has_command, pasteable
-from llm_node.cli.printing import RoundFilter, print_event, print_for_script, print_json
-from llm_node.cli.reports.descriptions import limits_line, run_lines, summary_lines
+from llm_node.cli.printing import RoundFilter, print_for_script, print_json
+from llm_node.cli.reports.descriptions import host_lines, limits_line, run_lines, summary_lines, traffic_lines
 from llm_node.cli.running.live import LiveView
+from llm_node.cli.running.progress_log import ProgressLog
 from llm_node.cli.running.safe_stream import safe_stream
 from node.events import EventLog, LogToEvents, NodeEvent
 from node.limits.monitor import LimitsMonitor
@@ -80,9 +81,7 @@ def run_bootstrap(
             end_with_script(script)
             events.listen(partial(print_for_host, console, home, config.listen))
         else:
-            events.listen(
-                partial(print_json, console) if as_json else view if console.is_terminal else RoundFilter(view)
-            )
+            events.listen(partial(print_json, console) if as_json else view)
         _run(main(events))
 
 
@@ -112,7 +111,7 @@ def run_peer(
 ) -> Summary:
     """Take part in a run until it ends or a signal arrives, and show the progress."""
     has_lines = not as_json and options.script is None
-    live = LiveView(console) if console.is_terminal and not as_json else None
+    view = None if not has_lines else LiveView(console) if console.is_terminal else ProgressLog(console)
 
     async def main(events: EventLog) -> Summary:
         monitor = LimitsMonitor(options.limits_home or home, events)
@@ -132,25 +131,39 @@ def run_peer(
 
             async def on_start(peer: Peer) -> None:
                 _on_signals(lambda: _leave(peer, this, events))
-                if has_lines:
-                    _print_lines(
-                        console,
-                        [*run_lines(peer.manifest, peer.session.run.facts.control), limits_line(monitor.limits)],
-                    )
-                if live is not None:
-                    await stack.enter_async_context(live.showing(peer))
+                if view is not None:
+                    _describe_run(console, peer, options, monitor=monitor, events=events)
+                    await stack.enter_async_context(view.showing(peer))
 
             return await join(home, config, options, link=link, events=events, monitor=monitor, on_start=on_start)
 
     with _event_log() as events, open_cluster(options) as cluster:
         options = replace(options, cluster=cluster)
-        printer = print_json if as_json else print_event if has_lines else print_for_script
-        lines = partial(printer, console)
-        events.listen(live or (lines if as_json else RoundFilter(lines)))
+        events.listen(
+            view or (partial(print_json, console) if as_json else RoundFilter(partial(print_for_script, console)))
+        )
         summary = _run(main(events))
         if as_json:
             events.detail("summary", **asdict(summary))
     return summary
+
+
+def _describe_run(console: Console, peer: Peer, options: PeerOptions, *, monitor: LimitsMonitor, events: EventLog) -> None:
+    """Say what the run asks of this machine. The organiser's own peer has no traffic to state until it has a partner."""
+    manifest, facts = peer.manifest, peer.session.run.facts
+    if not options.is_organisers_own:
+        _print_lines(console, [*run_lines(manifest, facts.control), limits_line(monitor.limits)])
+        return
+    _print_lines(console, [*host_lines(manifest, facts.control), limits_line(monitor.limits)])
+    is_traffic_stated = False
+
+    def state_traffic(event: NodeEvent) -> None:
+        nonlocal is_traffic_stated
+        if not is_traffic_stated and event.name == "exchange" and event.fields["partner"]:
+            is_traffic_stated = True
+            _print_lines(console, traffic_lines(manifest, facts.control))
+
+    events.listen(state_traffic)
 
 
 def _print_lines(console: Console, lines: list[str]) -> None:
@@ -251,12 +264,14 @@ class BootstrapView:
                 for address in run["addresses"]:
                     self._say(f"  {address}")
                 self._say("Ctrl-C stops this node. The peers continue to train without it.")
-            case "swarm" if self._live is not None:
+            case "swarm" | "progress" if self._live is not None:
                 self._live.update(Text(event.text, no_wrap=True, overflow="ellipsis"), refresh=True)
             case "web_page":
                 self._say(event.text)
             case "alone" | "no_longer_alone":
                 pass  # normal for a bootstrap node
+            case "swarm":
+                pass  # it comes in every round; a log gets `progress`
             case _ if event.text:
                 print_message(self._console, event)
 
@@ -280,7 +295,7 @@ def print_for_host(console: Console, home: Home, listen: Sequence[str], event: N
             console.file.write(" ".join(["published", *links, *on_this_machine(listen, node)]) + "\n")
         case "web_page":
             console.file.write(f"page {event.fields['url']}\n")
-        case "alone" | "no_longer_alone" | "swarm":
+        case "alone" | "no_longer_alone" | "swarm" | "progress":
             pass  # the script's peer reports these
         case _:
             print_for_script(console, event)

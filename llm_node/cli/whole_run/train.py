@@ -30,10 +30,11 @@ from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.results.evaluation import compare, heldout_tokens, in_total, starting_model
 from llm_node.results.examples import Example, write_examples
-from llm_node.results.export import export_model
-from llm_node.results.export_folder import folder_for_run
+from llm_node.results.export import export_bytes, export_model
+from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
+from node.data.disk_estimate import checkpoints_bytes
 from node.events import NodeEvent, divergence_remedy
 from node.peer.little_change import little_change_warning
 from node.peer.options import PeerOptions
@@ -167,7 +168,8 @@ class LocalRun:
         )
         link = own_peer_link(self._home, published.fields["link"])
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
-        summary = run_peer(home, config, replace(options, limits_home=self._home), link=link, console=self._console)
+        options = replace(options, limits_home=self._home, is_organisers_own=True)
+        summary = run_peer(home, config, options, link=link, console=self._console)
         if summary.is_stopped:
             self.say(summary_lines(summary)[0], "Stopped. The same command continues the run.")
             raise KeyboardInterrupt
@@ -193,9 +195,14 @@ def run_training(
 ) -> None:
     """Do all that `llm-node train` does. Without `output`, the model's folder is named after the run."""
     usable_device(peer.device)
+    wanted = output or Path(f"{request.name}-model")
+    folder_for_run(wanted, None, may_rename=output is None)  # preparing the data can take hours
     run = LocalRun(home, request, hosting=hosting, if_changed=if_changed)
     run.say(*run.report, "")
-    folder = folder_for_run(output or Path(f"{request.name}-model"), run.manifest.run_id, may_rename=output is None)
+    folder = folder_for_run(wanted, run.manifest.run_id, may_rename=output is None)
+    has_trained = any(peer_home(home, run.manifest).root.rglob("*.checkpoint"))
+    home_bytes = 0 if has_trained else checkpoints_bytes(run.manifest)
+    check_room(folder, export_bytes(run.manifest), home=home.root, home_bytes=home_bytes)
     with ending_all_children():
         if not has_ended(home, run.manifest):
             published = run.publish()

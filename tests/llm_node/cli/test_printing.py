@@ -29,12 +29,13 @@ def test_with_events_each_event_is_a_line_of_json() -> None:
     assert (line["event"], line["round"], line["partner"]) == ("exchange", 1, None)
 
 
-def test_short_rounds_print_about_one_line_per_minute_but_all_warnings() -> None:
+def test_a_script_gets_about_one_exchange_per_minute_but_all_warnings() -> None:
     shown: list[NodeEvent] = []
     round = 0
     events = EventLog()
     events.listen(RoundFilter(shown.append, clock=lambda: 3.0 * round))
     for round in range(1200):
-        events.detail("exchange", "No partner was free", round=round)
+        events.detail("exchange", "No partner was free", round=round, outcome="alone")
+        events.detail("exchange", "Averaged", round=round, outcome="averaged")
         events.warn("diverged", "Training diverged", round=round)
     assert 60 <= len(shown) - 1200 <= 100

@@ -1,12 +1,13 @@
 """What `llm-node train` checks before it trains, and what it says at the end. tests/net/test_train.py runs all of it."""
 
+import os
 import socket
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from llm_node.results.export_folder import folder_for_run
+from llm_node.results.export_folder import folder_for_run, write_folder
 from protocol.errors import UserError
 from protocol.identity import hold_identity
 from tests.llm_node.cli.runner import done, refused
@@ -48,3 +49,36 @@ def test_the_model_never_replaces_other_files(tmp_path: Path) -> None:
     for unusable in (folder, folder / "model.safetensors" / "below"):
         with pytest.raises(UserError, match="--output"):
             folder_for_run(unusable, "abc", may_rename=False)
+
+
+@pytest.mark.parametrize(
+    ("output", "cause"),
+    [
+        ("mine", "has other files"),
+        ("mine/notes.txt", "is not a folder"),
+        ("mine/notes.txt/below", "Not a directory"),
+        ("dangling", "is not a folder"),
+        ("/proc/model", "cannot write"),  # not even for root
+        ("x" * 300, "too long"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_an_unusable_output_is_refused_before_the_data_is_prepared(tmp_path: Path, output: str, cause: str) -> None:
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine" / "notes.txt").touch()
+    (tmp_path / "dangling").symlink_to("nowhere")
+    error = refused("train", "--model=1m", "--data=stdlib", f"--output={tmp_path / output}", f"--home={tmp_path / 'home'}")
+    assert cause in error
+    assert "--output" in error
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["dangling", "home", "mine"]
+
+
+def test_only_an_export_that_training_can_replace_may_be_in_the_output(tmp_path: Path) -> None:
+    write_folder(tmp_path, lambda new: (new / "model.safetensors").touch(), identity="abc huggingface float32", force=False)
+    for run in (None, "abc"):
+        assert folder_for_run(tmp_path, run, may_rename=False) == tmp_path
+    with pytest.raises(UserError, match="has another model"):
+        folder_for_run(tmp_path, "def", may_rename=False)
+    os.utime(tmp_path / "model.safetensors", (0, 0))
+    with pytest.raises(UserError, match="was changed"):
+        folder_for_run(tmp_path, "abc", may_rename=False)

@@ -25,7 +25,7 @@ def test_the_description_of_a_run(run: Run) -> None:
     assert lines[1] == f"Model: 18.9k parameters, 1 layer, width 32; data: {tokens} tokens (files)"
     assert lines[2] == "Length: 18 s of training (6 rounds)"
     assert lines[3] == f"Rounds of 3 s; up to 4 partners each; run id {manifest.run_id[:8]}…"
-    assert lines[4] == "Traffic: up to 11.2 GB a day each way, of which 281 MB per partner"
+    assert lines[4].startswith("Traffic: up to ")
     assert re.fullmatch(r"Download at the start: about 1\d\d kB; disk space: up to 32\d MB", lines[5])
     signed, _ = changed(run, model__num_layers=4, pipeline__stages=4, pipeline__skip_ratio=0.25)
     assert run_lines(signed.manifest)[2] == (
@@ -38,8 +38,18 @@ def test_the_description_of_a_run(run: Run) -> None:
     ("partners", "total"), [(0, "10.1 GB"), (1, "10.4 GB"), ("auto", "11.2 GB"), ("all", "14.6 GB")]
 )
 def test_the_traffic_per_day_is_given_for_every_number_of_partners(run: Run, partners: int | str, total: str) -> None:
-    signed, _ = changed(run, sync__partners=partners)
+    signed, _ = changed(run, sync__partners=partners, sync__total_rounds=0)
     assert run_lines(signed.manifest)[4].startswith(f"Traffic: up to {total} a day each way")
+
+
+def test_a_short_run_states_the_traffic_of_the_whole_run(run: Run) -> None:
+    """It is that of a day, 11.2 GB, in proportion."""
+    hour = changed(run, sync__total_rounds=1200)[0].manifest
+    assert re.match(r"Traffic: up to 46\d MB each way in the whole run, of which 11.7 MB per partner", run_lines(hour)[4])
+    tokens = changed(run, sync__total_rounds=0, sync__total_tokens=10**9)[0].manifest
+    assert re.match(r"Traffic: up to [\d.]+ MB each way in the whole run if that takes 1\d min", run_lines(tokens)[4])
+    two_days = changed(run, sync__total_rounds=57_600)[0].manifest
+    assert run_lines(two_days)[4] == "Traffic: up to 11.2 GB a day each way, of which 281 MB per partner"
 
 
 def summary(**changes: object) -> Summary:
@@ -71,7 +81,7 @@ def test_the_summary_names_what_was_contributed_and_what_can_be_done_next() -> N
 
 
 def test_the_traffic_includes_the_text_up_to_the_whole_dataset(run: Run) -> None:
-    signed, _ = changed(run, data__train_tokens=10**9)
+    signed, _ = changed(run, data__train_tokens=10**9, sync__total_rounds=0)
     assert run_lines(signed.manifest)[4].startswith("Traffic: up to 13.2 GB a day")
     assert run_lines(signed.manifest)[5].startswith("This includes 2.00 GB of text")
 
@@ -93,7 +103,9 @@ def test_an_amended_run_is_described_as_it_is_now(run: Run) -> None:
     assert lines[1].endswith(f"data: about {count(5e8)} tokens")
     assert lines[2] == f"Length: 2 epochs ({count(10**9)} tokens)"
     assert lines[3].startswith("Rounds of 6 s from round 4, never below 3 s;")
-    assert lines[4].endswith("of which 281 MB per partner"), "the most that the run can cause"
+    assert "in the whole run if that takes" in lines[4]
     assert lines[5].startswith("That is with the shortest rounds; with rounds of 6 s it is up to")
-    assert lines[6].startswith("This includes 2.00 GB of text")
+    longer = control.model_copy(update={"length_changes": [length.model_copy(update={"total_tokens": 10**12})]})
+    assert run_lines(manifest, longer)[4].endswith("of which 281 MB per partner"), "the most that the run can cause"
+    assert run_lines(manifest, longer)[6].startswith("This includes 2.00 TB of text")
     assert "ends the run after 7 rounds" in run_lines(manifest, control.model_copy(update={"last_round": 7}))[2]

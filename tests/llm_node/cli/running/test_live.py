@@ -95,6 +95,14 @@ def test_the_panel_shows_the_progress_of_the_peer_and_its_exchanges(peer: Peer) 
         assert expected in drawn
 
 
+def test_the_panel_of_a_lone_peer_lists_no_exchanges(peer: Peer) -> None:
+    train(peer)
+    peer.progress.count_exchange(ExchangeNote(round=6, partner=None, outcome="alone", seconds=0.0))
+    assert "no partner" not in "".join(text(LiveView(terminal()), peer, 80))
+    meet(peer, "alice")
+    assert "no partner was free" in "".join(text(LiveView(terminal()), peer, 80))
+
+
 def test_after_the_last_round_the_panel_announces_no_further_time(peer: Peer) -> None:
     train(peer)
     peer.progress.round = peer.session.run.facts.total_rounds

@@ -22,7 +22,8 @@ def test_the_bootstrap_node_prints_the_command_for_joining_the_swarm_and_warning
     with view:
         events.info("web_page", "Status page: http://127.0.0.1:8080/")
         events.detail("serving", run=RUN, name="tiny", addresses=[address], link=link, is_open=False, is_custom=False)
-        events.detail("swarm", "2 of 3 peers training · round 7")
+        events.detail("progress", "2 of 3 peers training · round 7")
+        events.detail("swarm", "2 of 3 peers training · round 8")
         events.warn("alone", "No other node has answered")
         events.note_disk(Path("/x"), "full")
     lines = written(console).splitlines()

@@ -16,6 +16,7 @@ from llm_node.cli.whole_run import train
 from llm_node.cli.whole_run.child_nodes import ChildNode
 from node.peer.options import PeerOptions
 from node.runtime.home import Home, keep_manifest
+from protocol.errors import UserError
 from protocol.identity import Identity
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.signed_manifest import SignedManifest
@@ -92,6 +93,18 @@ def test_a_finished_run_says_how_a_friend_can_still_hand_over_a_model(
     monkeypatch.setattr(train, "has_ended", Mock(return_value=True))
     train_in(tmp_path)
     assert "hand over, or lacks yours, run `llm-node bootstrap" in capsys.readouterr().out
+
+
+def test_a_disk_without_room_for_the_model_and_the_checkpoints_is_refused_before_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mocked_nodes: AsyncMock
+) -> None:
+    model_bytes = 4 * planned_run("1m").num_parameters
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=10**12, free=2 * model_bytes))
+    with pytest.raises(UserError, match=r"free some space.*--output"):
+        train_in(tmp_path)
+    assert not mocked_nodes.called
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=0, free=0))  # as on some network drives
+    train_in(tmp_path)
 
 
 @pytest.mark.slow

@@ -1,0 +1,111 @@
+"""The log of a peer whose output is not a terminal, as in a notebook, in a service or under `nohup`.
+
+Messages are printed at once. A line with progress, loss and time left comes at a steady rate, whatever the length of a round.
+Routine work is only counted in that line; `--events` and events.jsonl have all of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+
+from llm_node.cli.printing import print_event
+from llm_node.cli.running.live import num_other_peers, time_left
+from node.events import PROGRESS_INTERVAL_S, NodeEvent
+from node.units import done_text, losses_text, size, speed_text
+
+if TYPE_CHECKING:
+    from node.peer.peer import Peer
+
+_ROUTINE = ("snapshot_published", "snapshot_kept", "stage_backed_up", "iteration")
+_FAILED = ("refused", "timeout", "lost")
+
+
+class ProgressLog:
+    """The counterpart of `LiveView` for a file or a pipe."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._peer: Peer | None = None
+        self._has_averaged = False
+        self._has_stepped = False
+        self._details: dict[str, NodeEvent] = {}
+        """The newest detail of each name that is worth a line. It waits for the next line of progress."""
+
+    def __call__(self, event: NodeEvent) -> None:
+        if event.level != "detail":
+            print_event(self._console, event)
+        elif event.name == "step" and not self._has_stepped:
+            self._has_stepped = True
+            self._print_progress()
+        elif event.name == "exchange" and event.fields["outcome"] == "averaged" and not self._has_averaged:
+            self._has_averaged = True
+            print_event(self._console, event)
+        elif _is_worth_a_line(event):
+            self._details[event.name] = event
+
+    @contextlib.asynccontextmanager
+    async def showing(self, peer: Peer) -> AsyncIterator[None]:
+        """Print the progress of this peer until the block is left."""
+        self._peer = peer
+        async with asyncio.TaskGroup() as tasks:
+            printing = tasks.create_task(self._print_regularly())
+            try:
+                yield
+            finally:
+                printing.cancel()
+                self._print_details()
+
+    async def _print_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+            self._print_progress()
+
+    def _print_progress(self) -> None:
+        self._print_details()
+        if self._peer is not None:
+            print_event(self._console, NodeEvent(name="progress", level="detail", text=_progress_text(self._peer)))
+
+    def _print_details(self) -> None:
+        for name in list(self._details):
+            print_event(self._console, self._details.pop(name))
+
+
+def _is_worth_a_line(detail: NodeEvent) -> bool:
+    if detail.name == "exchange":
+        return detail.fields["outcome"] in _FAILED
+    if detail.name == "heldout_loss":
+        return bool(detail.fields["sources"])  # the line of progress has only the total
+    return bool(detail.text) and detail.name not in _ROUTINE
+
+
+def _progress_text(peer: Peer) -> str:
+    """Empty while the peer pauses or waits for a stage, since a message has said so, and nothing changes."""
+    progress, traffic, run = peer.progress, peer.progress.traffic, peer.session.run
+    state = peer.session.announcement.state
+    if state == "joining":
+        return f"Getting the data and the weights · received {size(traffic.received_bytes)}"
+    if state in ("paused", "waiting", "leaving"):
+        return ""
+    if progress.time_to_first_step_s is None:
+        return "Working on the first step, which can take minutes"
+    parts = [
+        done_text(run.done_share),
+        time_left(peer),
+        losses_text(progress.train_loss, progress.heldout_loss),
+        f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
+        f"round {progress.round}",
+    ]
+    if (others := num_other_peers(peer)) or progress.exchanges_ok or progress.exchanges_failed:
+        parts += [
+            f"{others} other peer{'s' * (others != 1)}",
+            f"exchanges: {progress.exchanges_ok} averaged, {progress.exchanges_failed} failed",
+            f"sent {size(traffic.sent_bytes)}, received {size(traffic.received_bytes)}",
+        ]
+    else:
+        parts.append("alone")
+    return " · ".join(filter(None, parts))

@@ -1,0 +1,93 @@
+"""The logs of peers and of the bootstrap node without a terminal, during whole runs in virtual time."""
+
+import asyncio
+import itertools
+import re
+from pathlib import Path
+
+import pytest
+
+from llm_node.cli.reports.data_report import progress_bar
+from llm_node.cli.running.progress_log import ProgressLog
+from model.data.reading.report import ReadReport
+from node.events import PROGRESS_INTERVAL_S, EventLog
+from tests.bootstrap.stories import story, swarm_of
+from tests.llm_node.cli.consoles import plain, written
+from tests.node.runs import Run
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import virtual
+from tests.waiting import eventually
+
+STEP_S = 6.0
+RUN_S = 4 * PROGRESS_INTERVAL_S
+PROGRESS = r"(\d+) % done · (?:about )?(\d+) (?:s|min) left · loss [\d.]+ training, [\d.]+ held-out · [\d.]+ tokens/s · round \d+"
+
+
+async def log_of(swarm: VirtualSwarm, *names: str) -> str:
+    """Run these peers, and return the log of the first."""
+    console = plain()
+    log = ProgressLog(console)
+    async with story() as tasks:
+        lives = [tasks.create_task(swarm.live(name, step_s=STEP_S)) for name in names]
+        await eventually(lambda: names[0] in swarm.peers)
+        peer = swarm.peers[names[0]]
+        peer.session.events.listen(log)
+        async with log.showing(peer):
+            await asyncio.wait(lives)
+    return written(console)
+
+
+@pytest.mark.parametrize("round_s", [6.0, RUN_S])
+@virtual
+async def test_progress_comes_at_a_steady_rate_whatever_the_length_of_a_round(
+    run: Run, tmp_path: Path, round_s: float
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=round(RUN_S / round_s), sync__round_s=round_s)
+    async with swarm.organiser():
+        log = await log_of(swarm, "ann")
+    done = [int(percent) for percent, _ in re.findall(f"{PROGRESS} · alone\n", log)]
+    assert done[0] < 10, "the first step has a line of its own"
+    assert [later - earlier for earlier, later in itertools.pairwise(done[1:4])] == pytest.approx([25, 25], abs=1)
+    assert "partner" not in log
+    assert len(log.splitlines()) < 15
+    of_node = re.findall(f"1 of 1 peers training · {PROGRESS}", "\n".join(swarm.recorded["organiser"].texts("progress")))
+    assert 3 <= len(of_node) <= 5
+
+
+@virtual
+async def test_only_the_first_exchange_gets_a_line_and_the_others_are_counted(run: Run, tmp_path: Path) -> None:
+    log = await log_of(swarm_of(run, tmp_path, total_rounds=8), "ann", "bob")
+    assert log.count("averaged with bob") == 1
+    assert re.search(rf"{PROGRESS} · 1 other peer · exchanges: [2-9] averaged, 0 failed · sent [\d.]+ kB, received", log)
+
+
+@virtual
+async def test_repeated_problems_get_one_line_and_messages_do_not_wait() -> None:
+    console = plain()
+    events = EventLog()
+    events.listen(log := ProgressLog(console))
+    async with log.showing(None):  # type: ignore[arg-type]
+        for round in range(5):
+            events.detail("exchange", f"Round {round}: bob did not finish in time", outcome="timeout")
+            events.detail("heldout_loss", f"Round {round}: held-out loss 2 (books 1, code 3)", sources={"books": 1})
+        events.info("rollback", "Rolled back")
+        assert written(console)[9:] == "Rolled back\n"
+    assert [line[9:] for line in written(console).splitlines()[1:]] == [
+        "Round 4: bob did not finish in time",
+        "Round 4: held-out loss 2 (books 1, code 3)",
+    ]
+
+
+def test_preparing_much_data_is_not_silent(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    now_s = 0
+    monkeypatch.setattr("time.monotonic", lambda: now_s)
+    report = ReadReport()
+    report.total_bytes = 10**9
+    with progress_bar() as progress:
+        for now_s in range(70):
+            report.done_bytes = now_s * 10**7
+            progress("Reading books", report)
+    assert [line[9:] for line in capsys.readouterr().err.splitlines() if line] == [
+        "Reading books: 300 MB of 1.00 GB",
+        "Reading books: 600 MB of 1.00 GB",
+    ]
