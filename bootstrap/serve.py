@@ -10,7 +10,7 @@ import contextlib
 import json
 import logging
 import math
-from collections.abc import Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -30,7 +30,9 @@ from bootstrap.data.later_parts import LaterParts
 from bootstrap.reach import ReachWatch, RelayContact
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, published_runs
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
+from bootstrap.status.curves import CurveNews, CurveReader
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
+from bootstrap.status.wandb_log import WandbLog
 from bootstrap.timekeeper import Timekeeper
 from model.data.shards import Tokens, decode_tokens
 from model.training.initial_model import model_shapes
@@ -50,7 +52,7 @@ from node.runtime.home import (
     kept_manifest,
     read_list,
 )
-from node.status.document import StatusDocument, SwarmStatus
+from node.status.document import RunStatus, StatusDocument, SwarmStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
 from node.status.page_address import PageAddress
 from node.status.status_node import StatusNode
@@ -96,6 +98,7 @@ class ServeOptions:
         name: shown on the status page.
         budget_bytes: disk space for approved checkpoints.
         tensorboard: the folder for the run's curves, or None.
+        wandb: the project of Weights & Biases for the same curves, or None.
         is_new_run: whether an edited manifest may start a new run.
         relay: the addresses of a relay server for the run.
     """
@@ -104,6 +107,7 @@ class ServeOptions:
     name: str = ""
     budget_bytes: int = DEFAULT_BUDGET_BYTES
     tensorboard: Path | None = None
+    wandb: str | None = None
     is_new_run: bool = False
     relay: Sequence[str] = ()
 
@@ -260,11 +264,12 @@ async def serve(
                     "Only the key in this home can control the run. Copy it to a safe place with "
                     "`llm-node identity backup FILE`",
                 )
-            while True:
-                node.facts.control.check_understood()
-                _announce_approved(announcement, node)
-                announcement.rejected = approval.rejected
-                await asyncio.sleep(1.0)
+            async with _writing_curves(node, options, folder=home.root):
+                while True:
+                    node.facts.control.check_understood()
+                    _announce_approved(announcement, node)
+                    announcement.rejected = approval.rejected
+                    await asyncio.sleep(1.0)
         finally:
             announcement.state = "leaving"
 
@@ -293,16 +298,34 @@ def _start_callbacks(
     if manifest.pipeline.stages > 1:
         plans = PlanBook(manifest, payload_bytes=0, transport=node.transport, events=node.events)
         node.on_heartbeat(lambda: plans.follow(node.directory.peers))
-    if options.tensorboard is not None:
-        from bootstrap.status.tensorboard_log import TensorBoardLog  # needs an optional package
-
-        curves = TensorBoardLog(options.tensorboard, manifest, events=node.events)
-
-        async def write_curves() -> None:
-            curves.write(node.status().swarm, node.facts.control.approved)
-
-        node.on_heartbeat(write_curves)
     return approval
+
+
+@contextlib.asynccontextmanager
+async def _writing_curves(node: StatusNode, options: ServeOptions, *, folder: Path) -> AsyncIterator[None]:
+    """Give the same values to TensorBoard and to Weights & Biases, if the options name them."""
+    manifest = node.facts.manifest
+    reader = CurveReader(manifest)
+    writers: list[Callable[[CurveNews], None]] = []
+
+    async def write_curves() -> None:
+        if writers:
+            news = reader.read(node.status().swarm, node.facts.control.approved)
+            for write in writers:
+                write(news)
+
+    async with contextlib.AsyncExitStack() as stack:
+        if options.tensorboard is not None:
+            from bootstrap.status.tensorboard_log import TensorBoardLog  # needs an optional package
+
+            writers.append(TensorBoardLog(options.tensorboard, manifest, events=node.events).write)
+        if options.wandb is not None:
+            wandb = WandbLog(options.wandb, manifest, folder=folder, events=node.events)
+            await stack.enter_async_context(wandb.sending())
+            writers.append(wandb.write)
+        stack.push_async_callback(write_curves)  # the final model may have been approved since the last heartbeat
+        await stack.enter_async_context(node.on_heartbeats([write_curves]))
+        yield
 
 
 def _private_tokens(home: Home, manifest: Manifest, store: BlobStore) -> Tokens:
@@ -390,12 +413,12 @@ class _SwarmWatch:
         state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged)
         if state != self._last:
             self._last = state
-            self._report_swarm(swarm, unit=status.run.unit)
+            self._report_swarm(swarm, status.run)
         now_s = asyncio.get_running_loop().time()
         if swarm.training != self._num_training or (swarm.training and now_s >= self._progress_due_s):
             self._num_training = swarm.training
             self._progress_due_s = now_s + PROGRESS_INTERVAL_S - self._node.heartbeat_s / 2
-            self._node.events.detail("progress", _swarm_text(swarm, unit=status.run.unit))
+            self._node.events.detail("progress", _swarm_text(swarm, status.run))
         self._report_missing_stages(status)
         self._warn(status)
 
@@ -406,10 +429,10 @@ class _SwarmWatch:
             self._node.events.info("stages_missing", text, stages=missing)
         self._missing_stages = missing
 
-    def _report_swarm(self, swarm: SwarmStatus, *, unit: str) -> None:
+    def _report_swarm(self, swarm: SwarmStatus, run: RunStatus) -> None:
         self._node.events.detail(
             "swarm",
-            _swarm_text(swarm, unit=unit),
+            _swarm_text(swarm, run),
             peers=swarm.peers,
             training=swarm.training,
             round=swarm.round,
@@ -432,15 +455,17 @@ class _SwarmWatch:
             events.warn("notice", text)
 
 
-def _swarm_text(swarm: SwarmStatus, *, unit: str) -> str:
+def _swarm_text(swarm: SwarmStatus, run: RunStatus) -> str:
     """The most important parts come first, because a terminal cuts off the line."""
     parts = [
         f"{swarm.training} of {swarm.peers} peers training",
         "diverged" * swarm.has_diverged,
         done_text(swarm.done_share),
         f"about {duration(swarm.run_left_s)} left" if swarm.training and swarm.run_left_s else "",
-        losses_text(swarm.train_loss, swarm.heldout_loss),
-        f"{speed_text(swarm.tokens_per_s)} {unit}/s" if swarm.training else "",
+        losses_text(
+            swarm.train_loss, swarm.heldout_loss, heldout_round=swarm.heldout_round, evaluation_set=run.evaluation_set
+        ),
+        f"{speed_text(swarm.tokens_per_s)} {run.unit}/s" if swarm.training else "",
         f"round {swarm.round}",
     ]
     return " · ".join(filter(None, parts))

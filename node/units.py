@@ -69,9 +69,11 @@ def loss_text(loss: float | None) -> str:
     return f"{loss:.3f}" if 0.1 <= abs(loss) < 1000 or loss == 0 else f"{loss:.3g}"
 
 
-def losses_text(training: float | None, heldout: float | None) -> str:
-    """Such as "loss 3.250 training, 3.012 held-out". A missing loss is left out."""
-    named = (("training", training), ("held-out", heldout))
+def losses_text(
+    training: float | None, heldout: float | None, *, heldout_round: int | None, evaluation_set: str
+) -> str:
+    """Such as "loss 3.250 training, 3.012 held-out in round 4". The latter can be old. A missing loss is left out."""
+    named = (("training", training), (f"{evaluation_set} in round {heldout_round}", heldout))
     parts = [f"{loss_text(loss)} {name}" for name, loss in named if loss is not None]
     return f"loss {', '.join(parts)}" if parts else ""
 

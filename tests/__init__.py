@@ -4,3 +4,6 @@ import os
 
 # No test or benchmark may reach the real public network. Tests that need one start their own (tests/net/internet.py).
 os.environ["LIBP2P_BOOTSTRAP_PEERS"] = ""
+# Nor may they reach Weights & Biases, whose library other packages use too if it is installed.
+os.environ["WANDB_MODE"] = "offline"
+os.environ["WANDB_ERROR_REPORTING"] = "false"

@@ -7,9 +7,11 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from node.runtime.home import Home
 from tests.bootstrap.creation.prepared import pairs, write_records
 from tests.net.process import ROOT
 from tests.node.runs import FOR_CHATS, TINY
@@ -57,6 +59,13 @@ def test_a_failing_command_shows_its_output_and_stops_the_notebook(
     with pytest.raises(RuntimeError, match="git has failed"):
         exec(script(SOURCE=(tmp_path / "missing").as_uri()), {})
     assert "missing" in capsys.readouterr().out
+
+
+def test_with_drive_the_home_of_all_commands_is_in_the_mounted_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "google.colab", colab := Mock())
+    monkeypatch.setenv("LLM_NODE_HOME", "elsewhere")
+    exec(CELLS["drive"], {"USE_DRIVE": True})
+    assert Home.named(None).root == Path(*colab.drive.mount.call_args.args, "MyDrive", "llm-node")
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import typer
 from llm_node.cli.pasting import repeat_option
 from node.status.page_address import PageAddress
 from protocol.errors import ProtocolError, UserError
+from protocol.helpers.install_hints import require_package
 from protocol.libp2p.addresses import (
     check_announced,
     check_port_is_free,
@@ -127,6 +128,25 @@ HttpOption = Annotated[
         help="Serve the status page: 127.0.0.1:8080 for this machine. 0.0.0.0:8080 shows the run's names and samples to "
         "everybody; a peer of a run that is not open answers only private networks. Add host names of the page with "
         "commas: 0.0.0.0:8080,status.example.org.",
+    ),
+]
+WandbOption = Annotated[
+    str | None,
+    typer.Option(
+        "--wandb",
+        rich_help_panel=WATCHING_SECTION,
+        metavar="PROJECT",
+        help="Send the run's curves and settings to this project, or TEAM/PROJECT, in Weights & Biases. It needs a login.",
+    ),
+]
+TensorBoardOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--tensorboard",
+        rich_help_panel=WATCHING_SECTION,
+        parser=folder_option,
+        metavar="FOLDER",
+        help="Write the run's curves for TensorBoard, into a subfolder of this one.",
     ),
 ]
 NameOption = Annotated[str, typer.Option("--name", help="Name shown on the status page, at most 32 characters.")]
@@ -367,3 +387,13 @@ def relay_addresses(relay: list[str] | None, *, listen: list[str]) -> list[str]:
 def page_address(text: str | None) -> PageAddress | None:
     """The checked value of `--http`."""
     return None if text is None else PageAddress.parse(text)
+
+
+def check_curve_options(*, wandb: str | None, tensorboard: Path | None) -> None:
+    """Raise UserError if something is missing that `--wandb` or `--tensorboard` needs."""
+    if tensorboard is not None:
+        require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
+    if wandb is not None:
+        from bootstrap.status.wandb_log import check_wandb
+
+        check_wandb(wandb)

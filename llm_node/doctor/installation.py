@@ -25,6 +25,7 @@ _EXTRAS = {
     "tasks": ("lm_eval", "transformers", "accelerate"),
     "privacy": ("opacus",),
     "tensorboard": ("tensorboardX",),
+    "wandb": ("wandb",),
     "plots": ("matplotlib",),
 }
 _ROOT = Path(kernels.__file__).parents[1]

@@ -4,6 +4,7 @@
     <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
     <home>/prepared/               the blobs that `llm-node init` has made; never served from here
     <home>/train/                  the manifests that `llm-node train` has made (bootstrap/saved_run.py)
+    <home>/wandb/                  the files of the library `wandb`, with `--wandb`
     <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, peers.json, reputations.json, events.jsonl, status.db
 
 Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).

@@ -14,7 +14,6 @@ from llm_node.cli.options import (
     DATA_SECTION,
     NETWORK_SECTION,
     RUN_SECTION,
-    WATCHING_SECTION,
     AnnounceOption,
     AnswerColumnOption,
     DaysOption,
@@ -36,9 +35,12 @@ from llm_node.cli.options import (
     RelayOption,
     RunOption,
     SettingsOption,
+    TensorBoardOption,
     TokensOption,
     TrainOnOption,
+    WandbOption,
     WhereOption,
+    check_curve_options,
     link_and_addresses,
     network_options,
     page_address,
@@ -50,7 +52,6 @@ from llm_node.cli.reports.audit_limits import audit_limit_lines
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
-from protocol.helpers.install_hints import require_package
 from protocol.run.manifest import Manifest
 
 if TYPE_CHECKING:
@@ -248,15 +249,8 @@ def bootstrap(
         ),
     ] = None,
     http: HttpOption = None,
-    tensorboard: Annotated[
-        Path | None,
-        typer.Option(
-            "--tensorboard",
-            rich_help_panel=WATCHING_SECTION,
-            metavar="FOLDER",
-            help="Write the run's curves to a subfolder of this one, for TensorBoard and `wandb sync`.",
-        ),
-    ] = None,
+    wandb: WandbOption = None,
+    tensorboard: TensorBoardOption = None,
     name: NameOption = "bootstrap",
     keep_gb: Annotated[
         float,
@@ -289,8 +283,7 @@ def bootstrap(
     addresses = network_options(peers, listen, announce, port=free_node_port() if script and not listen else NODE_PORT)
     relay = relay_addresses(relay, listen=addresses["listen"])
     page = page_address(http or (free_page_address() if script else None))
-    if tensorboard is not None:
-        require_package("tensorboardX", extra="tensorboard", purpose="--tensorboard")
+    check_curve_options(wandb=wandb, tensorboard=tensorboard)
     from bootstrap.serve import ServeOptions
     from llm_node.cli.running import terminal
     from node.runtime.home import Home
@@ -310,6 +303,7 @@ def bootstrap(
         name=name,
         budget_bytes=int(keep_gb * 1e9),
         tensorboard=tensorboard,
+        wandb=wandb,
         is_new_run=new_run,
         relay=relay,
     )

@@ -32,11 +32,14 @@ from llm_node.cli.options import (
     PublicRelaysOption,
     RelayOption,
     SettingsOption,
+    TensorBoardOption,
     ThreadsOption,
     TokensOption,
     TrainingDeviceOption,
     TrainOnOption,
+    WandbOption,
     WhereOption,
+    check_curve_options,
     folder_option,
     network_options,
     page_address,
@@ -103,6 +106,8 @@ def train(
             "[default: 127.0.0.1:8080, or the next free port]",
         ),
     ] = None,
+    wandb: WandbOption = None,
+    tensorboard: TensorBoardOption = None,
     listen: Annotated[
         list[str] | None,
         typer.Option(
@@ -132,6 +137,7 @@ def train(
     relay = relay_addresses(relay, listen=addresses["listen"])
     http = http or free_page_address()
     page_address(http)
+    check_curve_options(wandb=wandb, tensorboard=tensorboard)
     from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from bootstrap.saved_run import earlier_name
@@ -165,6 +171,8 @@ def train(
         port_mapping=port_mapping,
         public_relays=public_relays,
         http=http,
+        wandb=wandb,
+        tensorboard=tensorboard,
     )
     peer = PeerOptions(
         name="organiser",

@@ -96,7 +96,12 @@ def _progress_text(peer: Peer) -> str:
     parts = [
         done_text(run.done_share),
         time_left(peer),
-        losses_text(progress.train_loss, progress.heldout_loss),
+        losses_text(
+            progress.train_loss,
+            progress.heldout_loss,
+            heldout_round=progress.heldout_round,
+            evaluation_set=peer.manifest.evaluation_set,
+        ),
         f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
         f"round {progress.round}",
     ]

@@ -148,7 +148,9 @@ def run_peer(
     return summary
 
 
-def _describe_run(console: Console, peer: Peer, options: PeerOptions, *, monitor: LimitsMonitor, events: EventLog) -> None:
+def _describe_run(
+    console: Console, peer: Peer, options: PeerOptions, *, monitor: LimitsMonitor, events: EventLog
+) -> None:
     """Say what the run asks of this machine. The organiser's own peer has no traffic to state until it has a partner."""
     manifest, facts = peer.manifest, peer.session.run.facts
     if not options.is_organisers_own:

@@ -59,6 +59,8 @@ _BOOTSTRAP_EVENTS = (
     "earlier_model",
     "notice",
     "disk_error",
+    "wandb_started",
+    "wandb_failed",
     "log",
 )
 """The events of the bootstrap node that the user sees."""
@@ -75,6 +77,8 @@ class Hosting:
     relay: Sequence[str] = ()
     port_mapping: bool = True
     public_relays: bool | None = None
+    wandb: str | None = None
+    tensorboard: Path | None = None
 
 
 class LocalRun:
@@ -128,6 +132,8 @@ class LocalRun:
             *(f"--relay={address}" for address in hosting.relay),
             "--port-mapping" if hosting.port_mapping else "--no-port-mapping",
             *{None: [], True: ["--public-relays"], False: ["--no-public-relays"]}[hosting.public_relays],
+            *([f"--wandb={hosting.wandb}"] if hosting.wandb else []),
+            *([f"--tensorboard={hosting.tensorboard}"] if hosting.tensorboard else []),
         ]
         self.say("Starting the bootstrap node")
         node = ChildNode(arguments, listener=self._show)

@@ -4,6 +4,7 @@ import functools
 import struct
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,12 @@ from tensorboardX.proto.event_pb2 import Event, SessionLog
 from tensorboardX.record_writer import masked_crc32c
 
 from bootstrap.serve import ServeOptions
+from bootstrap.status.curves import CurveReader
 from bootstrap.status.tensorboard_log import TensorBoardLog
 from node.events import EventLog, NodeEvent
 from node.status.document import SwarmStatus
 from protocol.run.control import Approved
+from protocol.run.manifest import Manifest
 from protocol.run.records import SnapshotRef
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.llm_node.cli.runner import refused
@@ -32,6 +35,12 @@ def swarm(round: int, loss: float = 3.0) -> SwarmStatus:
 
 def approved(round: int) -> Approved:
     return Approved(parts=[SnapshotRef(round=round, root="ab" * 32)], loss=2.5)
+
+
+def writer(folder: Path, manifest: Manifest, events: EventLog) -> Callable[[SwarmStatus, Approved | None], None]:
+    reader = CurveReader(manifest)
+    log = TensorBoardLog(folder, manifest, events=events)
+    return lambda swarm, approved: log.write(reader.read(swarm, approved))
 
 
 def curves(folder: Path) -> dict[str, list[tuple[int, float]]]:
@@ -52,10 +61,10 @@ def curves(folder: Path) -> dict[str, list[tuple[int, float]]]:
 
 
 def test_each_round_is_written_once(tmp_path: Path) -> None:
-    log = TensorBoardLog(tmp_path, manifest(), events=EventLog())
-    log.write(document_of().swarm, None)
+    write = writer(tmp_path, manifest(), EventLog())
+    write(document_of().swarm, None)
     for round in (1, 1, 2):
-        log.write(swarm(round), approved(1))
+        write(swarm(round), approved(1))
     assert curves(tmp_path) == {
         "loss/training": [(1, 3.0), (2, 3.0)],
         "loss/held_out": [(1, 3.5), (2, 3.5)],
@@ -67,8 +76,8 @@ def test_each_round_is_written_once(tmp_path: Path) -> None:
 
 
 def test_a_custom_run_has_its_own_unit_and_may_have_no_loss(tmp_path: Path) -> None:
-    log = TensorBoardLog(tmp_path, custom_manifest(unit="game steps"), events=EventLog())
-    log.write(document_of(record(1, train_loss=None)).swarm, None)
+    write = writer(tmp_path, custom_manifest(unit="game steps"), EventLog())
+    write(document_of(record(1, train_loss=None)).swarm, None)
     assert set(curves(tmp_path)) == {"swarm/game_steps", "swarm/game_steps_per_s", "swarm/peers"}
 
 
@@ -76,16 +85,16 @@ def test_a_custom_run_has_its_own_unit_and_may_have_no_loss(tmp_path: Path) -> N
 def test_a_rollback_replaces_the_discarded_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    log = TensorBoardLog(tmp_path, manifest(), events=EventLog())
+    write = writer(tmp_path, manifest(), EventLog())
     for round in (1, 2, 3, 4):
-        log.write(swarm(round), None)
+        write(swarm(round), None)
     if restarts:
         later_s = time.time() + 10
         monkeypatch.setattr(time, "time", lambda: later_s)
-        log = TensorBoardLog(tmp_path, manifest(), events=EventLog())
-    log.write(document_of().swarm, approved(2))
+        write = writer(tmp_path, manifest(), EventLog())
+    write(document_of().swarm, approved(2))
     for round in (0, 2, 3):
-        log.write(swarm(round, 2.0 if round == 3 else 3.0), approved(2))
+        write(swarm(round, 2.0 if round == 3 else 3.0), approved(2))
     assert dict(curves(tmp_path)["loss/training"]) == {1: 3.0, 2: 3.0, 3: 2.0}
 
 
@@ -93,11 +102,11 @@ def test_a_full_disk_gives_one_warning_and_loses_nothing(tmp_path: Path) -> None
     events = EventLog()
     seen: list[NodeEvent] = []
     events.listen(seen.append)
-    log = TensorBoardLog(tmp_path, manifest(), events=events)
+    write = writer(tmp_path, manifest(), events)
     with largest_file(101):
         for round in (1, 2):
-            log.write(swarm(round), None)
-    log.write(swarm(3), None)
+            write(swarm(round), None)
+    write(swarm(3), None)
     assert [event.name for event in seen] == ["disk_error", "disk_recovered"]
     assert curves(tmp_path)["loss/training"] == [(1, 3.0), (2, 3.0), (3, 3.0)]
 

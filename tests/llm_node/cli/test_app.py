@@ -52,6 +52,7 @@ def test_the_help_of_every_command_can_be_read_at_80_columns(words: tuple[str, .
     [
         ("train", ["--model", "--data", "--lora", "--output", "--epochs"], ["--set", "--listen", "--heldout-tokens"]),
         ("init", ["--model", "--data", "--lora", "--epochs"], ["--weights", "--stages", "--max-chars"]),
+        ("train", ["--prompt-column", "--answer-column", "--memorize"], ["--wandb"]),
         ("join", ["--peer", "--name"], ["--announce", "--precision", "--noise"]),
     ],
 )

@@ -151,6 +151,6 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
         ]
         assert swarm.events("organiser", "earlier_model") or not diverges
         assert any((line["heldout_loss"] or 0.0) > 12.0 for line in swarm.events("organiser", "swarm")) == diverges
-        line = r"\d+ of \d+ peers training( · diverged)? · \d+ % done · .*\S+ held-out · \S+ tokens/s · round \d+"
+        line = r"\d+ of \d+ peers training( · diverged)? · \d+ % done · .*\S+ held-out in round \d+ · \S+ tokens/s · round \d+"
         assert any(re.fullmatch(line, text) for text in swarm.recorded["organiser"].texts("swarm"))
     assert ["diverged" in text and "lower learning rate" in text for text in texts] == [diverges] * len(texts)

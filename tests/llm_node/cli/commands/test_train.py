@@ -67,14 +67,18 @@ def test_an_unusable_output_is_refused_before_the_data_is_prepared(tmp_path: Pat
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "notes.txt").touch()
     (tmp_path / "dangling").symlink_to("nowhere")
-    error = refused("train", "--model=1m", "--data=stdlib", f"--output={tmp_path / output}", f"--home={tmp_path / 'home'}")
+    error = refused(
+        "train", "--model=1m", "--data=stdlib", f"--output={tmp_path / output}", f"--home={tmp_path / 'home'}"
+    )
     assert cause in error
     assert "--output" in error
     assert sorted(path.name for path in tmp_path.iterdir()) == ["dangling", "home", "mine"]
 
 
 def test_only_an_export_that_training_can_replace_may_be_in_the_output(tmp_path: Path) -> None:
-    write_folder(tmp_path, lambda new: (new / "model.safetensors").touch(), identity="abc huggingface float32", force=False)
+    write_folder(
+        tmp_path, lambda new: (new / "model.safetensors").touch(), identity="abc huggingface float32", force=False
+    )
     for run in (None, "abc"):
         assert folder_for_run(tmp_path, run, may_rename=False) == tmp_path
     with pytest.raises(UserError, match="has another model"):

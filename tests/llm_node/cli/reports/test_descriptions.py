@@ -45,7 +45,9 @@ def test_the_traffic_per_day_is_given_for_every_number_of_partners(run: Run, par
 def test_a_short_run_states_the_traffic_of_the_whole_run(run: Run) -> None:
     """It is that of a day, 11.2 GB, in proportion."""
     hour = changed(run, sync__total_rounds=1200)[0].manifest
-    assert re.match(r"Traffic: up to 46\d MB each way in the whole run, of which 11.7 MB per partner", run_lines(hour)[4])
+    assert re.match(
+        r"Traffic: up to 46\d MB each way in the whole run, of which 11.7 MB per partner", run_lines(hour)[4]
+    )
     tokens = changed(run, sync__total_rounds=0, sync__total_tokens=10**9)[0].manifest
     assert re.match(r"Traffic: up to [\d.]+ MB each way in the whole run if that takes 1\d min", run_lines(tokens)[4])
     two_days = changed(run, sync__total_rounds=57_600)[0].manifest

@@ -20,7 +20,8 @@ from tests.waiting import eventually
 
 STEP_S = 6.0
 RUN_S = 4 * PROGRESS_INTERVAL_S
-PROGRESS = r"(\d+) % done · (?:about )?(\d+) (?:s|min) left · loss [\d.]+ training, [\d.]+ held-out · [\d.]+ tokens/s · round \d+"
+LOSS = r"loss [\d.]+ training, [\d.]+ held-out in round \d+"
+PROGRESS = rf"(\d+) % done · (?:about )?(\d+) (?:s|min) left · {LOSS} · [\d.]+ tokens/s · round \d+"
 
 
 async def log_of(swarm: VirtualSwarm, *names: str) -> str:
@@ -37,7 +38,7 @@ async def log_of(swarm: VirtualSwarm, *names: str) -> str:
     return written(console)
 
 
-@pytest.mark.parametrize("round_s", [6.0, RUN_S])
+@pytest.mark.parametrize("round_s", [12.0, RUN_S])
 @virtual
 async def test_progress_comes_at_a_steady_rate_whatever_the_length_of_a_round(
     run: Run, tmp_path: Path, round_s: float
@@ -50,7 +51,9 @@ async def test_progress_comes_at_a_steady_rate_whatever_the_length_of_a_round(
     assert [later - earlier for earlier, later in itertools.pairwise(done[1:4])] == pytest.approx([25, 25], abs=1)
     assert "partner" not in log
     assert len(log.splitlines()) < 15
-    of_node = re.findall(f"1 of 1 peers training · {PROGRESS}", "\n".join(swarm.recorded["organiser"].texts("progress")))
+    of_node = re.findall(
+        f"1 of 1 peers training · {PROGRESS}", "\n".join(swarm.recorded["organiser"].texts("progress"))
+    )
     assert 3 <= len(of_node) <= 5
 
 
@@ -58,7 +61,9 @@ async def test_progress_comes_at_a_steady_rate_whatever_the_length_of_a_round(
 async def test_only_the_first_exchange_gets_a_line_and_the_others_are_counted(run: Run, tmp_path: Path) -> None:
     log = await log_of(swarm_of(run, tmp_path, total_rounds=8), "ann", "bob")
     assert log.count("averaged with bob") == 1
-    assert re.search(rf"{PROGRESS} · 1 other peer · exchanges: [2-9] averaged, 0 failed · sent [\d.]+ kB, received", log)
+    assert re.search(
+        rf"{PROGRESS} · 1 other peer · exchanges: [2-9] averaged, 0 failed · sent [\d.]+ kB, received", log
+    )
 
 
 @virtual
