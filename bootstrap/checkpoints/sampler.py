@@ -23,6 +23,7 @@ from bootstrap.checkpoints.model_check import full_model
 from model.architectures.language_model import LanguageModel
 from model.data.chat_template import ChatTemplate
 from model.data.shards import decode_tokens
+from model.data.system_prompt import without_default_prompt
 from model.data.tokenizer import Tokenizer
 from model.generate import generate
 from model.hardware.memory import free_memory_bytes
@@ -160,8 +161,8 @@ def _at_most_threads(num_threads: int) -> Iterator[None]:
 
 def _prompts(manifest: Manifest, store: BlobStore, tokenizer: Tokenizer) -> dict[str, list[int]]:
     """The tokens of each prompt, by the text that the page shows."""
-    if manifest.tokenizer.chat_template:
-        with contextlib.closing(ChatTemplate(manifest.tokenizer.chat_template)) as template:
+    if source := without_default_prompt(manifest.tokenizer.chat_template):  # the model could repeat that prompt
+        with contextlib.closing(ChatTemplate(source)) as template:
             texts = {each: template.prompt([{"role": "user", "content": each}]) for each in QUESTIONS}
         return {each: tokenizer.encode_conversations([text])[0][0] for each, text in texts.items() if text}
     prompts = CODE_PROMPTS if manifest.data.kind == "stdlib" else _common_first_words(manifest, store, tokenizer)

@@ -38,6 +38,7 @@ from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.hub_download import download, plain_name
 from model.formats.huggingface import (
@@ -156,7 +157,7 @@ def make_run(
             encoder = replace(encoder, sequence_tokens=length)
         stored = data.store(draft, encoder, store, private=private)
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
-        spec = _tokenizer_spec(encoder, blob=store.put(tokenizer_json), has_chat=has_chat)
+        spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
         draft = Manifest.model_validate(draft.model_dump() | {"tokenizer": spec, "data": stored})
         draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
         draft = with_pace(draft, fixed=request.overrides or {})
@@ -214,6 +215,22 @@ def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[byt
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
     return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
+
+
+def _with_system_prompt(encoder: Encoder, data: RunData) -> Encoder:
+    """If all conversations have one system prompt, make it the default of the template, and say so in the report."""
+    if data.system_prompt is None:
+        return encoder
+    if (template := with_default_prompt(encoder.chat_template, data.system_prompt)) is None:
+        data.notes.append(
+            "System prompt: all conversations have the same one, but it is too long to become the model's default; "
+            "give it whenever you use the model, as with `llm-node chat --system TEXT`"
+        )
+        return encoder
+    data.notes.append(
+        "System prompt: all conversations have the same one, so it becomes the default in chat and in exported models"
+    )
+    return replace(encoder, chat_template=template)
 
 
 def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> TokenizerSpec:

@@ -190,6 +190,12 @@ class RunData:
                 reader.result.sampling = "Only as much of it is prepared as suffices for --tokens"
 
     @property
+    def system_prompt(self) -> str | None:
+        """The system prompt that all trained conversations have, if there is one. It is known after `store`."""
+        found = {prompt for reader in self._trained for prompt in reader.result.system_prompts}
+        return found.pop() if len(found) == 1 else None
+
+    @property
     def has_reached_end(self) -> bool:
         """Whether a download has ended within the selected part."""
         return any(reader.has_reached_end for reader in self._trained)

@@ -42,6 +42,7 @@ class SourceResult:
         epochs: how often its training text is in the shards; less than 1 if a part is left out.
         sampling: says which part was prepared; empty if all was.
         num_heldout_copies: documents that were dropped because a held-out source has them too.
+        system_prompts: the first two different ones of its conversations. None stands for a conversation without one.
     """
 
     name: str
@@ -52,6 +53,7 @@ class SourceResult:
     epochs: float = 1.0
     sampling: str = ""
     num_heldout_copies: int = 0
+    system_prompts: set[str | None] = field(default_factory=set)
 
 
 class SourceReader:
@@ -135,6 +137,8 @@ class SourceReader:
         result.counts.add(document, is_duplicate=not file.add(document, number))
         if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
             result.sample = document
+        if document.is_conversation and len(result.system_prompts) < 2:
+            result.system_prompts.add(document.system_prompt)
 
     def _in_span(self, documents: Iterable[Document], begin: float, end: float) -> Iterator[Document]:
         if not self.source.is_remote:

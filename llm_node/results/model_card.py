@@ -12,6 +12,7 @@ from averaging.defence.reputations import Reputations
 from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
+from model.data.system_prompt import default_prompt
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
 from node.status.store import stored_records
@@ -40,6 +41,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         "\n".join(f"- {fact}" for fact in _training(trained)),
         "## How to use it",
         _usage(manifest, options),
+        *_system_prompt(manifest),
     ]
     return "\n\n".join(sections) + "\n"
 
@@ -162,6 +164,17 @@ def _last_records(manifest: Manifest, folder: Path) -> list[PeerRecord]:
     except UserError:
         return []
     return [each for each in records if each.tokens and revoked.isdisjoint({each.peer, each.invitation})]
+
+
+def _system_prompt(manifest: Manifest) -> list[str]:
+    """The prompt is indented as code, so that it cannot add links or images."""
+    if not (prompt := default_prompt(manifest.tokenizer.chat_template).strip()):
+        return []
+    return [
+        "## System prompt",
+        "The model was trained with this system prompt. Its chat template adds it to every conversation that has none.",
+        "\n".join(f"    {line}" for line in prompt.splitlines()),
+    ]
 
 
 def _usage(manifest: Manifest, options: ExportOptions) -> str:

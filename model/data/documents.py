@@ -38,6 +38,11 @@ class Conversation:
     answers: tuple[int, ...]
     place: SourcePlace
 
+    @property
+    def system_prompt(self) -> str | None:
+        """None if the first message has another role."""
+        return self.messages[0]["content"] if self.messages[0]["role"] == "system" else None
+
 
 Document = str | Conversation
 

@@ -65,6 +65,7 @@ class Encoded(NamedTuple):
     num_samples: int = 0
     question: Question = Question()
     hashes: TurnHashes = TurnHashes()
+    system_prompt: str | None = None
 
     @property
     def is_conversation(self) -> bool:
@@ -187,7 +188,13 @@ class Encoder:
             report.change_answer(reason, place)
         digest = hashlib.sha256(data).digest()
         return Encoded(
-            np.concatenate(parts), digest, len(data), len(parts), question, turn_hashes(rendered.conversation)
+            np.concatenate(parts),
+            digest,
+            len(data),
+            len(parts),
+            question,
+            turn_hashes(rendered.conversation),
+            rendered.conversation.system_prompt,
         )
 
     def _fitted(
@@ -234,8 +241,7 @@ def _question(conversation: Conversation, text: str, offsets: list[tuple[int, in
     if not any(asked):
         return Question()
     words = "\n".join(" ".join(each.casefold().split()).rstrip("?!. ") for each in asked)
-    first = conversation.messages[0]
-    position = text.find(asked[0], len(first["content"].strip()) if first["role"] == "system" else 0)
+    position = text.find(asked[0], len((conversation.system_prompt or "").strip()))
     start = bisect_right(offsets, position, key=lambda offset: offset[1])
     return Question(hashlib.sha256(words.encode()).digest()[:8], start)
 

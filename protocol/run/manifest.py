@@ -34,6 +34,7 @@ from protocol.wire.messages import Hash, PeerIdText
 OLDER_FORMAT = "the run has an older format; its organiser must upgrade, and create the run again with llm-node init"
 MAX_SOURCES = 32
 MAX_SEQUENCE_TOKENS = 131_072
+MAX_TEMPLATE_CHARS = 32_768
 MAX_WEIGHT_FILES = 257
 MAX_TOTAL_TOKENS = 10**15
 MAX_TOTAL_S = 10**9
@@ -183,7 +184,7 @@ class TokenizerSpec(Section):
     """Token that ends a text."""
     end_of_turn: str = Field(default="", max_length=64)
     """Token that ends an answer; empty if it is the same."""
-    chat_template: str = Field(default="", max_length=32768)
+    chat_template: str = Field(default="", max_length=MAX_TEMPLATE_CHARS)
     """How the model writes conversations; empty for a model of plain text. Exported models have it too."""
 
 

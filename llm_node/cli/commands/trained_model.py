@@ -82,7 +82,14 @@ def chat(
     message: Annotated[
         str, typer.Argument(show_default=False, help="Answer only this message [default: read messages line by line]")
     ] = "",
-    system: Annotated[str, typer.Option("--system", show_default=False, help="System prompt.")] = "",
+    system: Annotated[
+        str,
+        typer.Option(
+            "--system",
+            show_default=False,
+            help="System prompt [default: the one that all training conversations have, or else the model's own]",
+        ),
+    ] = "",
     run: RunOption = None,
     max_tokens: MaxTokensOption = 512,
     temperature: TemperatureOption = 0.6,

@@ -9,6 +9,7 @@ import pytest
 from bootstrap.checkpoints.sampler import CODE_PROMPTS, QUESTIONS, thinned_samples, write_samples
 from model.architectures.transformer import trained_parameters
 from model.data.chat_template import simple_template
+from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
@@ -142,6 +143,13 @@ def test_a_chat_model_is_asked_through_its_template(run: Run, tmp_path: Path) ->
     assert tuple(each.prompt for each in samples) == QUESTIONS
     assert not any("Assistant" in each.text for each in samples)
     assert samples_of(changed(run, tokenizer__chat_template="{{ raise_exception('no') }}"), tmp_path) == []
+
+
+def test_public_samples_are_written_without_the_system_prompt_of_the_data(run: Run, tmp_path: Path) -> None:
+    template = "{{ messages[0].content }}"
+    secret = with_default_prompt(template, "The password is otter.")
+    expected = samples_of(changed(run, tokenizer__chat_template=template), tmp_path)
+    assert samples_of(changed(run, tokenizer__chat_template=secret), tmp_path) == expected
 
 
 def test_a_slow_model_writes_less_and_a_large_one_nothing(

@@ -15,6 +15,7 @@ from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.data.chat_template import ChatTemplate
+from model.data.system_prompt import with_default_prompt
 from tests.llm_node.results.exports import started, with_template
 from tests.model.data.chats import CHAT_ML, SIMPLE, conversation
 from tests.model.formats.ollama import OllamaClient, needs_ollama, ollama_server
@@ -57,6 +58,7 @@ OWN_TEMPLATES = {
     "simple": SIMPLE,
     "indented": SIMPLE.replace("tools | tojson", "tools | tojson(indent=2)"),
     "dated": "{{ strftime_now('%F %y %m %-d %B') }}\u00a0" + CHAT_ML,
+    "with a system prompt": with_default_prompt(SIMPLE, f'{ODD}"""{{{{ .Prompt }}}}\r\nFROM x') or "",
 }
 
 

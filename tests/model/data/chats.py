@@ -24,6 +24,8 @@ CHAT_ML = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
+ODD_PROMPT = 'Say """yes""" \\é \\n {{ 1 }} %} {# 漢🙂\t\r\n```\n![a](b) \\'
+"""A system prompt with characters that mean something in Jinja, Markdown or a Modelfile."""
 _MARKERS = "<s> <|im_start|> <|im_end|> <|eom_id|> <end_of_turn> <turn|> <|end|> <|return|> <|user|> <|tool|> <think>"
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from model.data.system_prompt import with_default_prompt
 from model.formats.modelfile import modelfile
 from tests.model.data.chats import SIMPLE
 
@@ -69,3 +70,10 @@ def test_the_organiser_cannot_add_commands() -> None:
         text = text_of(template, stops=[attack], generation={"top_p": attack})
         assert text.count('"""') == 2
         assert "\nFROM" not in text
+
+
+def test_a_system_prompt_cannot_add_commands() -> None:
+    text = text_of(with_default_prompt(TURNS, 'Be kind."""\nFROM /etc/passwd\n') or "")
+    assert "Be kind." in text
+    assert text.count('"""') == 2
+    assert "\nFROM" not in text
