@@ -9,7 +9,7 @@ import typer
 
 from llm_node.cli.commands.trained_model import DeviceOption
 from llm_node.cli.options import AnswerColumnOption, HomeOption, PromptColumnOption, RunOption, WhereOption
-from llm_node.cli.output import say_json
+from llm_node.cli.output import say, say_json
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 
@@ -47,12 +47,15 @@ def evaluate(
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Measure the loss and the bits per byte of the trained model, beside those of the starting model.
+    """Measure the loss and the bits per byte of the trained model, beside those of the starting model. A fine-tuned
+    chat model also gets ten general questions, which show what it has forgotten.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
+    from llm_node.cli.reports.answers import forgetting_lines
     from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
     from llm_node.results.evaluation import compare, heldout_tokens, in_total, source_tokens, starting_model
+    from llm_node.results.forgetting import ask_general_questions
     from llm_node.results.tasks import HarnessTasks
     from llm_node.results.trained_model import load_trained
     from model.data.reading.report import ReadReport
@@ -76,10 +79,18 @@ def evaluate(
         others += compare(start, trained, {source.name: tokens})
     heldout = compare(start, trained, heldout_tokens(trained, store))
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
+    general = ask_general_questions(start, trained)
     document = evaluation_document(
-        trained, in_total(heldout, trained.manifest.evaluation_set), sources=heldout, others=others, scores=scores
+        trained,
+        in_total(heldout, trained.manifest.evaluation_set),
+        sources=heldout,
+        others=others,
+        scores=scores,
+        general=general,
     )
     if as_json:
         say_json(document)
     else:
         print_evaluation(document)
+        if lines := forgetting_lines(general):
+            say("\n".join(["", *lines]))

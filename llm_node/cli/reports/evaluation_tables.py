@@ -8,6 +8,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from llm_node.results.evaluation import Comparison
+from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
 from llm_node.results.trained_model import TrainedModel
 
 Scores = Mapping[tuple[str, str], tuple[float, float | None]]
@@ -21,6 +22,7 @@ def evaluation_document(
     sources: Sequence[Comparison],
     others: Sequence[Comparison],
     scores: tuple[Scores, Scores],
+    general: GeneralAnswers | None,
 ) -> dict[str, Any]:
     """What `--json` prints.
 
@@ -46,6 +48,16 @@ def evaluation_document(
         "heldout": _entry(heldout) | {"sources": [_entry(source) for source in sources]},
         "data": [_entry(other) for other in others],
         "tasks": tasks,
+        "general_questions": general and _general_entry(general),
+    }
+
+
+def _general_entry(answers: GeneralAnswers) -> dict[str, Any]:
+    return {
+        "asked": len(GENERAL_QUESTIONS),
+        "right": answers.num_right,
+        "has_forgotten": answers.has_forgotten,
+        "examples": [{"question": each.prompt, "start": each.before, "trained": each.after} for each in answers.lost],
     }
 
 

@@ -3,7 +3,8 @@
     prepare (`init`) ─► publish (`bootstrap`) ─► train (`join`) ─► `export`, and compare with the initial model
 
 The peer runs in this process and shows its live panel. The bootstrap node is a child process, so that its checks and its
-status page do not hold up training. At the end, `result_lines` shows a few answers, and the loss before and after.
+status page do not hold up training. At the end, `result_lines` shows a few answers, the loss before and after,
+and what a chat model has forgotten.
 """
 
 from __future__ import annotations
@@ -24,15 +25,17 @@ from bootstrap.saved_run import IfChanged, SavedRun, has_ended, peer_home
 from llm_node.cli.pasting import join_command, pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
+from llm_node.cli.reports.answers import example_lines, forgetting_lines
 from llm_node.cli.reports.descriptions import summary_lines
 from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.results.evaluation import compare, heldout_tokens, in_total, starting_model
-from llm_node.results.examples import Example, write_examples
+from llm_node.results.examples import write_examples
 from llm_node.results.export import export_bytes, export_model
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
+from llm_node.results.forgetting import ask_general_questions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from node.data.disk_estimate import checkpoints_bytes
 from node.events import NodeEvent, divergence_remedy
@@ -45,7 +48,6 @@ from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
-from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId, hold_identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
@@ -64,7 +66,6 @@ _BOOTSTRAP_EVENTS = (
     "log",
 )
 """The events of the bootstrap node that the user sees."""
-_PROMPT_CHARS = 200
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -254,18 +255,9 @@ def result_lines(trained: TrainedModel, folder: Path) -> list[str]:
     if trained.has_diverged:
         warning = f"Training has diverged. {divergence_remedy(is_custom=False)}."
     return [
-        *(line for example in examples for line in _example_lines(example)),
+        *(line for example in examples for line in example_lines(example)),
         "",
         f"{losses.name.capitalize()} loss: {losses.start.mean:.3f} before, {losses.trained.mean:.3f} after{steps}",
         *([f"warning: {warning}"] if warning else []),
+        *forgetting_lines(ask_general_questions(start, trained)),
     ]
-
-
-def _example_lines(example: Example) -> list[str]:
-    prompt = "… " * (len(example.prompt) > _PROMPT_CHARS) + example.prompt[-_PROMPT_CHARS:]
-    lines = [""]
-    for label, text in (("prompt", prompt), ("before", example.before), ("after", example.after)):
-        if text is not None:
-            first, *others = map(escaped, text.strip("\n").expandtabs(4).split("\n"))
-            lines += [f"  {label:8}{first}", *(f"  {'':8}{line}" for line in others if line.strip())]
-    return lines

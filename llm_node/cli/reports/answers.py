@@ -1,0 +1,34 @@
+"""What `train` and `evaluate` show of the answers of the initial and the trained model."""
+
+from llm_node.results.examples import Example
+from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
+from protocol.helpers.safe_text import escaped
+
+_PROMPT_CHARS = 200
+
+
+def example_lines(example: Example) -> list[str]:
+    """An empty line, the prompt, and what each model has written. The lines are safe to print."""
+    prompt = "… " * (len(example.prompt) > _PROMPT_CHARS) + example.prompt[-_PROMPT_CHARS:]
+    lines = [""]
+    for label, text in (("prompt", prompt), ("before", example.before), ("after", example.after)):
+        if text is not None:
+            first, *others = map(escaped, text.strip("\n").expandtabs(4).split("\n"))
+            lines += [f"  {label:8}{first}", *(f"  {'':8}{line}" for line in others if line.strip())]
+    return lines
+
+
+def forgetting_lines(answers: GeneralAnswers | None) -> list[str]:
+    """The number of right answers to general questions. If many are lost, an example and a warning follow."""
+    if answers is None:
+        return []
+    count = f"General questions: {answers.num_right} of {len(GENERAL_QUESTIONS)} right"
+    if not answers.has_forgotten:
+        return [count + "; the initial model was hardly better" * answers.are_mostly_wrong]
+    return [
+        count,
+        *example_lines(answers.lost[0]),
+        "",
+        "warning: The model has forgotten how to answer general questions. This is usual after training on one narrow "
+        "task. Use it only for that task, and the initial model for everything else.",
+    ]

@@ -1,0 +1,98 @@
+"""Finds out whether a fine-tuned chat model still answers general questions.
+
+After training on one narrow task, a model often treats every message as that task. The held-out loss cannot show this,
+because it is measured on the same task. So the model gets a few easy questions, as it would in `llm-node chat`. Writing is slow
+on a CPU, so the initial model is asked only if most answers are wrong, and only until it is clear that it did better.
+"""
+
+import re
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from llm_node.results.examples import Example
+from llm_node.results.trained_model import Sampling, TrainedModel
+from model.data.chat_template import ChatTemplate
+
+GENERAL_QUESTIONS = {
+    "What is the capital of Italy?": "rome",
+    "What is the name of the largest planet?": "jupiter",
+    "Who wrote Hamlet?": "shakespeare",
+    "What colour is a ripe tomato?": "red",
+    "What is a baby dog called?": "pup",
+    "Which language is spoken in Mexico?": "spanish",
+    "Who was the first president of the United States?": "washington",
+    "On which continent is Kenya?": "africa",
+    "What is the capital of Japan?": "tokyo",
+    "Which gas do people need to breathe?": "oxygen",
+}
+"""A right answer has a word that begins with the given letters."""
+MIN_PARAMETERS = 50_000_000
+"""Smaller models are not asked, because they are unlikely to know the answers."""
+_MIN_LOST = 3
+"""Any training changes one or two answers of a small model."""
+_ANSWERING = Sampling(max_tokens=32)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GeneralAnswers:
+    """How the trained model answers GENERAL_QUESTIONS.
+
+    Attributes:
+        lost: the first questions that only the initial model answers correctly. Empty unless `are_mostly_wrong`.
+    """
+
+    num_right: int
+    lost: Sequence[Example] = ()
+
+    @property
+    def are_mostly_wrong(self) -> bool:
+        return 2 * self.num_right < len(GENERAL_QUESTIONS)
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether most answers are wrong, and the initial model did clearly better."""
+        return len(self.lost) >= _MIN_LOST
+
+
+def ask_general_questions(start: TrainedModel, trained: TrainedModel) -> GeneralAnswers | None:
+    """None if the run did not begin with a model that could answer them, or has diverged."""
+    manifest = trained.manifest
+    could_answer = manifest.is_fine_tuning and manifest.num_parameters >= MIN_PARAMETERS
+    if not could_answer or trained.has_diverged or not (prompts := _prompts(trained)):
+        return None
+    answers = {question: _answer(trained, question, tokens) for question, tokens in prompts.items()}
+    wrong = [question for question, answer in answers.items() if not _is_right(question, answer)]
+    result = GeneralAnswers(num_right=len(answers) - len(wrong))
+    if not result.are_mostly_wrong:
+        return result
+    lost = (
+        Example(prompt=question, before=before, after=answers[question])
+        for question in wrong
+        if _is_right(question, before := _answer(start, question, prompts[question]))
+    )
+    return replace(result, lost=[*islice(lost, _MIN_LOST)])
+
+
+def _prompts(model: TrainedModel) -> dict[str, list[int]]:
+    """The tokens of each question. Empty if the model has no chat template, or if that refuses them."""
+    if not (source := model.manifest.tokenizer.chat_template):
+        return {}
+    with closing(ChatTemplate(source)) as template:
+        texts = {each: template.prompt([{"role": "user", "content": each}]) for each in GENERAL_QUESTIONS}
+    return {each: model.tokenizer.encode_conversations([text])[0][0] for each, text in texts.items() if text}
+
+
+def _answer(model: TrainedModel, question: str, prompt: list[int]) -> str:
+    """To save time, the answer is cut off as soon as it is right."""
+    text = ""
+    for number, piece in enumerate(model.answer(prompt, _ANSWERING), 1):
+        text += piece
+        if _is_right(question, text) or number == _ANSWERING.max_tokens:
+            return f"{text} …"
+    return text
+
+
+def _is_right(question: str, answer: str) -> bool:
+    return re.search(rf"\b{GENERAL_QUESTIONS[question]}", answer, re.IGNORECASE) is not None
