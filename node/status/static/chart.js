@@ -36,13 +36,18 @@ function placed(points) {
   return kept.map((point) => ({ ...point, x: point.x - start }));
 }
 
-// Each held-out loss is drawn once, where it was first reported. Its value is the last one, which includes the most peers.
-function heldOut(points) {
+// Each held-out loss is drawn once, at the round that it belongs to, although it may be reported many rounds later.
+// Its value is the last one, which includes the most peers.
+export function heldOut(points) {
   const values = points.map(() => null);
-  let first = 0;
-  points.forEach((point, i) => {
-    if (point.heldout_round !== points[first].heldout_round) first = i;
-    values[first] = point.heldout_loss;
+  let place = 0;
+  points.forEach(({ heldout_round: round, heldout_loss: loss }, i) => {
+    if (i > 0 && round !== points[i - 1].heldout_round) {
+      const earliest = place + 1;
+      place = i;
+      while (round !== null && place > earliest && points[place - 1].round >= round) place--;
+    }
+    values[place] = loss;
   });
   return values;
 }

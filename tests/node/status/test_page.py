@@ -348,6 +348,16 @@ async def test_the_loss_of_a_run_that_memorizes_is_not_called_held_out(
         assert "unseen" not in await page.locator("body").inner_text()
 
 
+async def test_a_loss_that_is_reported_late_is_drawn_at_its_round(
+    browser: BrowserContext, full: StatusDocument
+) -> None:
+    reports = [(0, 6.0)] * 4 + [(2, 5.5), (2, 5.0), (6, 3.0)]
+    points = [point(i, heldout_round=round, heldout_loss=loss).model_dump() for i, (round, loss) in enumerate(reports)]
+    async with opened(browser, lambda: full) as page:
+        drawn = await page.evaluate("async points => (await import('./static/chart.js')).heldOut(points)", points)
+    assert drawn == [6.0, None, 5.0, None, None, None, 3.0]
+
+
 async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, full: StatusDocument) -> None:
     points = [replaced(each, round=round) for round, each in enumerate(full.curve.points)]
     texts = {120: "The peak learning rate is 0.001", 250: "Rounds last 3 s (automatic pace)", 9000: "<b>later</b>"}
