@@ -39,7 +39,7 @@ endef
 	@$(INSTALL) '.[$*]' || $(SHOW_LOG)
 	@touch $@ .venv/extra-test .venv/running
 
-demo: .venv/running              ## one bootstrap node and three peers train a small model on this machine
+demo: .venv/running              ## three peers on this machine each teach one model another skill
 	@$(BIN)/llm-node demo $(ARGS)
 
 # More processes than cores on small machines, because many tests wait for other processes. The tests of a file run in one

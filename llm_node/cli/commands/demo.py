@@ -11,17 +11,24 @@ from llm_node.cli.output import say_json
 
 
 def demo(
-    peers: Annotated[int, typer.Option("--peers", min=1, max=64, help="Number of training peers.")] = 3,
-    rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds.")] = 9,
+    tokens: Annotated[
+        str | None,
+        typer.Option(
+            "--tokens",
+            metavar="N",
+            help="Tokens that the peers train together, such as 1M [default: 300k, or more on a fast machine]",
+        ),
+    ] = None,
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
     folder: Annotated[
         Path, typer.Option("--dir", help="Folder for the demo's files. An earlier demo in it is deleted.")
     ] = Path("demo-run"),
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as a line of JSON at the end.")] = False,
 ) -> None:
-    """See how a run works: one bootstrap node and a few peers on this machine train a small model."""
+    """See how a run works: three peers on this machine each teach one model another skill."""
+    from bootstrap.creation.run_length import parse_tokens
     from llm_node.cli.whole_run.demo import run_demo
 
-    result = run_demo(folder, peers=peers, rounds=rounds, seed=seed)
+    result = run_demo(folder, tokens=None if tokens is None else parse_tokens(tokens), seed=seed)
     if as_json:
         say_json(result)

@@ -1,91 +1,141 @@
-"""Runs the demo: `llm-node train` with a small model, and further peers on this machine that join by its invitation link."""
+"""Runs the demo: three peers on this machine train one small model, and each has the data of another skill.
 
+It is an ordinary run with `--data local`, and sets only the model, the held-out set and the length. The first peer runs in
+this process. demo_skills.py makes the data, and demo_answers.py tests the model.
+"""
+
+import shlex
 import shutil
 import time
 from pathlib import Path
 from typing import Any
 
-from bootstrap.creation.new_run import RunRequest
+import torch
+
+from bootstrap.creation.new_run import RunRequest, planned_run
+from bootstrap.creation.run_length import RunLength
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
+from llm_node.cli.whole_run.demo_answers import answer_lines, score_skills
+from llm_node.cli.whole_run.demo_skills import Skill, make_skills, write_conversations
 from llm_node.cli.whole_run.train import Hosting, LocalRun
+from llm_node.results.evaluation import starting_model
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from model.hardware.devices import num_cores
+from model.training.speed_trial import FLOPS_PER_WEIGHT, measure_speed
+from node.limits.settings import change_limits
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
-from node.runtime.home import Home
+from node.runtime.home import Home, blobs_of
+from node.units import count, duration
 from protocol.errors import UserError
 from protocol.identity import Identity
 
-ROUND_S = 6
-SETTINGS = {
-    "inner.sequence_tokens": 128,
-    "inner.step_sequences": 16,
-    "sync.planned_round_s": ROUND_S,
-    "sync.snapshot_interval_s": 2 * ROUND_S,
-}
-"""With these settings, a model of a million parameters learns visibly within a minute on two cores."""
-MAX_CHARS = 6_000_000
+MODEL = "1m"
+LEAST_TOKENS = 300_000
+"""Enough for the three skills. A slow or busy machine takes longer for them, and learns as much."""
+LEAST_S = 60.0
+"""The peers need about a dozen rounds to combine their skills, so a fast machine trains more tokens."""
+_SHARE_OF_TRIAL_SPEED = 0.5
+"""The speed trial leaves out the optimizer and the averaging."""
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 MARKER = ".llm-node-demo"
 """This file marks the folder of a demo, which the next demo may delete."""
 
 
-def run_demo(folder: Path, *, peers: int, rounds: int, seed: int) -> dict[str, Any]:
-    """Train with `peers` peers for `rounds` rounds, with all files below `folder`; returns the results for `--json`.
+def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
+    """Train and test the model, with all files below `folder`; returns the results for `--json`.
+
+    Args:
+        tokens: of all peers together; None chooses them by this machine's speed.
 
     Raises:
         UserError: the folder cannot be used, or one of the commands failed; then the error includes its message.
     """
     started_s = time.monotonic()
-    folder = folder.absolute()
-    _make_empty(folder)
-    home = Home.at(folder / "organiser")
+    skills = make_skills()
+    _write_data(folder, skills)
+    home = Home.at(folder.absolute() / "organiser")
+    change_limits(home.limits, {"pause_on_battery": False})
     request = RunRequest(
         name="demo",
         organiser=Identity.load_or_create(home.identity).peer_id,
-        model="1m",
-        data=["stdlib"],
+        model=MODEL,
+        data=["local"],
+        heldout=str(_data_file(folder, "heldout")),
         seed=seed,
-        max_chars=MAX_CHARS,
-        overrides=SETTINGS | {"sync.total_s": rounds * ROUND_S},
+        length=RunLength(tokens=tokens or suitable_tokens(len(skills))),
     )
     run = LocalRun(home, request, hosting=Hosting(listen=[LISTEN], http="127.0.0.1:0"))
     with ending_all_children():
-        published = run.publish()
-        joined_s = time.monotonic()
-        others = [_start_peer(folder / f"peer-{number}", published.fields["link"]) for number in range(2, peers + 1)]
-        for other in others:
-            other.wait_for("connecting")
-        own = run.train(published, PeerOptions(name="peer-1", threads=1, precision="auto"))
-        result = _result([own, *(Summary(**other.wait_for("summary").fields) for other in others)])
-        result["seconds"] = round(time.monotonic() - joined_s, 1)
-    run.export(folder / "exported", device="cpu")
+        summaries = _train(run, folder, skills)
+    run.say("", "Testing the model")
+    torch.set_num_threads(1)  # for so small a model, further threads mostly wait for each other
+    trained, _ = run.load_final(device="cpu")
+    export_model(trained, folder / "exported", ExportOptions())
+    scores = score_skills(starting_model(trained, blobs_of(home.run(run.manifest.run_id))), trained, skills)
+    result = _result(summaries) | {
+        "right_answers": {score.name: score.num_right_after for score in scores},
+        "checkpoint": str(folder.absolute() / "exported"),
+        "seconds": round(time.monotonic() - started_s, 1),
+    }
     run.say(
-        f"{peers} peer{'s' * (peers > 1)} trained {result['tokens']:,} tokens in {result['seconds']:.0f} s, with "
-        f"{result['exchanges_ok']} exchanges and {result['bytes_sent'] / 1e6:.0f} MB sent.",
-        "Next, train on your data: `llm-node train --model HuggingFaceTB/SmolLM2-135M-Instruct --lora 16 --data FILE`",
+        "",
+        *answer_lines(scores),
+        f"That took {count(result['tokens'])} tokens, {result['rounds']} rounds and {duration(result['seconds'])}.",
+        f"Ask it: `llm-node chat 'Spell 512' --home {shlex.quote(str(folder / 'organiser'))}`",
+        "To train on your own data, see docs/fine-tuning.md.",
     )
-    return result | {"checkpoint": str(folder / "exported"), "total_seconds": round(time.monotonic() - started_s, 1)}
+    return result
 
 
-def _make_empty(folder: Path) -> None:
+def suitable_tokens(num_peers: int) -> int:
+    """The length of the run on this machine, if each peer has one thread."""
+    planned = planned_run(MODEL)
+    core_flops = measure_speed(torch.device("cpu"), planned).flops / num_cores()
+    peer_tokens_per_s = _SHARE_OF_TRIAL_SPEED * core_flops / (FLOPS_PER_WEIGHT * planned.num_parameters)
+    return max(LEAST_TOKENS, int(round(LEAST_S * peer_tokens_per_s * min(num_peers, num_cores()), -4)))
+
+
+def _write_data(folder: Path, skills: list[Skill]) -> None:
+    """Empty the folder, and write a file for each skill and one with all test questions."""
     try:
         if folder.exists() and not (folder / MARKER).exists() and any(folder.iterdir()):
             raise UserError(f"{folder} contains files that are not from a demo; name another folder with --dir")
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         (folder / MARKER).touch()
+        write_conversations(_data_file(folder, "heldout"), [skill.test for skill in skills])
+        for skill in skills:
+            write_conversations(_data_file(folder, skill.name), [skill.train])
     except OSError as error:
         raise UserError(f"cannot write {folder}: {error.strerror}; name another folder with --dir") from None
 
 
-def _start_peer(home: Path, link: str) -> ChildNode:
-    options = "--device=cpu", "--threads=1", f"--listen={LISTEN}"
-    arguments = ["join", f"--peer={link}", f"--name={home.name}", f"--home={home}", *options]
-    return ChildNode(arguments)
+def _data_file(folder: Path, name: str) -> Path:
+    return folder.absolute() / f"{name}.jsonl"
+
+
+def _train(run: LocalRun, folder: Path, skills: list[Skill]) -> list[Summary]:
+    """Start a peer for each skill, and wait for the end of the run. The peers are named after their skills."""
+    published = run.publish()
+    own_name, *other_names = (skill.name for skill in skills)
+    run.say(f"Starting a peer for each skill: {', '.join([own_name, *other_names])}")
+    others = [_start_peer(folder, name, published.fields["link"]) for name in other_names]
+    for other in others:
+        other.wait_for("connecting")
+    options = PeerOptions(name=own_name, local_data=_data_file(folder, own_name), threads=1, precision="auto")
+    return [run.train(published, options), *(Summary(**other.wait_for("summary").fields) for other in others)]
+
+
+def _start_peer(folder: Path, name: str, link: str) -> ChildNode:
+    own = f"--name={name}", f"--data={_data_file(folder, name)}", f"--home={folder.absolute() / f'peer-{name}'}"
+    common = "--device=cpu", "--threads=1", "--no-pause-on-battery", f"--listen={LISTEN}"
+    return ChildNode(["join", f"--peer={link}", *own, *common])
 
 
 def _result(summaries: list[Summary]) -> dict[str, Any]:
     return {
-        "peers": len(summaries),
         "heldout_loss_start": summaries[0].heldout_loss_start,
         "heldout_loss_end": summaries[0].heldout_loss_end,
         "agreed": all(each.agreed for each in summaries),

@@ -185,12 +185,16 @@ class LocalRun:
         release_freed_memory()
         return summary
 
-    def export(self, folder: Path, *, device: str) -> bool:
-        """Write the final model, and print what it has learnt. Returns whether it is the approved one."""
+    def load_final(self, *, device: str) -> tuple[TrainedModel, bool]:
+        """The final model, and whether it is the approved one."""
         keep_manifest(self._folder, kept_manifest(self._folder))  # other commands take the latest run of the home
         is_approved = has_ended(self._home, self.manifest)  # false if the bootstrap node has failed
         home = self._home if is_approved else peer_home(self._home, self.manifest)
-        trained = load_trained(home, self.manifest.run_id, device=device)
+        return load_trained(home, self.manifest.run_id, device=device), is_approved
+
+    def export(self, folder: Path, *, device: str) -> bool:
+        """Write the final model, and print what it has learnt. Returns whether it is the approved one."""
+        trained, is_approved = self.load_final(device=device)
         self.say("", "Exporting the model, and comparing it with the initial one")
         export_model(trained, folder, ExportOptions())
         self.say(*result_lines(trained, self._folder), "", f"The model is in {folder}; transformers can load it.")

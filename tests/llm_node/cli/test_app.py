@@ -88,7 +88,7 @@ def test_the_version_is_that_of_the_package() -> None:
         ["init", "--colour", "blue"],
         ["join", "--rounds", "many"],
         ["export"],
-        ["demo", "--peers", "0"],
+        ["demo", "--seed", "-1"],
         ["generate", "--top-p", "0"],
         ["generate", "--max-tokens", "0"],
         ["status", "--peer", "x", "--timeout", "-1"],

@@ -302,11 +302,12 @@ def test_a_missing_package_is_reported_with_a_remedy(package: str, arguments: li
 @pytest.mark.slow
 def test_the_demo_works_in_a_folder_that_has_its_own_module_named_model(tmp_path: Path) -> None:
     (tmp_path / "model.py").write_text("raise SystemExit('not ours')")
-    ends_soon = "import llm_node.cli.whole_run.demo; llm_node.cli.whole_run.demo.MAX_CHARS = 100_000"
+    one_peer = "import llm_node.cli.whole_run.demo as d; skills = d.make_skills()[:1]; d.make_skills = lambda: skills"
     done = separately(
-        "demo", "--peers=1", "--rounds=1", code=f"import os; os.chdir({str(tmp_path)!r}); del sys.path[0]; {ends_soon}"
+        "demo", "--tokens=3k", code=f"import os; os.chdir({str(tmp_path)!r}); del sys.path[0]; {one_peer}"
     )
     assert (done.returncode, done.stderr) == (0, "")
+    assert "Numbers            0 of 50 right" in done.stdout
     assert (tmp_path / "demo-run" / "exported" / "model.safetensors").exists()
 
 

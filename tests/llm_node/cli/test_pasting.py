@@ -38,7 +38,7 @@ def test_a_printed_command_acts_on_the_same_home(tmp_path: Path) -> None:
         ("`llm-node revoke KEY`", "--home /h --run mine"),
         ("`llm-node identity backup FILE`", "--home /h"),
         ("`llm-node export FOLDER --run other`", "--home /h"),
-        ("`llm-node demo --peers 2`", ""),
+        ("`llm-node demo --seed 2`", ""),
         ("`llm-node limits --help`", ""),
         ("for volunteers: llm-node join --peer LINK", ""),
     ],
@@ -78,7 +78,7 @@ def test_the_command_for_an_unclear_table_is_the_users_own_with_the_columns(
 
 def test_a_narrow_terminal_does_not_break_a_command() -> None:
     output = io.StringIO()
-    command = "`llm-node demo --peers 3 --rounds 10 --seed 1`"
+    command = "`llm-node demo --tokens 1M --dir run --seed 1`"
     print_message(
         Console(file=output, force_terminal=True, width=30),
         NodeEvent(name="notice", level="info", text=f"Watch it with {command}"),
@@ -114,7 +114,7 @@ def test_every_command_in_a_message_is_complete() -> None:
     for line in commands:
         if line.startswith("..."):  # the user's own command
             continue
-        words = ["1" if word.isupper() else word for word in line.split()]
+        words = ["1" if word.isupper() else word for word in shlex.split(line)]
         command: Any = program
         while hasattr(command, "commands"):
             command = command.commands[words.pop(0)]

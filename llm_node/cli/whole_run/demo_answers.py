@@ -1,0 +1,98 @@
+"""Asks the initial and the trained model all test questions of the demo, and shows the result in 80 columns."""
+
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from typing import NamedTuple
+
+from llm_node.cli.whole_run.demo_skills import Skill
+from llm_node.results.trained_model import Sampling, TrainedModel
+from model.data.chat_template import ChatTemplate
+
+NUM_SHOWN = 3
+"""The first questions of each skill are shown, whether their answers are right or not."""
+_SAMPLING = Sampling(max_tokens=16)
+_BEFORE_CHARS = 18
+_AFTER_CHARS = 32
+
+
+class ShownAnswer(NamedTuple):
+    """What both models answer to a question, and the right answer."""
+
+    question: str
+    before: str
+    after: str
+    expected: str
+
+
+class SkillScore(NamedTuple):
+    """The result of one skill's test questions."""
+
+    name: str
+    num_questions: int
+    num_right_before: int
+    num_right_after: int
+    shown: list[ShownAnswer]
+
+
+def score_skills(start: TrainedModel, trained: TrainedModel, skills: Sequence[Skill]) -> list[SkillScore]:
+    """Test both models. An answer is right only if it is exactly the expected text."""
+    with closing(ChatTemplate(trained.manifest.tokenizer.chat_template)) as template:
+
+        def ask(model: TrainedModel, question: str) -> Iterator[str]:
+            prompt = template.prompt([{"role": "user", "content": question}]) or ""
+            return model.answer(model.tokenizer.encode_conversations([prompt])[0][0], _SAMPLING)
+
+        def num_right(model: TrainedModel, skill: Skill) -> int:
+            return sum(is_right(ask(model, question), expected) for question, expected in skill.test.items())
+
+        def shown(skill: Skill) -> list[ShownAnswer]:
+            return [
+                ShownAnswer(question, "".join(ask(start, question)), "".join(ask(trained, question)), expected)
+                for question, expected in itertools.islice(skill.test.items(), NUM_SHOWN)
+            ]
+
+        return [
+            SkillScore(skill.name, len(skill.test), num_right(start, skill), num_right(trained, skill), shown(skill))
+            for skill in skills
+        ]
+
+
+def is_right(pieces: Iterable[str], expected: str) -> bool:
+    """Whether the pieces give exactly this text. To save time, none is read after a wrong one."""
+    text = ""
+    for piece in pieces:
+        text += piece
+        if not expected.startswith(text):
+            return False
+    return text == expected
+
+
+def answer_lines(scores: Sequence[SkillScore]) -> list[str]:
+    """A table with each skill's score and its first questions."""
+    lines = [
+        "Each peer had examples of only one skill. They trained one model together,",
+        "from random weights. All test questions are new: no peer has trained on them.",
+        "",
+        _row("", "before", "after"),
+    ]
+    for score in scores:
+        before, after = (
+            f"{each} of {score.num_questions} right" for each in (score.num_right_before, score.num_right_after)
+        )
+        lines.append(_row(score.name.capitalize(), before, after))
+        for each in score.shown:
+            mark = "right" if each.after == each.expected else "WRONG"
+            lines.append(_row(f"  {each.question}", each.before, each.after, mark))
+        lines.append("")
+    return lines
+
+
+def _row(label: str, before: str, after: str, mark: str = "") -> str:
+    return f"{label:19}{_cell(before, _BEFORE_CHARS)}  {_cell(after, _AFTER_CHARS)}  {mark}".rstrip()
+
+
+def _cell(text: str, width: int) -> str:
+    """Random weights write any bytes, which could control the terminal or have another width."""
+    plain = "".join(char if " " <= char <= "~" else "?" for char in text)
+    return f"{plain[: width - 1]}…" if len(plain) > width else plain.ljust(width)
