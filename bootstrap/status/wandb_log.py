@@ -3,7 +3,7 @@
 The library runs in a child process. So it cannot hold up or end the node, and it never sees the node's output, which has the
 invitation link. W&B gets the curves and a few settings of the run, but nothing about the machine, and no text.
 
-Each start of the node continues the same run of W&B. That cannot drop values, so after a rollback the curves turn back.
+Each start of the node continues the same W&B run. W&B cannot delete values, so after a rollback it has some rounds twice.
 """
 
 import asyncio
@@ -33,6 +33,8 @@ _REPLY_S = 120.0
 """The library itself gives up connecting after 90 s."""
 _FINISH_S = 7.0
 """`llm-node train` kills its bootstrap node 10 s after it has asked it to end."""
+_SENT_SECTIONS = {"optional_model", "optional_inner", "sync"}
+"""The other sections of the manifest have names of files, or texts such as the system prompt."""
 _PROJECT = re.compile(r"(\w[\w.-]*/)?\w[\w. -]{0,127}")
 
 
@@ -62,7 +64,7 @@ class WandbLog:
             "id": manifest.run_id[:16],
             "name": manifest.name,
             "dir": os.environ.get("WANDB_DIR") or str(folder),
-            "config": manifest.model_dump(mode="json", include={"model", "inner", "sync"}),
+            "config": manifest.model_dump(mode="json", include=_SENT_SECTIONS, by_alias=True, exclude_none=True),
         }
         self._events = events
         self._unsent: deque[CurveValue] = deque(maxlen=MAX_UNSENT_VALUES)
@@ -102,7 +104,7 @@ class WandbLog:
             except OSError as error:
                 self._close()
                 if not self._has_failed:
-                    text = f"Cannot send the curves to Weights & Biases ({error}). Training goes on, and so do the attempts"
+                    text = f"Cannot send the curves to Weights & Biases ({error}). They are kept, and training goes on"
                     self._events.warn("wandb_failed", text, until=["wandb_started"])
                 self._has_failed = True
                 if is_ending.is_set():

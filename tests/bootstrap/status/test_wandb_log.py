@@ -86,6 +86,7 @@ async def test_it_gets_the_same_values_as_tensorboard_and_nothing_about_the_mach
     assert (run.entity, run.project, run.display_name) == ("team", "project", manifest().name)
     assert manifest().run_id.startswith(run.run_id), "so that a restart continues the curves"
     assert [each.metric.step_metric for each in records if each.metric.glob_name == "*"] == ["round"]
+    assert {item.key for item in run.config.update} - {"_wandb"} == {"model", "inner", "sync"}
     assert run.host == "llm-node"
     assert not {each.WhichOneof("record_type") for each in records} & {"stats", "output", "output_raw"}
     assert sys.executable not in "".join(map(str, records))
