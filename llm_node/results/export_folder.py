@@ -40,6 +40,7 @@ def is_model_file(name: str) -> bool:
 
 def folder_for_run(wanted: Path, run: str | None, *, may_rename: bool) -> Path:
     """Check a folder before training begins. It must be new or empty, or hold an unchanged export of this run.
+    Hidden files do not count.
 
     Args:
         run: the run's id; None while that is not known, and then an export of any run passes.
@@ -90,7 +91,7 @@ def _why_taken(folder: Path, run: str | None) -> str:
         versions = _versions(folder, _model_files(folder, present, recorded))
     except OSError:
         return "exists, and is not a folder that can be read" if os.path.lexists(folder) else ""
-    if not present:
+    if all(name.startswith(".") for name in present):  # such as .ipynb_checkpoints, or what a killed export has left
         return ""
     if not identity:
         return "has other files"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -138,6 +139,9 @@ def train(
     http = http or free_page_address()
     page_address(http)
     check_curve_options(wandb=wandb, tensorboard=tensorboard)
+    if output and tensorboard and Path(os.path.realpath(tensorboard)).is_relative_to(os.path.realpath(output)):
+        # With the curves in it, the folder would be refused when the same command continues the run.
+        raise UserError("the folder of --output is only for the model; name a folder outside it with --tensorboard")
     from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from bootstrap.saved_run import earlier_name

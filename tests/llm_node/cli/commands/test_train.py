@@ -86,3 +86,20 @@ def test_only_an_export_that_training_can_replace_may_be_in_the_output(tmp_path:
     os.utime(tmp_path / "model.safetensors", (0, 0))
     with pytest.raises(UserError, match="was changed"):
         folder_for_run(tmp_path, "abc", may_rename=False)
+
+
+def test_hidden_files_in_the_output_do_not_stop_a_run_and_are_kept(tmp_path: Path) -> None:
+    for name in (".ipynb_checkpoints", ".llm-node-partial-1-abc"):
+        (tmp_path / name).mkdir()
+    assert folder_for_run(tmp_path, "abc", may_rename=False) == tmp_path
+    write_folder(tmp_path, lambda new: (new / "model.safetensors").touch(), identity="abc", force=False)
+    assert (tmp_path / ".ipynb_checkpoints").exists()
+
+
+@pytest.mark.parametrize("curves", ["model", "model/logs"])
+def test_curves_inside_the_output_are_refused_at_the_first_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, curves: str
+) -> None:
+    monkeypatch.setattr("llm_node.cli.whole_run.train.run_training", Mock())
+    folders = f"--output={tmp_path / 'model'}", f"--tensorboard={tmp_path / curves}", f"--home={tmp_path}"
+    assert "outside it with --tensorboard" in refused("train", "--model=1m", "--data=stdlib", *folders)
