@@ -39,7 +39,7 @@ endef
 	@$(INSTALL) '.[$*]' || $(SHOW_LOG)
 	@touch $@ .venv/extra-test .venv/running
 
-demo: .venv/running              ## three peers on this machine each teach one model another skill
+demo: .venv/running              ## three peers on this machine teach one model three skills
 	@$(BIN)/llm-node demo $(ARGS)
 
 # More processes than cores on small machines, because many tests wait for other processes. The tests of a file run in one

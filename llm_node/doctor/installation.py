@@ -22,6 +22,7 @@ _PACKAGES = {
 _EXTRAS = {
     "status": ("libp2p",),
     "data": ("datasets", "pyarrow"),
+    "documents": ("pypdfium2", "mammoth", "inscriptis", "openpyxl"),
     "tasks": ("lm_eval", "transformers", "accelerate"),
     "privacy": ("opacus",),
     "tensorboard": ("tensorboardX",),

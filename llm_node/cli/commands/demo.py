@@ -15,17 +15,18 @@ def demo(
         str | None,
         typer.Option(
             "--tokens",
-            metavar="N",
+            metavar="NUMBER",
             help="Tokens that the peers train together, such as 1M [default: 300k, or more on a fast machine]",
         ),
     ] = None,
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,
     folder: Annotated[
-        Path, typer.Option("--dir", help="Folder for the demo's files. An earlier demo in it is deleted.")
+        Path,
+        typer.Option("--dir", metavar="FOLDER", help="Folder for the demo's files. An earlier demo in it is deleted."),
     ] = Path("demo-run"),
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as a line of JSON at the end.")] = False,
 ) -> None:
-    """See how a run works: three peers on this machine each teach one model another skill."""
+    """See how a run works: three peers on this machine teach one model three skills."""
     from bootstrap.creation.run_length import parse_tokens
     from llm_node.cli.whole_run.demo import run_demo
 

@@ -1,4 +1,4 @@
-"""Runs the demo: three peers on this machine train one small model, and each has the data of another skill.
+"""Runs the demo: three peers on this machine train one small model, and each has the data of a different skill.
 
 It is an ordinary run with `--data local`, and sets only the model, the held-out set and the length. The first peer runs in
 this process. demo_skills.py makes the data, and demo_answers.py tests the model.

@@ -40,8 +40,8 @@ def test_a_missing_planner_is_a_warning(tmp_path: Path, monkeypatch: Patch) -> N
 
 
 def test_a_missing_extra_is_named(monkeypatch: Patch) -> None:
-    monkeypatch.setattr(installation, "find_spec", lambda name: name != "pyarrow")
-    assert (check_extras().level, check_extras().text) == ("ok", "optional, and not installed: data")
+    monkeypatch.setattr(installation, "find_spec", lambda name: name not in ("pyarrow", "mammoth"))
+    assert (check_extras().level, check_extras().text) == ("ok", "optional, and not installed: data, documents")
 
 
 def test_a_device_with_wrong_gradients_is_not_used(monkeypatch: Patch) -> None:
