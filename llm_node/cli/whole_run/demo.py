@@ -36,8 +36,6 @@ LEAST_TOKENS = 300_000
 """Enough for the three skills. A slow or busy machine takes longer for them, and learns as much."""
 LEAST_S = 60.0
 """The peers need about a dozen rounds to combine their skills, so a fast machine trains more tokens."""
-_SHARE_OF_TRIAL_SPEED = 0.5
-"""The speed trial leaves out the optimizer and the averaging."""
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 MARKER = ".llm-node-demo"
 """This file marks the folder of a demo, which the next demo may delete."""
@@ -93,7 +91,7 @@ def suitable_tokens(num_peers: int) -> int:
     """The length of the run on this machine, if each peer has one thread."""
     planned = planned_run(MODEL)
     core_flops = measure_speed(torch.device("cpu"), planned).flops / num_cores()
-    peer_tokens_per_s = _SHARE_OF_TRIAL_SPEED * core_flops / (FLOPS_PER_WEIGHT * planned.num_parameters)
+    peer_tokens_per_s = core_flops / (FLOPS_PER_WEIGHT * planned.num_parameters)
     return max(LEAST_TOKENS, int(round(LEAST_S * peer_tokens_per_s * min(num_peers, num_cores()), -4)))
 
 
