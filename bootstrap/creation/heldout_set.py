@@ -84,7 +84,10 @@ class HeldoutChooser:
             raise UserError(
                 "there are too few conversations to hold one out for testing; add more conversations, or --memorize"
             )
-        raise self._too_little(self._window_tokens * len(self.sources), ", or use a lower --set inner.sequence_tokens")
+        remedy = ", or use a lower --set inner.sequence_tokens"
+        if all(source.is_trained for source in self.sources):
+            remedy += "; to learn it by heart, add --memorize"
+        raise self._too_little(self._window_tokens * len(self.sources), remedy)
 
     @property
     def _window_tokens(self) -> int:

@@ -4,7 +4,7 @@ A message names a command in backticks, as in `llm-node resume`. The code that w
 was started, and its text may also go to other peers, which must not see our paths. So the command is completed only when
 it is printed: with the path of the program if that is not on the PATH, and with the user's `--home` and `--run`.
 
-`llm-node ... --option VALUE` stands for the user's own command with further options.
+`llm-node ... --answer-column NAME` stands for the user's own command with options that name columns.
 
 Write a command for another machine without backticks, so that it stays as it is. Quote paths with `shlex.quote`.
 """
@@ -21,6 +21,8 @@ from typing import Any
 
 _NAME = "llm-node"
 _COMMAND = re.compile(rf"`{_NAME} ([^`]+)`")
+_WITH_COLUMNS = re.compile(r"\.\.\.( --[a-z]+-column ('[^'\\]*'|[\w@%+=:,./-]+))+")
+"""Messages also quote file names and data, which must not be able to add anything else to the user's own command."""
 
 _given: dict[str, str] = {}
 """The options of this process that printed commands repeat."""
@@ -67,9 +69,9 @@ def pasteable(text: str) -> str:
 
 
 def _with_options(arguments: str) -> str:
-    words = arguments.split()
-    if words[:1] == ["..."]:
+    if _WITH_COLUMNS.fullmatch(arguments):
         return shlex.join(sys.argv[1:]) + arguments.removeprefix("...")
+    words = arguments.split()
     accepted = _flags.get(" ".join(words[:2])) or _flags.get(" ".join(words[:1]), set())
     missing = [flag for flag in _given if flag in accepted and flag not in words and "--help" not in words]
     return " ".join([arguments, *(shlex.join([flag, _given[flag]]) for flag in missing)])

@@ -33,8 +33,11 @@ _ANSWER_WORDS = frozenset({
 _METADATA_WORDS = frozenset({
     "", "id", "uuid", "idx", "index", "no", "nr", "unnamed", "hash", "url", "link", "path", "file", "filename", "source",
     "dump", "split", "date", "time", "timestamp", "year", "at", "created", "updated", "title", "author", "by", "lang",
-    "language", "license", "meta", "metadata", "count", "length", "size", "tokens",
+    "language", "license", "meta", "metadata", "count", "length", "size", "tokens", "added", "modified", "version",
+    "domain", "page", "chapter", "section", "chunk", "perplexity",
 })  # fmt: skip
+"""The last words of columns that describe a record, as in `created_at`."""
+_METADATA_PREFIXES = ("_", "repo_")
 _MAX_TABLE_COLUMNS = 3
 """A text with more columns of unknown meaning than this belongs to a corpus, and those columns describe it."""
 _CLEAR_LEAD = 4
@@ -83,8 +86,8 @@ def choose_columns(records: list[dict[str, Any]], *, reading: ReadOptions, is_na
 
 
 def _typed(column: str) -> str:
-    """A name as it is written in a command. The heading of a spreadsheet may have line breaks."""
-    return " ".join("".join(char if char.isprintable() and char != "`" else " " for char in column).split())
+    """A name as it is written in a command: without line breaks, and without characters that could end its quoting."""
+    return " ".join("".join(char if char.isprintable() and char not in "`'\\" else " " for char in column).split())
 
 
 def _words(column: str) -> list[str]:
@@ -101,8 +104,9 @@ def _candidates(columns: list[str], records: list[dict[str, Any]], reading: Read
         words = _words(column)
         has_text = any(value and isinstance(value, str) for value in values)
         is_rating = words[-1] in LABEL_KEYS - _ANSWER_WORDS and not has_text
-        is_metadata = words[-1] in _METADATA_WORDS or column.lower() in filtered
-        if _has_messages(column, records) or not (is_rating or is_metadata or set(values) == {""}):
+        is_metadata = words[-1] in _METADATA_WORDS or column.startswith(_METADATA_PREFIXES)
+        is_filtered = column.lower() in filtered
+        if _has_messages(column, records) or not (is_rating or is_metadata or is_filtered or set(values) == {""}):
             candidates.append(column)
     return candidates
 
@@ -121,7 +125,9 @@ def _text_column(candidates: list[str], records: list[dict[str, Any]], *, is_nam
     if len(known) == 1 or "text" in known:
         words = {word for column in others for word in _words(column)}
         is_corpus = len(others) > _MAX_TABLE_COLUMNS and words.isdisjoint(_PROMPT_WORDS | _ANSWER_WORDS)
-        return "" if others and not is_corpus else "text" if "text" in known else known[0]
+        if others and not is_corpus:
+            return ""
+        return "text" if "text" in known else known[0]
     longest = max(sizes, key=sizes.__getitem__)
     has_rival = any(column != longest for column in candidates) or any(
         _CLEAR_LEAD * size > sizes[longest] for column, size in sizes.items() if column != longest
@@ -132,6 +138,8 @@ def _text_column(candidates: list[str], records: list[dict[str, Any]], *, is_nam
 def _advice(columns: list[str], candidates: list[str], records: list[dict[str, Any]]) -> str:
     """The error for a file whose columns are not clear. llm_node/cli/pasting.py completes its command."""
     sizes = _text_sizes(records)
+    if sizes[""] and len(columns) == 2:  # often a title stands above the names
+        return "a column has no name; the first row must have the names of all columns"
     if len(candidates) < 2:
         candidates = [column for column in columns if column in candidates or sizes[column]]
     candidates = [column for column in candidates if _typed(column)]

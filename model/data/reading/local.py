@@ -1,7 +1,7 @@
 """Reads a file or a folder on this machine.
 
 One unusable file does not end the reading of a folder, since folders of source code hold all kinds of files. It is
-skipped, and the report names it.
+skipped, and the report names it. A missing library does end it, unless only a few of the files are documents.
 """
 
 import re
@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from model.data.documents import Document, SourcePlace
 from model.data.reading.folders import iter_paths
 from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS
 from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
-from model.data.reading.report import ReadReport, UnusableFileError
+from model.data.reading.report import MissingLibraryError, ReadReport, UnusableFileError
 from model.data.reading.splits import find_splits, split_of
 from model.data.reading.streams import CHUNK_BYTES
 from model.data.symbolic_links import leads_outside
@@ -28,6 +29,22 @@ _DESCRIPTION = re.compile(
 _LISTED_SUFFIXES = frozenset({*DOCUMENT_SUFFIXES, *OTHER_FORMATS, ".txt", ".csv", ".tsv", ".xlsx"})
 """The user probably meant to train on such files, so the report lists those that are skipped."""
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
+_FEW_DOCUMENTS_SHARE = 0.2
+
+
+class _Survey(NamedTuple):
+    """What a folder holds.
+
+    Attributes:
+        is_dataset: it has a card from the Hugging Face Hub, or more bytes in records than in plain text.
+        num_files: without those that describe the folder.
+        num_documents: the files that need the extra `documents`.
+    """
+
+    total_bytes: int
+    is_dataset: bool
+    num_files: int
+    num_documents: int
 
 
 def read_local(path: Path, report: ReadReport, *, reading: ReadOptions, split: str = "") -> Iterator[Document]:
@@ -44,15 +61,19 @@ def read_local(path: Path, report: ReadReport, *, reading: ReadOptions, split: s
         yield from _read(path, path.name, report, reading=reading, is_named=True)
         return
     split = split or ("train" if folder_splits(path) else "")
-    total_bytes, is_dataset, num_files = _survey(path, split)
-    report.total_bytes = report.done_bytes + total_bytes
+    survey = _survey(path, split)
+    report.total_bytes = report.done_bytes + survey.total_bytes
     for file in _paths(path, report, split):
         name = str(file.relative_to(path))
         end_bytes = report.done_bytes + _size_bytes(file)
         try:
-            if is_dataset and _DESCRIPTION.fullmatch(file.name):
+            if survey.is_dataset and _DESCRIPTION.fullmatch(file.name):
                 raise UnusableFileError("describes the dataset")
-            yield from _read(file, name, report, reading=reading, is_named=num_files == 1)
+            yield from _read(file, name, report, reading=reading, is_named=survey.num_files == 1)
+        except MissingLibraryError as error:
+            if survey.num_documents > _FEW_DOCUMENTS_SHARE * survey.num_files:
+                raise
+            report.skip(str(error), SourcePlace(name), is_listed=True)
         except UnusableFileError as error:
             report.skip(str(error), SourcePlace(name), is_listed=format_suffix(name) in _LISTED_SUFFIXES)
         report.done_bytes = end_bytes
@@ -90,23 +111,19 @@ def _read(path: Path, name: str, report: ReadReport, *, reading: ReadOptions, is
         raise UnusableFileError(str(error.strerror or error)) from None
 
 
-def _survey(folder: Path, split: str) -> tuple[int, bool, int]:
-    """The size of a folder, whether it is a dataset, and the number of its files without descriptions.
-
-    A dataset has a card from the Hugging Face Hub, or more bytes in records than in plain text.
-    """
-    total_bytes = record_bytes = other_bytes = num_files = 0
+def _survey(folder: Path, split: str) -> _Survey:
+    total_bytes = record_bytes = other_bytes = num_files = num_documents = 0
     for path in _paths(folder, ReadReport(), split):
         size = _size_bytes(path)
         total_bytes += size
         if not _DESCRIPTION.fullmatch(path.name):
             num_files += 1
-            is_records = format_suffix(path.name) in (*RECORD_SUFFIXES, ".arrow") and not path.name.startswith(
-                "package"
-            )
+            suffix = format_suffix(path.name)
+            num_documents += suffix in (*DOCUMENT_SUFFIXES, ".xlsx")
+            is_records = suffix in (*RECORD_SUFFIXES, ".arrow") and not path.name.startswith("package")
             record_bytes += size * is_records
             other_bytes += size * (not is_records)
-    return total_bytes, record_bytes > other_bytes or _has_hub_card(folder), num_files
+    return _Survey(total_bytes, record_bytes > other_bytes or _has_hub_card(folder), num_files, num_documents)
 
 
 def _has_hub_card(folder: Path) -> bool:

@@ -1,23 +1,23 @@
 """Reads PDF, Word, HTML and Excel files, with the libraries of the extra `documents`.
 
-Each file is held in memory while it is read. A missing library is an error even in a folder, because most of the user's data
-would be left out otherwise.
+Each file is held in memory while it is read, so its size is limited, and so is the size of what an archive unpacks to.
 """
 
 import datetime
 import re
 import warnings
+import zipfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from io import BytesIO
+from itertools import islice
 from typing import Any
 
 from model.data.documents import SourcePlace
 from model.data.reading.columns import Row
-from model.data.reading.report import ReadReport, UnusableFileError
+from model.data.reading.report import MissingLibraryError, ReadReport, UnusableFileError
 from model.data.reading.streams import as_file
 from model.data.reading.text import decode
-from protocol.errors import DataError
 from protocol.helpers.install_hints import require_package
 
 DOCUMENT_SUFFIXES = (".pdf", ".docx", ".html", ".htm", ".xhtml")
@@ -41,6 +41,23 @@ _AS_IN_BROWSERS = {
 _UNKNOWN_GLYPH = re.compile("[\0-\x08\x0e-\x1f\ue000-\uf8ff\ufffd]")
 _MAX_UNKNOWN_SHARE = 0.1
 _MAX_TITLE_ROWS = 10
+_MAX_SHEET_ROWS = 2**20
+"""Excel's own limit. A file can claim any row number, and the library then makes up the empty rows before it."""
+_MAX_FILE_BYTES = 2**30
+_SMALL_ARCHIVE_BYTES = 2**24
+_MAX_COMPRESSION = 100
+"""An archive that is not small is a zip bomb if it unpacks to more than this many times its size."""
+_KEPT_STYLE = re.compile(r"(?:display|white-space)\s*:\s*[\w-]+", re.IGNORECASE)
+
+
+def whole_file(chunks: Iterator[bytes]) -> bytes:
+    """The joined chunks. Raises UnusableFileError if they are too large to be held in memory."""
+    content = BytesIO()
+    for chunk in chunks:
+        content.write(chunk)
+        if content.tell() > _MAX_FILE_BYTES:
+            raise UnusableFileError("larger than 1 GB; divide it, or save it as .txt or .csv")
+    return content.getvalue()
 
 
 def document_text(content: bytes, name: str, report: ReadReport, *, suffix: str) -> str:
@@ -48,19 +65,19 @@ def document_text(content: bytes, name: str, report: ReadReport, *, suffix: str)
 
     Raises:
         UnusableFileError: the file is damaged or encrypted, or has no text.
-        DataError: a library is missing.
+        MissingLibraryError: a library is missing.
     """
     if suffix == ".pdf":
         text = _pdf_text(content, name, report)
     else:
-        text = _html_text(_word_as_html(content, name) if suffix == ".docx" else _decoded_html(content), name)
+        text = _html_text(_word_as_html(content) if suffix == ".docx" else _decoded_html(content))
     if not text.strip():
         raise UnusableFileError("it has no text; if it has pictures of text, run text recognition (OCR) on it")
     return text.strip() + "\n"
 
 
-def _require(package: str, name: str) -> None:
-    require_package(package, extra="documents", purpose=f"reading {name!r}", error=DataError)
+def _require(package: str, formats: str) -> None:
+    require_package(package, extra="documents", purpose=f"reading {formats} files", error=MissingLibraryError)
 
 
 @contextmanager
@@ -76,7 +93,7 @@ def _parsing() -> Iterator[None]:
 
 
 def _pdf_text(content: bytes, name: str, report: ReadReport) -> str:
-    _require("pypdfium2", name)
+    _require("pypdfium2", "PDF")
     import pypdfium2
 
     pages = []
@@ -104,19 +121,24 @@ def _page_text(extracted: str) -> str:
     return known.strip() if num_unknown <= _MAX_UNKNOWN_SHARE * len(text) else ""
 
 
-def _word_as_html(content: bytes, name: str) -> str:
+def _word_as_html(content: bytes) -> str:
     """Unlike the library's plain text, its HTML keeps lists, the rows of tables, and footnotes."""
-    _require("mammoth", name)
+    _require("mammoth", "Word")
     import mammoth
 
-    _refuse_encrypted(content)
+    _check_archive(content)
     with _parsing():
         return str(mammoth.convert_to_html(BytesIO(content), convert_image=lambda image: []).value)
 
 
-def _refuse_encrypted(content: bytes) -> None:
+def _check_archive(content: bytes) -> None:
+    """Files of Word and Excel are zip archives, unless they are encrypted."""
     if content.startswith(_OLE):
         raise UnusableFileError("it has a password or an old format; save a copy without a password, as .docx or .xlsx")
+    with _parsing(), zipfile.ZipFile(BytesIO(content)) as archive:
+        unpacked_bytes = sum(member.file_size for member in archive.infolist())
+    if unpacked_bytes > max(_SMALL_ARCHIVE_BYTES, _MAX_COMPRESSION * len(content)):
+        raise UnusableFileError(f"it unpacks to over {_MAX_COMPRESSION} times its size; save it as .txt or .csv")
 
 
 def _decoded_html(content: bytes) -> str:
@@ -136,19 +158,31 @@ def _is_utf8(content: bytes) -> bool:
     return True
 
 
-def _html_text(html: str, name: str) -> str:
-    _require("inscriptis", name)
-    import inscriptis
+def _html_text(html: str) -> str:
+    _require("inscriptis", "HTML and Word")
     from inscriptis.css_profiles import CSS_PROFILES
+    from inscriptis.html_engine import Inscriptis
     from inscriptis.html_properties import Display
     from inscriptis.model.config import ParserConfig
     from inscriptis.model.html_element import HtmlElement
 
     hidden = {tag: HtmlElement(display=Display.none) for tag in ("nav", "noscript", "template", "svg")}
     with _parsing():
-        text = inscriptis.get_text(html, ParserConfig(css=CSS_PROFILES["strict"] | hidden))
+        text = Inscriptis(_html_tree(html), ParserConfig(css=CSS_PROFILES["strict"] | hidden)).get_text()
     text = re.sub(r"(?<=\S) {3,}", "  ", text)  # the padding of tables
     return re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip() for line in text.split("\n")))
+
+
+def _html_tree(html: str) -> Any:
+    """Margins are removed, because each would become as many spaces or empty lines as the page asks for."""
+    import lxml.html
+
+    # Without `huge_tree`, the parser silently drops everything after 255 nested tags, such as unclosed <font> tags.
+    parser = lxml.html.HTMLParser(encoding="utf-8", huge_tree=True)
+    tree = lxml.html.document_fromstring(f"{html}<br>".encode(), parser)  # an empty page would be an error
+    for element in tree.xpath("//*[@style]"):
+        element.set("style", ";".join(_KEPT_STYLE.findall(element.get("style"))))
+    return tree
 
 
 def excel_sheets(content: bytes, name: str, report: ReadReport) -> dict[str, Iterator[Row]]:
@@ -156,19 +190,19 @@ def excel_sheets(content: bytes, name: str, report: ReadReport) -> dict[str, Ite
 
     Raises:
         UnusableFileError: the file is damaged or encrypted.
-        DataError: the library is missing.
+        MissingLibraryError: the library is missing.
     """
-    _require("openpyxl", name)
+    _require("openpyxl", "Excel")
     import openpyxl
 
-    _refuse_encrypted(content)
+    _check_archive(content)
     sheets = {}
     with _parsing(), closing(openpyxl.load_workbook(BytesIO(content), read_only=True, data_only=True)) as book:
         for sheet in book.worksheets:
             place = f"{name} sheet {sheet.title}" if len(book.worksheets) > 1 else name
             sheet.reset_dimensions()  # some programs write a wrong size
-            rows = [(line, [*map(_cell_text, row)]) for line, row in enumerate(sheet.values, 1)]
-            rows = [(line, cells) for line, cells in rows if any(cells)]
+            values = enumerate(islice(sheet.values, _MAX_SHEET_ROWS), 1)
+            rows = [(line, cells) for line, row in values if (cells := _filled_cells(row))]
             if rows and sheet.sheet_state != "visible":
                 report.skip("a hidden sheet; to train on it, unhide it", SourcePlace(place))
             elif rows:
@@ -176,26 +210,31 @@ def excel_sheets(content: bytes, name: str, report: ReadReport) -> dict[str, Ite
     return sheets
 
 
+def _filled_cells(row: tuple[Any, ...]) -> dict[int, str]:
+    """The texts by the numbers of their columns. A row may have thousands of empty cells."""
+    return {number: text for number, value in enumerate(row) if value is not None and (text := _cell_text(value))}
+
+
 def _cell_text(value: Any) -> str:
     if isinstance(value, datetime.datetime):
         return str(value).removesuffix(" 00:00:00")
     if isinstance(value, float):
         return f"{value:.15g}"  # the digits that Excel shows
-    return "" if value is None else str(value).replace("_x000D_", "")  # Excel's escape for a carriage return
+    return str(value).replace("_x000D_", "")  # Excel's escape for a carriage return
 
 
-def _sheet_records(rows: list[tuple[int, list[str]]], name: str, report: ReadReport) -> Iterator[Row]:
+def _sheet_records(rows: list[tuple[int, dict[int, str]]], name: str, report: ReadReport) -> Iterator[Row]:
     """The first row with several cells has the names of the columns. A column without a name gets its letter."""
     from openpyxl.utils import get_column_letter
 
-    is_wide = [sum(map(bool, cells)) > 1 for _, cells in rows[:_MAX_TITLE_ROWS]]
+    is_wide = [len(cells) > 1 for _, cells in rows[:_MAX_TITLE_ROWS]]
     start = is_wide.index(True) if is_wide.count(True) > is_wide.count(False) else 0
     for line, _ in rows[:start]:
         report.skip("above the row with the names of the columns", SourcePlace(name, line))
-    heading = dict(enumerate(rows[start][1]))
+    heading = rows[start][1]
     columns: dict[int, str] = {}
-    for number in sorted({number for _, cells in rows[start:] for number, cell in enumerate(cells) if cell}):
+    for number in sorted({number for _, cells in rows[start:] for number in cells}):
         column = heading.get(number, "").strip()
         columns[number] = column if column and column not in columns.values() else get_column_letter(number + 1)
     for line, cells in rows[start + 1 :]:
-        yield line, {column: cells[number] if number < len(cells) else "" for number, column in columns.items()}
+        yield line, {column: cells.get(number, "") for number, column in columns.items()}

@@ -16,7 +16,7 @@ from typing import TextIO
 from model.data.documents import Document, SourcePlace
 from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row, check_filtered_columns
 from model.data.reading.json_rows import has_one_record_per_line, json_rows, jsonl_rows
-from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, document_text, excel_sheets
+from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, document_text, excel_sheets, whole_file
 from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
@@ -82,11 +82,11 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Ite
     if not head:
         return
     if suffix == ".xlsx":
-        yield from _sheet_documents(file, b"".join(chunks), report, reading)
+        yield from _sheet_documents(file, whole_file(chunks), report, reading)
         return
     if suffix in DOCUMENT_SUFFIXES:
         check_filtered_columns(reading, records=[])
-        text = document_text(b"".join(chunks), file.name, report, suffix=suffix)
+        text = document_text(whole_file(chunks), file.name, report, suffix=suffix)
         yield from read_text(StringIO(text), file.name, report)
         return
     if suffix == ".parquet" or head_bytes.startswith(_PARQUET):
@@ -180,7 +180,7 @@ def _parquet_rows(file: InputFile, chunks: Iterator[bytes], report: ReadReport, 
 def csv_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Iterator[Row]:
     """The rows of a table that begins with `head`. Every line of a broken row is counted as skipped."""
     csv.field_size_limit(MAX_RECORD_CHARS)
-    delimiter = max(",\t;", key=head.lstrip().partition("\n")[0].count)
+    delimiter = max(",\t;|", key=head.lstrip().partition("\n")[0].count)
     if ".tsv" in name.lower():
         delimiter = "\t"
     is_quoted = delimiter != "\t" or _has_valid_quotes(head)

@@ -19,13 +19,17 @@ class UnusableFileError(DataError):
     """A file, or the rest of it, cannot be read. In a folder it is skipped; a source of one file is refused."""
 
 
+class MissingLibraryError(DataError):
+    """A file needs a library of the extra `documents`."""
+
+
 class UnusableRecordError(DataError):
     """A record is skipped. The message is the reason for the report."""
 
 
 def quoted(value: object) -> str:
-    """A name from the data, short enough for a message."""
-    return f"'{escaped(str(value), 40)}'"
+    """A name from the data, short enough for a message. It has no backticks, which mark commands."""
+    return f"'{escaped(str(value), 40)}'".replace("`", "'")
 
 
 def _counted(number: int, noun: str) -> str:

@@ -62,6 +62,12 @@ def test_a_few_conversations_are_held_out_if_they_are_long_or_the_organiser_asks
     assert not prepare(tmp_path, short, heldout=other).manifest.memorizes
 
 
+def test_a_text_that_is_too_short_to_hold_out_is_refused_with_the_option(tmp_path: Path) -> None:
+    (path := tmp_path / "facts.txt").write_text("The door is blue.")
+    with pytest.raises(UserError, match="add --memorize"):
+        prepare(tmp_path, path)
+
+
 def test_a_short_list_in_a_mixture_is_trained_completely(tmp_path: Path) -> None:
     facts = write_records(tmp_path / "facts.jsonl", pairs(12, "Fact"))
     made = prepare(tmp_path, facts, write_records(tmp_path / "more.jsonl", pairs(60)))

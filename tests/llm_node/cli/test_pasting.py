@@ -62,7 +62,7 @@ def test_the_program_is_named_so_that_the_shell_finds_it(tmp_path: Path, monkeyp
     assert pasteable("`llm-node demo`") == f"`{shlex.quote(sys.executable)} -m llm_node demo`"
 
 
-@pytest.mark.parametrize("heading", ["agent", "Agent's\n`best` $reply", "--x"])
+@pytest.mark.parametrize("heading", ["agent", "Agent's\n`best` $reply", "--x", "`llm-node ... ; rm x`", "a\\'; rm x"])
 def test_the_command_for_an_unclear_table_is_the_users_own_with_the_columns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, heading: str
 ) -> None:
@@ -74,6 +74,12 @@ def test_the_command_for_an_unclear_table_is_the_users_own_with_the_columns(
     program, *arguments = shlex.split(re.findall("`(llm-node .*?)`", pasteable(str(caught.value)))[0])
     assert [program, *arguments[:-1]] == ["llm-node", *given, "--prompt-column", "customer", "--answer-column"]
     assert turns(read(table, arguments[-1], prompts=["customer"])[0][0]) == ["user: Hi", "*assistant: Hello"]
+
+
+@pytest.mark.parametrize("added", ["; rm x", "--home /x", "--answer-column $(rm x)", "--answer-column 'a'; rm 'x'"])
+def test_a_file_name_cannot_add_to_the_users_own_command(added: str) -> None:
+    message = f"skipped 1 file (`llm-node ... {added}`.doc)"
+    assert pasteable(message).endswith(f" ... {added}`.doc)")
 
 
 def test_a_narrow_terminal_does_not_break_a_command() -> None:

@@ -18,6 +18,8 @@ CHAT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hel
         ({"url": LONG * 2, "content": LONG}, "content"),
         ({"id": 1, "poem": LONG}, "poem"),
         ({"by": "Ann", "poem": LONG}, "poem"),
+        ({"content": LONG, "repo_name": "a/b", "__index_level_0__": 7}, "content"),
+        ({"body": LONG, "added": "2020-01-02", "version": "v1", "page": 3}, "body"),
     ],
 )
 def test_the_report_names_the_column_that_was_found(tmp_path: Path, record: dict[str, Any], column: str) -> None:
@@ -54,6 +56,16 @@ def test_a_table_is_refused_with_options_that_train_its_pair(
     [conversation], summary = read(path, answer, prompts=[prompt])
     assert turns(conversation) == [f"user: {values[prompt.lower()]}", f"*assistant: {values[answer.lower()]}"]
     assert f"the prompt is the column '{prompt}', and the answer is '{answer}'" in summary
+
+
+def test_a_title_above_the_names_is_not_offered_as_a_column(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="the first row must have the names"):
+        read(written(tmp_path / "a.csv", "My FAQ,\nquestion,answer\nWho?,The cat\n"))
+
+
+def test_columns_may_be_separated_by_bars(tmp_path: Path) -> None:
+    [conversation], _ = read(written(tmp_path / "a.csv", "question|answer\nHi|Hello"))
+    assert conversation.messages == CHAT
 
 
 def test_the_answer_column_alone_is_plain_text_and_a_wrong_name_is_refused(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Reading PDF, Word, HTML and Excel files."""
 
 import datetime
+import gzip
 import sys
 import zipfile
 from io import BytesIO
@@ -10,6 +11,7 @@ from typing import Any
 import openpyxl
 import pytest
 
+from model.data.reading import office
 from protocol.errors import DataError
 from tests.model.data.reading.files import read, turns, written
 
@@ -33,7 +35,7 @@ def pdf(*pages: str, trailer: str = "") -> bytes:
 
 def docx(body: str) -> bytes:
     content = BytesIO()
-    with zipfile.ZipFile(content, "w") as archive:
+    with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED) as archive:
         namespace = "http://schemas.openxmlformats.org/wordprocessingml/2006/main"
         archive.writestr("word/document.xml", f'<document xmlns="{namespace}"><body>{body}</body></document>')
     return content.getvalue()
@@ -130,6 +132,41 @@ def test_a_folder_is_not_read_without_the_library(
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(DataError, match=rf"needs the package {package}; .* pip install .*{package}"):
         read(tmp_path)
+
+
+def test_source_code_with_a_few_pages_is_read_without_the_library(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("a.py", "b.py", "c.js", "d.css", "index.html"):
+        written(tmp_path / name, "code")
+    monkeypatch.setitem(sys.modules, "inscriptis", None)
+    texts, summary = read(tmp_path)
+    assert texts == ["code"] * 4
+    assert "(index.html): reading HTML and Word files needs the package inscriptis" in summary
+
+
+def test_a_page_with_unclosed_tags_is_read_to_its_end(tmp_path: Path) -> None:
+    assert read(written(tmp_path / "a.html", "<font>line<br>" * 400))[0] == ["line\n" * 400]
+
+
+def test_a_page_can_hide_text_but_not_make_it_larger(tmp_path: Path) -> None:
+    page = '<p>a<p style="padding-left:9999em">b<p style="top:0; DISPLAY: none">c'
+    assert read(written(tmp_path / "a.html", page))[0] == ["a\n\nb\n"]
+
+
+def test_files_that_unpack_to_too_much_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    bomb = docx(paragraph("a" * 2**24))
+    for name in ("a.docx", "a.xlsx"):
+        with pytest.raises(DataError, match="unpacks to over 100 times its size"):
+            read(written(tmp_path / name, bomb))
+    monkeypatch.setattr(office, "_MAX_FILE_BYTES", 1000)
+    with pytest.raises(DataError, match="larger than"):
+        read(written(tmp_path / "a.html.gz", gzip.compress(b"a" * 1001)))
+
+
+def test_a_sheet_ends_at_the_last_row_that_excel_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(office, "_MAX_SHEET_ROWS", 2)
+    assert read(written(tmp_path / "a.xlsx", xlsx(one=[["text"], ["Hi"], ["beyond"]])))[0] == ["Hi"]
 
 
 def test_a_sheet_is_a_table(tmp_path: Path) -> None:
