@@ -31,7 +31,7 @@ peer `with_it`, and the best of the lone peers `without_it`. Each lone peer trai
 import json
 import os
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -47,7 +47,7 @@ SYNCHRONOUS_RATE_EXPONENT = 1 / 3
 """A fixed batch size does not raise the learning rate. So a synchronous run scales it with this power of the batch size."""
 SAME_BATCH_FACTOR = 1.2
 """A synchronous run is skipped if its batch size is within this factor of the lone peer's default."""
-_HIDDEN_FIELDS = ("key", "curve", "measure", "inner")
+_HIDDEN_FIELDS = ("key", "measure", "inner")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -192,21 +192,25 @@ def _losses_by_kind(swarm: Line, lone: Mapping[str, Line]) -> Line:
     return losses
 
 
-def plot(runs: Sequence[Line], path: Path) -> None:
-    """Draw the held-out loss of each run's first peer over its CPU time. A run's last point is its final model."""
+def plot(lone: Sequence[Line], swarms: Sequence[Line], path: Path) -> None:
+    """Draw the final loss of each run over the tokens and over the CPU time of one of its peers."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7.0, 3.4), layout="constrained")
-    axes = figure.subplots()
-    for run in runs:
-        points = [*(each for each in run["curve"] if each[0] < run["cpu_s"]), (run["cpu_s"], run["loss"])]
-        label = f"{run['peers']} peer{'s' * (run['peers'] > 1)}: {run['loss']:.2f}"
-        axes.plot(*zip(*points, strict=True), marker="o", markevery=[-1], label=label)
-    best = min(run["loss"] for run in runs)
-    axes.legend(frameon=False)
-    axes.set(xlabel="CPU seconds of a peer", ylabel="held-out loss", xlim=(0, None), ylim=(best - 0.1, best + 1.5))
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.grid(alpha=0.3)
+    figure = Figure(figsize=(7.0, 3.0), layout="constrained")
+    costs: dict[str, Callable[[Line], float]] = {
+        "million tokens per peer": lambda run: run["tokens"] / run["peers"] / 1e6,
+        "CPU minutes per peer": lambda run: run["cpu_s"] / 60,
+    }
+    panels = figure.subplots(ncols=len(costs), sharey=True)
+    for axes, (unit, cost) in zip(panels, costs.items(), strict=True):
+        axes.plot([*map(cost, lone)], [run["loss"] for run in lone], "o-", color="grey", label="1 peer")
+        for run, marker in zip(swarms, "sD", strict=True):
+            axes.plot(cost(run), run["loss"], marker, markersize=8, label=f"{run['peers']} peers")
+        axes.set(xlabel=unit, xlim=(0, None))
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.grid(alpha=0.3)
+    panels[0].set(ylabel="held-out loss at the end")
+    panels[0].legend(frameon=False)
     figure.savefig(path, dpi=130)
 
 
@@ -237,7 +241,8 @@ def main() -> None:
     results = {name: summary(row, runs) for name, row in rows.items()}
     print("", *(f"{name}: {fields}" for name, fields in results.items()), sep="\n")
     if arguments.plot:
-        plot([runs[rows["two"].lone_plans[-1]], runs[rows["two"].plan], runs[rows["eight"].plan]], arguments.plot)
+        swarms = [runs[rows[name].plan] for name in ("two", "eight")]
+        plot([runs[plan] for plan in rows["eight"].lone_plans], swarms, arguments.plot)
     every = {key: _shown(line) for key, line in runs.used.items()}
     finish({"rows": results, "runs": every, "cpu": cpu_description(), "cores": NUM_CORES}, arguments)
 

@@ -114,8 +114,8 @@ def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
     if manifest.num_partners:
         speedup = (
             f"{result.speedup:.1f} times as fast as one {unit} (assumed: {unit}s^{SPEEDUP_EXPONENT:.2f}, because "
-            f"{MEASURED_PEERS} real peers reached {MEASURED_SPEEDUP} in one short run of the 1m preset with the defaults; "
-            "other runs may differ a lot)"
+            f"{MEASURED_PEERS} real peers reached {MEASURED_SPEEDUP} in one short run of the 1m preset, not counting the time "
+            "for averaging; other runs may differ a lot)"
         )
     fit = "Chinchilla's corrected fit, arXiv 2404.10102" + ", extrapolated" * result.is_best_size_extrapolated
     best = f"{count(result.best_num_parameters)} parameters, nearest preset {result.best_preset}"

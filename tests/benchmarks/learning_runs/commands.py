@@ -223,5 +223,4 @@ def _figures(peers: Sequence[Command]) -> dict[str, Any]:
         "exchanges": dict(outcomes),
         "failed_exchanges": outcomes.total() - outcomes["averaged"] - outcomes["clipped"] - outcomes["alone"],
         "bytes_per_peer": round(statistics.fmean(sent or [0])),
-        "curve": [(peers[0].cpu_s(first[0], event), event["loss"]) for event in peers[0].events("heldout_loss")],
     }
