@@ -55,7 +55,8 @@ class SwarmSizeConfig:
     max_unsmoothed_size: float = 3.5
     max_smoothing: float = 2.0
     """Above the first size, the inner moment estimates cover more steps, in proportion to the size and up to this factor.
-    2 was measured to help 8 peers, and to harm 2: "Where gossip loses against synchronous training"."""
+    In a prototype, 2 helped 8 peers and harmed 2: "Where gossip loses against synchronous training". It harms the
+    benchmark row `equal8`: "The speed-ups of two and eight real peers"."""
     max_size: float = 32.0
     """The largest size, whatever partners claim. Chosen so that false claims do little harm; a
     single peer was measured at this limit: "Outer momentum, and steps that grow with the swarm"."""
