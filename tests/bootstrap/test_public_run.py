@@ -76,7 +76,7 @@ async def test_a_run_with_only_public_peers_uses_its_tokens_and_ends_with_one_mo
     assert has_weights(swarm, "a", exported(swarm))
     assert max(shares) == 1.0
     assert shares[-1] < 0.2
-    assert total_tokens <= trained_tokens(swarm) < unverified_tokens + 1.5 * total_tokens
+    assert total_tokens <= trained_tokens(swarm) < unverified_tokens + 1.25 * total_tokens
 
 
 @pytest.mark.slow
