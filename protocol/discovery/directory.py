@@ -354,7 +354,8 @@ class Directory(DirectoryView):
             try:
                 record = self._checked(entry.value)
             except ProtocolError as error:
-                logger.warning("bad record in the directory: %s", error.reason)
+                # This is normal: the DHT keeps a peer's last record after its invitation was revoked or has expired.
+                logger.debug("ignored a record in the directory: %s", error.reason)
                 continue
             if record.peer != peer:
                 continue

@@ -44,7 +44,6 @@ def planted(swarm: VirtualSwarm, *, change: float = 1e-4) -> dict[str, torch.Ten
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.expects_warning("has revoked the invitation", "the invitation is not from the organiser")
 @virtual
 async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path, way: Way) -> None:
     swarm = swarm_of(run, tmp_path, total_rounds=TOTAL)
@@ -101,7 +100,6 @@ async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warning("has revoked the invitation")
 @virtual
 async def test_the_last_record_of_a_revoked_peer_vouches_for_nothing(run: Run, tmp_path: Path) -> None:
     """The attackers have a trusted invitation at first. They announce that they have left with the final model, and serve
@@ -128,7 +126,6 @@ async def test_the_last_record_of_a_revoked_peer_vouches_for_nothing(run: Run, t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.expects_warning("has revoked the invitation", "the invitation is not from the organiser")
 @virtual
 async def test_attackers_cannot_replace_the_organisers_copy_while_no_volunteer_is_online(
     run: Run, tmp_path: Path, way: Way
@@ -210,7 +207,6 @@ def files_in(store: BlobStore) -> set[Path]:
         ("public", "public", 1000),
     ],
 )
-@pytest.mark.expects_warning("has revoked the invitation", "the invitation is not from the organiser")
 @pytest.mark.slow
 @pytest.mark.usefixtures("all_verified")
 @virtual
@@ -242,7 +238,6 @@ async def test_attackers_cannot_set_the_clock(run: Run, tmp_path: Path, way: Way
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warning("has revoked the invitation")
 @virtual
 async def test_a_rollback_gives_back_the_rounds_that_public_peers_have_used_up(run: Run, tmp_path: Path) -> None:
     """While no trusted peer is online, they pretend to train until the time of the run is over. This is not prevented."""

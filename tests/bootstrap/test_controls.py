@@ -39,7 +39,6 @@ from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("what", ["invitation", "peer"])
-@pytest.mark.expects_warning("has excluded this peer", "has revoked the invitation")
 @virtual
 async def test_revoked_peers_are_gone_within_two_rounds_and_are_told_why(run: Run, tmp_path: Path, what: str) -> None:
     swarm = swarm_of(run, tmp_path)
@@ -61,7 +60,6 @@ async def test_revoked_peers_are_gone_within_two_rounds_and_are_told_why(run: Ru
     assert all(reason in line and "\n" not in line for line in lines)
 
 
-@pytest.mark.expects_warning("waiting_for_snapshot", "has revoked the invitation")
 @virtual
 async def test_a_peer_that_is_revoked_while_it_waits_for_weights_is_told_why(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -80,7 +78,6 @@ async def test_a_peer_that_is_revoked_while_it_waits_for_weights_is_told_why(
         swarm.stop("a")
 
 
-@pytest.mark.expects_warning("the invitation has expired")
 @virtual
 async def test_a_peer_leaves_when_its_invitation_expires(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)

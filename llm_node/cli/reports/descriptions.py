@@ -50,7 +50,7 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
     return [
         _model_line(manifest, control),
         f"Length: {_length(manifest, control)}",
-        "Traffic: almost none until a friend joins",
+        "Traffic: almost none until another machine joins",
     ]
 
 

@@ -78,9 +78,7 @@ class LiveView:
             live.update(self.draw(peer), refresh=True)
             await asyncio.sleep(REFRESH_S)
 
-    def draw(
-        self, peer: Peer, hint: str = "Ctrl-C leaves the run; the same command continues it later"
-    ) -> RenderableType:
+    def draw(self, peer: Peer, hint: str = "Ctrl-C leaves the run, after saving its progress") -> RenderableType:
         """The current panel."""
         parts: list[RenderableType] = [Text(), self._figures(peer)]
         parts += [Text(f"! {pasteable(warning.text)}", style="yellow") for warning in self._warnings.values()]

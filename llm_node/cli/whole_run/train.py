@@ -178,7 +178,7 @@ class LocalRun:
         options = replace(options, limits_home=self._home, is_organisers_own=True)
         summary = run_peer(home, config, options, link=link, console=self._console)
         if summary.is_stopped:
-            self.say(summary_lines(summary)[0], "Stopped. The same command continues the run.")
+            self.say(summary_lines(summary)[0])
             raise KeyboardInterrupt
         for number, handler in handlers.items():  # a closed uvloop leaves its handlers, which ignore the signals
             signal.signal(number, handler)
@@ -222,7 +222,11 @@ def run_training(
                 f"  {join_command(published.fields['link'], is_custom=False)}",
                 "",
             )
-            run.train(published, peer)
+            try:
+                run.train(published, peer)
+            except KeyboardInterrupt:
+                run.say("Stopped. The same command continues the run.")
+                raise
         else:
             run.say(
                 "The run has ended. If a friend has a model to hand over, or lacks yours, run `llm-node bootstrap` while "

@@ -38,7 +38,6 @@ async def test_a_node_without_its_prepared_files_starts_but_signs_nothing(
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warning("the organiser has revoked the invitation")
 @virtual
 async def test_a_late_peer_brings_back_amendments_revocations_and_invitations(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)

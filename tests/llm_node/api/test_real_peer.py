@@ -25,7 +25,7 @@ from tests.net.swarm import LISTEN, RealSwarm, status_until
 from tests.waiting import eventually_blocking
 
 # The tests share a bootstrap node, which sees the record of a revoked peer until it expires.
-pytestmark = [pytest.mark.net, pytest.mark.expects_warning("has revoked the invitation")]
+pytestmark = pytest.mark.net
 
 SCRIPT = """
 import signal, sys, time, torch, llm_node

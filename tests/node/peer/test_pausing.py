@@ -260,7 +260,6 @@ async def test_the_only_peers_of_two_stages_pause_one_after_the_other_and_contin
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warning("has excluded this peer")
 @virtual
 async def test_a_rollback_during_a_pause_applies_afterwards_and_a_revocation_at_once(run: Run, tmp_path: Path) -> None:
     swarm, home = swarm_with_limits(run, tmp_path)

@@ -14,7 +14,6 @@ from tests.protocol.samples import virtual
 from tests.waiting import eventually
 
 
-@pytest.mark.expects_warning("has revoked the invitation")
 @virtual
 async def test_revoked_peers_that_see_only_each_other_learn_why(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -183,7 +183,6 @@ async def test_a_corrected_clock_may_be_set_right_gradually(run: Run, tmp_path: 
         assert_all_work_together(swarm)
 
 
-@pytest.mark.expects_warning("has excluded this peer")
 @virtual
 async def test_a_revoked_peer_cannot_move_the_clock_of_the_bootstrap_node(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -199,7 +199,6 @@ async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, 
         await asyncio.sleep(3.0)
 
 
-@pytest.mark.expects_warning("bad record in the directory: bad msgpack")
 @virtual
 async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_are_ignored(dht: TableDht) -> None:
     a, b = DirectoryPeer(1, dht), DirectoryPeer(2, dht)

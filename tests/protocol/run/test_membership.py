@@ -97,9 +97,7 @@ def test_the_peers_of_one_invitation_displace_only_each_other(monkeypatch: pytes
     assert [peer for peer in [PEER, *sybils] if membership.member(peer)] == [PEER, *sybils[-3:]]
 
 
-@pytest.mark.parametrize(
-    "role", ["trainer", pytest.param("bootstrap", marks=pytest.mark.expects_warning("only the organiser has"))]
-)
+@pytest.mark.parametrize("role", ["trainer", "bootstrap"])
 @virtual
 async def test_a_trusted_peer_cannot_claim_to_be_the_bootstrap_node(role: str) -> None:
     network = MemoryNetwork()
@@ -113,3 +111,19 @@ async def test_a_trusted_peer_cannot_claim_to_be_the_bootstrap_node(role: str) -
         membership = Membership(RunFacts(MANIFEST), unix_time=network.now_s)
         directory = Directory(dht=transport.dht, identity=ORGANISER, run=MANIFEST.run_id, membership=membership)
         assert (peer.peer_id in await directory.refresh()) == (role == "trainer")
+
+
+@virtual
+async def test_the_last_record_of_a_revoked_peer_is_ignored_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    network = MemoryNetwork()
+    peer = identity(1)
+    async with MemoryTransport(network, ORGANISER.peer_id, validator=validate_entry) as transport:
+        last = record(peer, run=MANIFEST.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
+        key = bucket_key(MANIFEST.run_id, 0, bytes(8))
+        assert await transport.dht.store(key, peer.peer_id, pack_record(last, peer), ttl_s=60.0)
+        membership = Membership(RunFacts(MANIFEST), unix_time=network.now_s)
+        directory = Directory(dht=transport.dht, identity=ORGANISER, run=MANIFEST.run_id, membership=membership)
+        assert peer.peer_id in await directory.refresh()
+        membership.facts.update(control(1, revoked=[peer.peer_id]))
+        assert not await directory.refresh()
+    assert not caplog.records
