@@ -52,11 +52,6 @@ class SwarmSizeConfig:
     momentum_step_per_doubling: float = 0.06
     """The outer momentum step b is this times log₂ of the size.
     Measured with 8 peers against b = 0.3: "Outer momentum, and steps that grow with the swarm"."""
-    max_unsmoothed_size: float = 3.5
-    max_smoothing: float = 2.0
-    """Above the first size, the inner moment estimates cover more steps, in proportion to the size and up to this factor.
-    In a prototype, 2 helped 8 peers and harmed 2: "Where gossip loses against synchronous training". It harms the
-    benchmark row `equal8`: "The speed-ups of two and eight real peers"."""
     max_size: float = 32.0
     """The largest size, whatever partners claim. Chosen so that false claims do little harm; a
     single peer was measured at this limit: "Outer momentum, and steps that grow with the swarm"."""

@@ -2,9 +2,6 @@
 
 The mean of many replicas has less noise than one replica, but it moves no further. So a swarm learns faster than a single
 peer only if its peers make larger updates, by their learning rate and outer momentum. `Gains` says how much larger.
-Larger updates also carry more noise, with which the replicas drift apart between two averages. That drift is most of
-what gossip loses against synchronous training. So in a larger swarm, the inner optimizer averages its gradients over
-more steps.
 
 A peer estimates the size from the partners that it has averaged with in the last rounds, each with the weight w that it
 had in the mean: size = (Σ w)² / Σ w², including the peer itself. So slow partners count as a fraction of a peer. The
@@ -34,20 +31,17 @@ class Gains:
     Args:
         learning_rate: factor for the inner learning rate, from 1 to 2.
         momentum_step: the multiple of the outer momentum that is added to the weights after a round, from 0 to 0.3.
-        smoothing: the inner optimizer's moment estimates cover this many times as many steps, from 1 to 2.
     """
 
     learning_rate: float
     momentum_step: float
-    smoothing: float
 
     @classmethod
     def for_size(cls, size: float, *, config: SwarmSizeConfig) -> Self:
         """The gains for an effective size from 1 to `max_size`. The formulas are fitted to measurements."""
         learning_rate = min(math.sqrt(size), config.max_learning_rate_factor)
         momentum_step = config.momentum_step_per_doubling * math.log2(size)
-        smoothing = min(max(size / config.max_unsmoothed_size, 1.0), config.max_smoothing)
-        return cls(learning_rate=learning_rate, momentum_step=momentum_step, smoothing=smoothing)
+        return cls(learning_rate=learning_rate, momentum_step=momentum_step)
 
 
 class SwarmSize:

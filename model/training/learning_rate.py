@@ -26,7 +26,7 @@ class RateFactors:
 
     Args:
         schedule: warmup and decay (lr_schedule.py), times the organiser's amendment of the rate.
-        swarm_size, slow_peer, smoothing: at least 1; see averaging/rule/swarm_size.py.
+        swarm_size, slow_peer: at least 1; see averaging/rule/swarm_size.py.
         momentum_step: the multiple of the outer momentum that is added to the weights in `Manifest.planned_period_s`.
     """
 
@@ -34,7 +34,6 @@ class RateFactors:
     swarm_size: float = 1.0
     slow_peer: float = 1.0
     momentum_step: float = 0.0
-    smoothing: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +55,7 @@ def step_settings(
 ) -> StepSettings:
     """The settings for a step whose batch has this `loss`; NaN if that is unknown."""
     if inner.optimizer != "muon":  # AdamW learns much less if its rate is too high, so the swarm does not raise it
-        factors = replace(factors, swarm_size=1.0, slow_peer=1.0, smoothing=1.0)
+        factors = replace(factors, swarm_size=1.0, slow_peer=1.0)
     batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * factors.slow_peer, MAX_BATCH_FACTOR)
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
@@ -65,5 +64,5 @@ def step_settings(
         learning_rate=inner.lr * factors.schedule * batch_factor * factors.swarm_size * loss_factor,
         weight_decay=inner.weight_decay * decay_factor,
         # With a smaller batch than wanted, the moment estimates still cover as many tokens.
-        smoothing=min(max(batch_size.wanted_sequences / batch_size.sequences, factors.smoothing), MAX_SMOOTHING),
+        smoothing=min(max(batch_size.wanted_sequences / batch_size.sequences, 1.0), MAX_SMOOTHING),
     )

@@ -134,7 +134,6 @@ class TrainingState:
             swarm_size=size.gains.learning_rate,
             slow_peer=size.slow_peer_factor,
             momentum_step=size.gains.momentum_step,
-            smoothing=size.gains.smoothing,
         )
 
     def count_step(self, tokens: int) -> None:

@@ -12,7 +12,7 @@ from averaging.config import DEFAULT_CONFIG, SwarmSizeConfig
 from averaging.rule.swarm_size import Gains, SwarmSize
 from protocol.identity import PeerId
 
-ALONE = Gains(learning_rate=1.0, momentum_step=0.0, smoothing=1.0)
+ALONE = Gains(learning_rate=1.0, momentum_step=0.0)
 
 
 def settled(weights: Sequence[float], *, config: SwarmSizeConfig = DEFAULT_CONFIG.swarm_size) -> SwarmSize:
@@ -26,11 +26,6 @@ def settled(weights: Sequence[float], *, config: SwarmSizeConfig = DEFAULT_CONFI
 def test_a_peer_alone_has_no_gains() -> None:
     assert SwarmSize().gains == settled([]).gains == ALONE
     assert SwarmSize().slow_peer_factor == 1.0
-
-
-@pytest.mark.parametrize(("num_partners", "smoothing"), [(1, 1.0), (2, 1.0), (7, 2.0), (100, 2.0)])
-def test_only_a_larger_swarm_averages_its_gradients_over_more_steps(num_partners: int, smoothing: float) -> None:
-    assert settled([1.0] * num_partners).gains.smoothing == smoothing
 
 
 @pytest.mark.parametrize(

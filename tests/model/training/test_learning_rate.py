@@ -7,17 +7,13 @@ from model.training.learning_rate import RateFactors, step_settings
 from protocol.run.manifest import InnerSpec
 
 
-@pytest.mark.parametrize(
-    ("optimizer", "rate", "decay", "smoothing"), [("muon", 0.015, 0.1 / 3, 2.0), ("adamw", 0.005, 0.1 / 1.5, 1.0)]
-)
-def test_a_swarm_raises_only_the_rate_and_smoothing_of_muon_and_lowers_the_weight_decay(
-    optimizer: str, rate: float, decay: float, smoothing: float
+@pytest.mark.parametrize(("optimizer", "rate", "decay"), [("muon", 0.015, 0.1 / 3), ("adamw", 0.005, 0.1 / 1.5)])
+def test_a_swarm_raises_only_the_rate_of_muon_and_lowers_the_weight_decay(
+    optimizer: str, rate: float, decay: float
 ) -> None:
     inner = InnerSpec.model_validate(
         {"optimizer": optimizer, "lr": 0.01, "weight_decay": 0.1, "step_sequences": 4, "sequence_tokens": 16}
     )
-    factors = RateFactors(schedule=0.5, swarm_size=2.0, slow_peer=1.5, momentum_step=0.25, smoothing=2.0)
+    factors = RateFactors(schedule=0.5, swarm_size=2.0, slow_peer=1.5, momentum_step=0.25)
     settings = step_settings(inner, factors=factors, batch_size=BatchSize.of(16), loss=0.05)
-    assert (settings.learning_rate, settings.weight_decay, settings.smoothing) == pytest.approx(
-        (rate, decay, smoothing)
-    )
+    assert (settings.learning_rate, settings.weight_decay) == pytest.approx((rate, decay))
