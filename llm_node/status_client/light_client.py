@@ -63,8 +63,8 @@ async def _fetch(request: FetchRequest) -> bytes | Exception:
     patient = ConnectionConfig(outbound_upgrade_timeout=request.timeout_s)  # its 10 s are too short for a busy machine
     host = libp2p.new_host(key_pair=keys, sec_opt={TLS: TLSTransport(keys)}, connection_config=patient)
     outcome: bytes | Exception = TimeoutError()
-    with trio.move_on_after(request.timeout_s):
-        async with host.run(listen_addrs=[]):
+    async with host.run(listen_addrs=[]):
+        with trio.move_on_after(request.timeout_s):
             try:
                 await host.connect(peer)
                 stream = await host.new_stream(peer.peer_id, [TProtocol(request.protocol)])
@@ -72,6 +72,7 @@ async def _fetch(request: FetchRequest) -> bytes | Exception:
                 outcome = await _read_frame(stream, request.max_bytes)
             except (LlmNodeError, *_NETWORK_ERRORS) as error:
                 outcome = error
+        with trio.move_on_after(request.timeout_s):
             await host.close()  # leaving `host.run` does not close the socket
     return outcome
 
