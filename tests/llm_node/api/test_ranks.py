@@ -25,6 +25,7 @@ def _main(script: Callable[[int], object], rank: int, folder: Path) -> None:
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
     torch.manual_seed(rank)
     (folder / f"{rank}.json").write_text(json.dumps(script(rank)))
+    dist.barrier()  # gloo fails if a rank leaves while the other is still connecting
     dist.destroy_process_group()
 
 

@@ -158,7 +158,8 @@ def test_ctrl_c_ends_the_client_without_a_traceback(missing: list[str]) -> None:
         address = f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}/p2p/{OTHER_PEER}"
         command = status_command(missing, "--peer", address)
         client = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True)
-        with server.accept()[0]:
+        with server.accept()[0] as connection:
+            connection.recv(1)  # before its greeting, py-libp2p would not close the new socket
             client.send_signal(signal.SIGINT)
             _, errors = client.communicate()
     signal.signal(signal.SIGINT, before)

@@ -6,7 +6,7 @@ import re
 import shutil
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -160,7 +160,8 @@ async def test_malformed_requests_are_not_logged_but_our_own_errors_are(caplog: 
 
 
 async def test_a_connection_without_a_complete_header_is_closed(impatient_url: str) -> None:
-    assert await _raw(impatient_url, b"GET / HTTP/1.1\r\nHost: localhost\r\n") == b""
+    with suppress(ConnectionResetError):  # if the server's time is up before it has read these bytes
+        assert await _raw(impatient_url, b"GET / HTTP/1.1\r\nHost: localhost\r\n") == b""
     assert await _raw(impatient_url, b"") == b""
 
 
@@ -242,20 +243,27 @@ async def test_a_real_prometheus_answers_every_query_of_the_dashboard(tmp_path: 
         target = url.split("/")[2]
         async with prometheus(tmp_path, target) as address:
 
-            async def query(text: str) -> list[Any]:
-                parameters = {"query": text.replace("$instance", target)}
+            async def query(text: str, **options: str) -> list[Any]:
+                parameters = {"query": text.replace("$instance", target), **options}
                 try:
                     async with session.get(f"http://{address}/api/v1/query", params=parameters) as response:
                         return list((await response.json())["data"]["result"])
                 except aiohttp.ClientError:  # it is still starting
                     return []
 
+            scrapes: list[Any] = []
+
             async def has_scraped_twice() -> bool:
-                return bool(await query("count_over_time(llm_node_run_info[10m]) > 1"))
+                scrapes.extend(
+                    await query("timestamp(llm_node_run_info) and count_over_time(llm_node_run_info[10m]) > 1")
+                )
+                return bool(scrapes)
 
             await eventually(has_scraped_twice)
+            # On a busy machine, a later scrape can time out, which hides all series until the next one.
+            just_after = f"{float(scrapes[0]['value'][1]) + 0.01:.3f}"
             answers = {
-                (panel["title"], each["refId"]): await query(each["expr"])
+                (panel["title"], each["refId"]): await query(each["expr"], time=just_after)
                 for panel in DASHBOARD["panels"]
                 for each in panel["targets"]
             }
