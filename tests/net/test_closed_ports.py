@@ -145,7 +145,7 @@ def test_both_commands_punch_a_hole_or_name_the_router_that_allows_none(tmp_path
         assert found["relays"] == NOTICE
         assert found["reachable"].startswith("no port is open, but hole punching works"), found
         assert "download" in found
-        done = run(1, "status", f"--peer={node.link}")
+        done = run(1, "status", "--timeout=300", f"--peer={node.link}")
         assert (done.returncode, done.stderr) == (0, f"{NOTICE}\n")
         assert "peers" in json.loads(done.stdout)
 

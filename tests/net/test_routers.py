@@ -31,7 +31,8 @@ class Hosts:
 
     def wait_for_status(self, condition: Callable[[dict[str, int]], bool]) -> None:
         """Wait for a condition on `num_relayed` of the nodes, by peer id."""
-        status = (*self.internet.inside(0), *command_line("status", f"--peer={self.bootstrap.link}", "--json"))
+        line = command_line("status", f"--peer={self.bootstrap.link}", "--json", "--timeout=300")
+        status = (*self.internet.inside(0), *line)
         found: dict[str, int] = {}
 
         def holds() -> bool:

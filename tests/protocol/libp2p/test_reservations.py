@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -23,6 +24,12 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 0.05)
     monkeypatch.setattr("protocol.libp2p.reservations.RENEWAL_S", 0.1)
     monkeypatch.setattr("protocol.libp2p.reservations.FIRST_RETRY_S", 0.1)
+
+
+@pytest.fixture(autouse=True)
+def without_hole_punching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It closes a relayed connection, even while a call is on its way."""
+    monkeypatch.setattr("protocol.libp2p.hole_punching.HolePunching.improve", AsyncMock())
 
 
 async def behind_a_router(folder: Path, relays: list[Libp2pTransport]) -> Libp2pTransport:

@@ -37,7 +37,10 @@ def modules_outside_the_requirements() -> list[str]:
 
 @pytest.mark.net
 @pytest.mark.slow
-async def test_the_relay_works_with_only_the_packages_of_its_requirements(tmp_path: Path) -> None:
+async def test_the_relay_works_with_only_the_packages_of_its_requirements(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 3600.0)  # no hole punching
     missing = modules_outside_the_requirements()
     assert {"torch", "numpy"} <= set(missing)
     organisers = [f"--organiser={Identity.load_or_create(tmp_path / name / 'key').peer_id}" for name in "ab"]
