@@ -227,6 +227,7 @@ async def serve(
     )
     announcement.wants_state = controls.file.is_awaited  # so that peers with the final model stay for a restored home
     node: StatusNode = StatusNode(signed, resources, facts=facts, record=announcement.record, http=options.http)
+    node.awaits_curve = controls.file.is_awaited
     Checkups(transport, node.membership)
     async with node.running():  # first, because the peers may have a newer control record than this home
         try:

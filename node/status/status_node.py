@@ -60,6 +60,8 @@ class StatusNode(SwarmNode):
         """The samples in the status document."""
         self.join_instructions: JoinInstructions | None = None
         """They are in the status document while the run is open."""
+        self.awaits_curve = False
+        """Whether this node shows no curve until `copy_curve` is done. Peers would replace theirs by its short one."""
         self._http = http
         self._history = self._open_history()
         self._owner_view = owner_view
@@ -82,6 +84,8 @@ class StatusNode(SwarmNode):
         now_s = unix_time()
         if self._status is None or abs(now_s - self._status.generated_at_s) > STATUS_AGE_S:
             curve = self._bootstrap_curve if now_s <= self._bootstrap_curve_until_s else self._timeline.curve()
+            if self.awaits_curve:
+                curve = Curve()
             status = swarm_status(self._history, self.facts, reputations=self.reputations, curve=curve, now_s=now_s)
             join = self.join_instructions if status.run.is_open else None
             self._status = status.model_copy(update={"samples": self.samples, "join": join})
@@ -98,6 +102,7 @@ class StatusNode(SwarmNode):
         if curves:
             longest = min(curves, key=lambda curve: curve.points[0].at_s)
             self._timeline.prepend(longest, interval_s=self.heartbeat_s, now_s=unix_time())
+        self.awaits_curve = False
         return bool(curves)
 
     def _status_for_page(self) -> StatusDocument:
@@ -177,8 +182,9 @@ class StatusNode(SwarmNode):
             if document.run.id == self.facts.run:
                 self.samples = document.samples
                 self.join_instructions = document.join
-                self._bootstrap_curve = document.curve
-                self._bootstrap_curve_until_s = unix_time() + wait_s + BOOTSTRAP_LATE_S
+                if document.curve.points:
+                    self._bootstrap_curve = document.curve
+                    self._bootstrap_curve_until_s = unix_time() + wait_s + BOOTSTRAP_LATE_S
         await asyncio.sleep(wait_s)
 
     def _open_history(self) -> StatusStore:

@@ -4,9 +4,11 @@ import asyncio
 from pathlib import Path
 from unittest.mock import patch
 
+from node.status.document import Curve, StatusDocument
 from node.swarm.swarm_node import HEARTBEAT_S
 from protocol.discovery.directory import Directory
 from tests.node.runs import Run
+from tests.node.status.samples import point
 from tests.node.swarm.scenes import scene
 from tests.protocol.samples import identity, record, virtual
 
@@ -34,3 +36,25 @@ async def test_the_status_of_the_bootstrap_node_includes_peers_in_other_buckets(
         with patch("node.status.status_node.STATUS_AGE_S", -1.0):  # it is in real time
             assert {peer.peer for peer in organiser.status().peers} == expected
         assert identity(FAR).peer_id not in organiser.directory.peers
+
+
+@virtual
+async def test_a_peer_with_an_open_page_keeps_its_curve_for_a_restored_node(run: Run, tmp_path: Path) -> None:
+    async with scene(run, tmp_path, 2, with_organiser=True) as here:
+        peer, organiser = here.swarm_nodes
+        await asyncio.sleep(2.5 * HEARTBEAT_S)
+        for node, at_s in ((peer, 1.0), (organiser, 100.0)):
+            node._timeline.prepend(Curve(points=[point(1, at_s=at_s)]), interval_s=HEARTBEAT_S, now_s=200.0)
+        organiser.awaits_curve = True
+
+        async def answer(_transport: object, asked: str) -> StatusDocument:
+            return (peer if asked == peer.transport.peer_id else organiser).status()
+
+        with (
+            patch("node.status.status_node.STATUS_AGE_S", -1.0),
+            patch("node.status.status_node.ask_for_status", answer),
+        ):
+            peer._status_for_page()
+            await peer._ask_bootstrap_node()
+            assert await organiser.copy_curve()
+            assert organiser.status().curve.points[0].at_s == 1.0
