@@ -40,7 +40,7 @@ def write_state(path: Path, content: bytes, *, is_cache: bool = False) -> None:
     repair_state(path)
     if read_copy(path) == content:
         return
-    new = path.with_name(path.name + ".tmp")
+    new = _new_version(path)
     try:
         write_atomically(new, [content], temporary=new, is_cache=is_cache, mode=_MODE)
         keep_copy(path, content, is_cache=is_cache)  # on a full disk, neither file changes
@@ -90,7 +90,11 @@ def repair_state(path: Path) -> None:
     except FileNotFoundError:
         content = None
     if copied is not None and content != copied:
-        restore_from_copy(path, copied)
+        new = _new_version(path)
+        if new.is_file() and new.read_bytes() == copied:  # `write_state` was killed before its last step
+            rename_durably(new, path)
+        else:
+            restore_from_copy(path, copied)
     elif copied is None and content is not None and copy_of(path).exists():
         keep_copy(path, content)
 
@@ -141,6 +145,10 @@ def set_aside(path: Path) -> None:
 def report_damage(path: Path, consequence: str) -> None:
     """Tell the owner about a damaged file. All damage is reported in this form."""
     logger.error("%s was damaged; %s", path, consequence)
+
+
+def _new_version(path: Path) -> Path:
+    return path.with_name(path.name + ".tmp")
 
 
 def _checksum(content: bytes) -> bytes:

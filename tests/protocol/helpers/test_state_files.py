@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from protocol.helpers.state_files import copy_of, load_state, read_state, repair_state, write_state
+from protocol.helpers.state_files import copy_of, keep_copy, load_state, read_state, repair_state, write_state
 from tests.protocol.full_disk import largest_file
 
 
@@ -44,6 +44,14 @@ def test_a_file_that_was_moved_away_comes_back(path: Path) -> None:
     path.unlink()
     repair_state(path)
     assert path.read_bytes() == b"100"
+
+
+def test_a_write_that_was_killed_between_the_copy_and_the_file_is_no_damage(path: Path) -> None:
+    path.with_suffix(".tmp").write_bytes(b"200")
+    keep_copy(path, b"200")
+    repair_state(path)
+    assert path.read_bytes() == b"200"
+    assert set(path.parent.iterdir()) == {path, copy_of(path)}
 
 
 def test_a_disk_with_room_for_only_one_of_the_two_changes_neither(path: Path) -> None:
