@@ -75,7 +75,8 @@ def test_the_cells_install_an_archive_report_train_and_answer(tmp_path: Path) ->
     source = copy_of_sources(tmp_path)
     write_records(source / EXAMPLES / "juniper.jsonl", pairs(60))
     archive = shutil.make_archive(str(tmp_path / "upload"), "tar", tmp_path, source.name)
-    settings = TINY | FOR_CHATS | {"sync.total_s": 3}
+    settings = TINY | FOR_CHATS
+    del settings["sync.total_s"]  # the default length is in epochs, so the machine's speed does not matter
     options = " ".join(f"--set={name}={json.dumps(value)}" for name, value in settings.items())
     variables = {
         "LLM_NODE_HOME": str(tmp_path / "home"),

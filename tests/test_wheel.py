@@ -227,7 +227,7 @@ def test_the_installed_wheel_trains_in_a_users_folder_even_with_a_long_tmpdir(pr
         try:
             assert bootstrap.stdout is not None
             link = next(event["link"] for event in map(json.loads, bootstrap.stdout) if event["event"] == "serving")
-            join = program, "join", LISTEN, "--rounds=2", "--no-compile", "--events", "--home=peer"
+            join = program, "join", LISTEN, "--rounds=5", "--no-compile", "--events", "--home=peer"
             output = run(*join, folder=project, LLM_NODE_PEER=link, TMPDIR=str(temporary))
             status = "status", "--json", "--timeout=300", f"--peer={link}"
             without_extra = "import sys; sys.modules['libp2p'] = None; from llm_node.__main__ import main; main()"

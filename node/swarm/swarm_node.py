@@ -59,6 +59,8 @@ HeartbeatCallback = Callable[[], Coroutine[Any, Any, None]]
 
 HEARTBEAT_S = 3.0
 """Seconds between two heartbeats. At each heartbeat a node publishes its record and reads the directory."""
+LEAVING_S = 1.5
+"""A node that leaves tries this long to publish its last record."""
 NUM_CACHED_ADDRESSES = 64
 REPUTATIONS_FILE = "reputations.json"
 PATIENCE_S = 20.0
@@ -233,7 +235,7 @@ class SwarmNode:
                     if task is not None:
                         task.cancel()
                 with contextlib.suppress(LlmNodeError, TimeoutError):
-                    async with asyncio.timeout(1.5):
+                    async with asyncio.timeout(LEAVING_S):
                         await self.directory.publish(self._record(await self.transport.addresses()))
 
     async def beat(self) -> None:

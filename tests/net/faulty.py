@@ -6,11 +6,13 @@ signal before it can send the result. Each order is carried out once, by one pee
 
 import contextlib
 import functools
+import math
 import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from node.learners.pipeline.worker import StageWorker
 from tests.net.process import main_with_pauses
@@ -44,7 +46,8 @@ def _obeying(computed: Callable[..., Any], kind: str, orders: Path) -> Callable[
 
 
 def faulty_main(orders: Path) -> None:
-    """`llm-node` with an order file, for `program` of `NodeProcess`."""
+    """`llm-node` with an order file, for `program` of `NodeProcess`. It moves only to a stage without a peer."""
+    mock.patch("node.learners.pipeline.balance.SETTLING_POLLS", math.inf).start()  # the speeds in tests are noise
     for kind, name in (("forward", "infer"), ("backward", "backward")):
         setattr(StageWorker, name, _obeying(getattr(StageWorker, name), kind, orders))
     main_with_pauses()

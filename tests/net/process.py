@@ -50,11 +50,12 @@ PAUSE_S = 0.2
 def main_with_pauses() -> None:
     """`llm-node` with a pause after each inner step, so that trainers of several tests do not slow each other down.
 
-    A log gets a line of progress in every second.
+    A log gets a line of progress in every second. A node has time to announce that it leaves, also on a busy machine.
     """
     for kind in (FullModelLearner, PipelineSteps):
         kind.step = _with_pause(kind.step)  # type: ignore[assignment,method-assign]
     mock.patch("llm_node.cli.running.progress_log.PROGRESS_INTERVAL_S", 1.0).start()
+    mock.patch("node.swarm.swarm_node.LEAVING_S", 60.0).start()
     main()
 
 

@@ -124,9 +124,10 @@ class RealSwarm:
         self._all.append(node)
         return node
 
-    def join(self, name: str, *arguments: str) -> NodeProcess:
+    def join(self, name: str, *arguments: str, program: Callable[[], None] = main_with_pauses) -> NodeProcess:
         """Start a trainer. With the name of an earlier one, it continues from that home. It counts for `trainers`."""
-        node = self.start(name, "join", LISTEN, "--threads=1", "--no-compile", "--http=127.0.0.1:0", *arguments)
+        options = LISTEN, "--threads=1", "--no-compile", "--http=127.0.0.1:0"
+        node = self.start(name, "join", *options, *arguments, program=program)
         self._trainers.append(node)
         return node
 

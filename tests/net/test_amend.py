@@ -35,7 +35,7 @@ def test_a_killed_peer_catches_up_with_every_kind_of_amendment(tmp_path: Path) -
         returned = swarm.join(killed.name, *swarm.through(staying))
         for peer in (staying, returned):
             peer.wait_for("exchange", lambda event: has_averaged(event) and event["round"] >= from_round)
-            assert status_until(peer, lambda status: status["run"]["round_s"] == 3.0)["amendments"] == amendments
+            status_until(peer, lambda status: (status["run"]["round_s"], status["amendments"]) == (3.0, amendments))
         manifest, folder = load_run(Home.at(tmp_path / killed.name), None)
         control = ControlFile(folder, manifest).read()
         store = blobs_of(folder)

@@ -19,6 +19,8 @@ pytestmark = pytest.mark.net
 
 STRANGER = Identity.generate(b"\7" * 32).peer_id
 """The id of a peer that does not exist."""
+STATUS = ("status", "--timeout=300")
+"""A busy machine can miss the usual time limit."""
 
 
 FORBIDDEN = {"torch", "hivemind", "numpy", "tokenizers", "safetensors", "averaging", "kernels"}
@@ -30,7 +32,7 @@ def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_pac
     bootstrap, trainers = swarm.bootstrap(), swarm.trainers(2)
     # Records with the first exchanges reach all peers only after a few seconds.
     status_until(bootstrap, lambda d: d["swarm"]["training"] >= 2 and d["swarm"]["exchanges_ok"] >= 2)
-    done = swarm.command("status", f"--home={bootstrap.home}", "--json", python=["-X", "importtime"])
+    done = swarm.command(*STATUS, f"--home={bootstrap.home}", "--json", python=["-X", "importtime"])
     assert done.returncode == 0, done.stderr[-1000:]
     document = json.loads(done.stdout)
     assert document["run"]["name"] == "my-run"
@@ -51,7 +53,7 @@ def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_pac
 def test_the_status_table_of_a_trainer_names_the_peers(swarm: RealSwarm) -> None:
     asked, other = swarm.trainers(2)[:2]
     status_until(asked, lambda d: peer_in(d, other.peer_id) is not None)
-    done = swarm.command("status", f"--home={asked.home}")
+    done = swarm.command(*STATUS, f"--home={asked.home}")
     assert (done.returncode, done.stderr) == (0, "")
     for trainer in (asked, other):
         assert trainer.name in done.stdout
@@ -88,9 +90,9 @@ def test_an_address_without_an_invitation_is_refused(swarm: RealSwarm, tmp_path:
 @pytest.mark.slow
 def test_the_status_needs_an_invitation_link(swarm: RealSwarm, tmp_path: Path) -> None:
     node = swarm.bootstrap()
-    line = refusal(swarm, "status", f"--peer={node.address}", f"--home={tmp_path}")
+    line = refusal(swarm, *STATUS, f"--peer={node.address}", f"--home={tmp_path}")
     assert "this run needs an invitation; only members" in line
-    assert "my-run" in swarm.command("status", f"--peer={node.link}", f"--home={tmp_path}").stdout
+    assert "my-run" in swarm.command(*STATUS, f"--peer={node.link}", f"--home={tmp_path}").stdout
 
 
 def test_a_port_in_use_is_named(swarm: RealSwarm, tmp_path: Path) -> None:

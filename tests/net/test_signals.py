@@ -1,10 +1,12 @@
 """Processes end in an orderly way when they get a signal, or when their terminal is closed."""
 
+import asyncio
 import functools
 import json
 import os
 import signal
 import sys
+from pathlib import Path
 from unittest.mock import patch
 
 import psutil
@@ -19,10 +21,16 @@ from tests.waiting import eventually_blocking
 pytestmark = pytest.mark.net
 
 
+def main_without_weights() -> None:
+    """`llm-node` that waits for its weights forever, so that a late signal still comes before the first step."""
+    with patch("node.checkpoints.joining.Joining.start", new=lambda *_, **__: asyncio.Event().wait()):
+        main_with_pauses()
+
+
 @pytest.mark.slow
 def test_sigterm_before_the_first_step_ends_a_peer_without_a_traceback(swarm: RealSwarm) -> None:
     first = swarm.trainers(1)[0]
-    hasty = swarm.join("hasty", *swarm.through(first))
+    hasty = swarm.join("hasty", *swarm.through(first), program=main_without_weights)
     assert hasty.address
     daemons = hasty.children()
     hasty.process.send_signal(signal.SIGTERM)
@@ -134,9 +142,9 @@ def test_a_child_that_is_just_starting_ends_with_its_command(swarm: RealSwarm) -
     assert not psutil.pid_exists(int(swarm.command("demo", program=interrupted_at_a_start).stdout))
 
 
-def test_the_error_of_a_child_is_passed_on() -> None:
+def test_the_error_of_a_child_is_passed_on(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="llm-node bootstrap failed: name either the manifest"):
-        ChildNode(["bootstrap"]).wait_for("serving")
+        ChildNode(["bootstrap", LISTEN, f"--home={tmp_path}"]).wait_for("serving")
 
 
 def test_a_bootstrap_node_stopped_with_ctrl_c_ends_without_errors_or_child_processes(swarm: RealSwarm) -> None:

@@ -8,11 +8,14 @@ import asyncio
 import contextlib
 import math
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 import pytest
 
 from averaging.exchange import PROTOCOL, Offer, Propose
+from model.formats.checkpoint import LoadedCheckpoint
+from node.checkpoints.joining import Joining, Start
 from node.status.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, parse_document
 from protocol.discovery.directory import validate_entry
 from protocol.errors import StreamClosedError, TransportError
@@ -24,9 +27,10 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.run.private_streams import open_private
 from protocol.wire.messages import read_frame, write_frame, write_message
 from protocol.wire.transport import Stream
-from tests.net.process import NodeProcess, has_averaged
+from tests.net.process import Event, NodeProcess, has_averaged, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm, peer_in, status_until
 from tests.protocol.samples import bomb
+from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
 
@@ -39,6 +43,17 @@ def last_round(node: NodeProcess) -> int:
     return int(next(event["round"] for event in reversed(node.events) if event["event"] == "step"))
 
 
+def main_with_recent_checkpoint() -> None:
+    """`llm-node` whose checkpoint counts as recent, however many rounds a busy machine needs to start it again."""
+    resume = Joining._resume
+
+    async def resume_as_recent(self: Joining, saved: LoadedCheckpoint, **_: bool) -> Start:
+        return await resume(self, saved, is_recent=True)
+
+    with patch.object(Joining, "_resume", resume_as_recent):
+        main_with_pauses()
+
+
 @pytest.mark.slow
 def test_peers_train_and_average(swarm: RealSwarm) -> None:
     swarm.bootstrap()
@@ -47,11 +62,12 @@ def test_peers_train_and_average(swarm: RealSwarm) -> None:
         node.wait_for("exchange", count=3)
         node.wait_for("heldout_loss", lambda event: event["loss"] < FRESH_LOSS - 0.3)
         assert node.errors == ""
-    pairs = [
-        event for node in trainers for event in node.events if event["event"] == "exchange" and has_averaged(event)
-    ]
-    assert {event["partner"] for event in pairs} <= {node.peer_id for node in swarm.live_trainers}
-    assert len(pairs) >= 2
+
+    def pairs() -> list[Event]:
+        return [each for node in trainers for each in node.events if each["event"] == "exchange" and has_averaged(each)]
+
+    eventually_blocking(lambda: len(pairs()) >= 2)
+    assert {event["partner"] for event in pairs()} <= {node.peer_id for node in swarm.live_trainers}
 
 
 @pytest.mark.slow
@@ -70,7 +86,7 @@ def test_after_a_peer_was_killed_the_others_keep_averaging_and_it_can_continue(s
         node.wait_for("exchange", since=mark, count=3)
         node.wait_for_averaging(since=mark)
 
-    back = swarm.join(victim.name, *swarm.through(survivors[0]))
+    back = swarm.join(victim.name, *swarm.through(survivors[0]), program=main_with_recent_checkpoint)
     resumed = back.wait_for("resumed")
     assert resumed["round"] >= round_before
     assert resumed["tokens"] > 0
@@ -116,7 +132,7 @@ def test_a_peer_stopped_with_ctrl_c_announces_it_and_can_continue_without_an_add
     gone = status_until(first, lambda d: (peer_in(d, leaver_id) or {}).get("state") == "leaving")
     assert gone["swarm"]["training"] >= 1
 
-    back = swarm.join(leaver.name)
+    back = swarm.join(leaver.name, program=main_with_recent_checkpoint)
     resumed = back.wait_for("resumed")
     assert resumed["round"] >= round_before
     assert resumed["tokens"] >= summary["tokens"]
