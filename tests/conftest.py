@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.run_fixtures", "tests.strict.plugin"]
+pytest_plugins = ["tests.repeatable", "tests.run_fixtures", "tests.strict.plugin"]
 collect_ignore = ["cuda"]  # `make test-cuda` names this folder, and runs it with another build of torch
 
 # Computing the small matrices of tests takes longer with several threads. This must be set before torch is imported.

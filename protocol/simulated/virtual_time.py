@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import selectors
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
@@ -21,18 +22,29 @@ class _JumpingSelector(selectors.SelectSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
-        self.num_thread_jobs = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         events = super().select(0)
         if events or (timeout is not None and timeout <= 0):
             return events
-        if self.num_thread_jobs:
-            return super().select(None)
         if timeout is None:
             raise DeadlockError("all tasks wait for each other and no timer is set")
         self.now_s += timeout
         return []
+
+
+class _NumberedTask(asyncio.Task[T]):
+    """Sets of these have the same order in every run. The usual hash is an address in memory."""
+
+    _number: int
+
+    def __new__(cls, *args: Any, loop: VirtualTimeLoop, **options: Any) -> Self:
+        task = super().__new__(cls)
+        task._number = next(loop.task_numbers)
+        return task
+
+    def __hash__(self) -> int:
+        return self._number
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
@@ -43,12 +55,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     waiting. If there is no timer and nothing else to wait for, the program would hang; a DeadlockError is raised
     instead.
 
-    Work in threads (`asyncio.to_thread`) takes no virtual time: the clock stands still until it is done. Sockets and
-    child processes run in real time, so they do not work on this loop.
+    Work for threads (`asyncio.to_thread`) is done on the loop, and takes no virtual time. Sockets and child processes
+    run in real time, so they do not work on this loop.
     """
 
     def __init__(self) -> None:
         self._jumping = _JumpingSelector()
+        self.task_numbers = itertools.count()
         super().__init__(self._jumping)
 
     def time(self) -> float:
@@ -59,25 +72,19 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Let this much time pass in which no task runs, as if the process were stopped."""
         self._jumping.now_s += seconds
 
+    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+        """Like asyncio's, but the task's hash is the same in every run."""
+        return _NumberedTask(coro, loop=self, **options)
+
     def run_in_executor(  # type: ignore[override]  # typeshed describes the same with a TypeVarTuple
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """Run `func(*args)` in a thread; virtual time stands still meanwhile."""
-        future: asyncio.Future[T] = super().run_in_executor(executor, func, *args)
-        self._jumping.num_thread_jobs += 1
-        future.add_done_callback(self._on_thread_job_done)
-        return future
+        """Run `func(*args)` on the loop, because threads would end in any order."""
 
-    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Wait for the threads, in real time. Python 3.12 and later give a `timeout`, which is ignored."""
-        self._jumping.num_thread_jobs += 1
-        try:
-            await super().shutdown_default_executor()
-        finally:
-            self._jumping.num_thread_jobs -= 1
+        async def run() -> T:
+            return func(*args)
 
-    def _on_thread_job_done(self, future: asyncio.Future[Any]) -> None:
-        self._jumping.num_thread_jobs -= 1
+        return self.create_task(run())
 
 
 def run_virtual(coro: Coroutine[Any, Any, T]) -> T:

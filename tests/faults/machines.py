@@ -13,7 +13,6 @@ import contextvars
 import errno
 import heapq
 import io
-import itertools
 import os
 import random
 import shutil
@@ -22,7 +21,7 @@ import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
 from protocol.simulated.streams import Pipe
@@ -70,21 +69,6 @@ PROCESS: contextvars.ContextVar[SimulatedProcess | None] = contextvars.ContextVa
 """None in the code of the network and of the story."""
 
 
-class _NumberedTask(asyncio.Task[Any]):
-    """Sets of these have the same order in every run. The usual hash is an address in memory."""
-
-    _numbers = itertools.count()
-    _number: int
-
-    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
-        task = super().__new__(cls)
-        task._number = next(cls._numbers)
-        return task
-
-    def __hash__(self) -> int:
-        return self._number
-
-
 class MachineLoop(VirtualTimeLoop):
     """Gives each process the time of its machine."""
 
@@ -108,17 +92,9 @@ class MachineLoop(VirtualTimeLoop):
         return super().call_at(when + _slept_s(), callback, *args, context=context)
 
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
-        task = _NumberedTask(coro, loop=self, **options)
+        task = super().create_task(coro, **options)
         self._all_tasks.append(task)
         return task
-
-    def run_in_executor(self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        """Runs the function on the loop, because threads would end in any order."""
-
-        async def run() -> T:
-            return func(*args)
-
-        return self.create_task(run())
 
     def failed_tasks(self) -> list[BaseException]:
         """The errors of tasks that no other task has looked at."""

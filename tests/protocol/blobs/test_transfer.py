@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -213,13 +212,15 @@ async def test_a_cancelled_fetch_ends_only_when_no_thread_renames_its_file(
     net: Donors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the next fetch of the same blob would rename it, too."""
-    loop, begun, may_end = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+    to_thread, begun, may_end = asyncio.to_thread, asyncio.Event(), asyncio.Event()
 
-    def finish(*_: object) -> None:
-        loop.call_soon_threadsafe(begun.set)
-        may_end.wait()
+    async def finishing_slowly(function: Callable[..., object], *args: object, **kwargs: object) -> object:
+        if function == net.store.finish:
+            begun.set()
+            await may_end.wait()
+        return await to_thread(function, *args, **kwargs)
 
-    monkeypatch.setattr(net.store, "finish", finish)
+    monkeypatch.setattr(asyncio, "to_thread", finishing_slowly)
     net.donor(A)
     fetching = asyncio.ensure_future(net.fetch(A))
     await begun.wait()

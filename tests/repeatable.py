@@ -1,0 +1,68 @@
+"""Makes tests in virtual time repeat exactly, however fast or busy the machine is.
+
+`VirtualTimeLoop` fixes the order of tasks. This plugin replaces what the code on that loop reads from outside:
+
+- Secrets and nonces come from a generator whose seed is the name of the test.
+- Each reading of `time.perf_counter` or `time.monotonic` is one tick later. So all computations seem to be quick.
+- Sets of strings have a fixed order in the workers of xdist. To get the same without `-n`, set PYTHONHASHSEED=0.
+
+torch's global generator is seeded for every test.
+"""
+
+import asyncio
+import functools
+import itertools
+import os
+import random
+import sys
+import time
+from collections.abc import Callable
+
+import pytest
+
+from protocol.simulated.virtual_time import VirtualTimeLoop
+
+TICK_S = 2.0**-10
+"""A power of two, so that differences have no rounding errors."""
+_dice = random.Random(0)
+
+
+class _Replacement:
+    """Stands in for a built-in function. Other threads, and code outside a `VirtualTimeLoop`, still get the real one."""
+
+    def __init__(self, real: Callable[..., object], simulated: Callable[..., object]) -> None:
+        functools.update_wrapper(self, real)
+        self._real = real
+        self._simulated = simulated
+
+    def __call__(self, *args: object) -> object:
+        is_virtual = isinstance(asyncio._get_running_loop(), VirtualTimeLoop)
+        return (self._simulated if is_virtual else self._real)(*args)
+
+
+def _replace_in_virtual_time(owner: object, name: str, simulated: Callable[..., object]) -> None:
+    setattr(owner, name, _Replacement(getattr(owner, name), simulated))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    ticks = itertools.count(1)
+    for name in ("perf_counter", "monotonic"):
+        _replace_in_virtual_time(time, name, lambda: next(ticks) * TICK_S)
+    _replace_in_virtual_time(os, "urandom", _dice.randbytes)
+    _replace_in_virtual_time(random, "_urandom", _dice.randbytes)  # the source of `secrets`
+    if hasattr(config, "workerinput"):  # real nodes must agree although their sets have different orders
+        os.environ.pop("PYTHONHASHSEED", None)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes() -> None:
+    """Python reads this variable only when it starts."""
+    os.environ.setdefault("PYTHONHASHSEED", "0")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """The draws of a test do not depend on the tests before it."""
+    _dice.seed(item.nodeid)
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.manual_seed(0)
