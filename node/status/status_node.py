@@ -19,7 +19,6 @@ from node.status.timeline import Timeline
 from node.status.web import serve_web
 from node.swarm.swarm_node import LocalResources, SwarmNode
 from protocol.errors import LlmNodeError, UserError
-from protocol.helpers.steady_clock import unix_time
 from protocol.run.records import PeerRecord
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
@@ -81,7 +80,7 @@ class StatusNode(SwarmNode):
 
     def status(self) -> StatusDocument:
         """The status document, which the status page and `llm-node status` show."""
-        now_s = unix_time()
+        now_s = self.resources.unix_time()
         if self._status is None or abs(now_s - self._status.generated_at_s) > STATUS_AGE_S:
             curve = self._bootstrap_curve if now_s <= self._bootstrap_curve_until_s else self._timeline.curve()
             if self.awaits_curve:
@@ -101,7 +100,7 @@ class StatusNode(SwarmNode):
                     curves.append(curve)
         if curves:
             longest = min(curves, key=lambda curve: curve.points[0].at_s)
-            self._timeline.prepend(longest, interval_s=self.heartbeat_s, now_s=unix_time())
+            self._timeline.prepend(longest, interval_s=self.heartbeat_s, now_s=self.resources.unix_time())
         self.awaits_curve = False
         return bool(curves)
 
@@ -148,23 +147,25 @@ class StatusNode(SwarmNode):
         if control.num_rollbacks != self._num_rollbacks and control.approved is not None:
             self._history.forget_rounds_after(control.approved.round)
         if control.approved is not None:
-            self._timeline.note_rollbacks(control.num_rollbacks, to_round=control.approved.round, now_s=unix_time())
+            self._timeline.note_rollbacks(
+                control.num_rollbacks, to_round=control.approved.round, now_s=self.resources.unix_time()
+            )
         self._num_rollbacks = control.num_rollbacks
-        self._history.observe(self.directory.all_records.values(), now_s=unix_time())
+        self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
         if self._folder is not None:
             self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
 
     async def _survey(self) -> None:
         """Add the peers in other parts of the directory to the history."""
-        self._history.observe(await self.directory.survey(), now_s=unix_time())
+        self._history.observe(await self.directory.survey(), now_s=self.resources.unix_time())
 
     async def _extend_timeline(self) -> None:
-        self._timeline.note_peers(self._history.latest, now_s=unix_time())
-        self._timeline.add_point(self.status().swarm, now_s=unix_time())
+        self._timeline.note_peers(self._history.latest, now_s=self.resources.unix_time())
+        self._timeline.add_point(self.status().swarm, now_s=self.resources.unix_time())
 
     async def _extend_spare_timeline(self) -> None:
         await asyncio.sleep(SPARE_POINT_S)
-        self._timeline.add_point(self.status().swarm, now_s=unix_time())
+        self._timeline.add_point(self.status().swarm, now_s=self.resources.unix_time())
 
     async def _ask_bootstrap_node(self) -> None:
         bootstrap_node = self.facts.bootstrap_node
@@ -184,7 +185,7 @@ class StatusNode(SwarmNode):
                 self.join_instructions = document.join
                 if document.curve.points:
                     self._bootstrap_curve = document.curve
-                    self._bootstrap_curve_until_s = unix_time() + wait_s + BOOTSTRAP_LATE_S
+                    self._bootstrap_curve_until_s = self.resources.unix_time() + wait_s + BOOTSTRAP_LATE_S
         await asyncio.sleep(wait_s)
 
     def _open_history(self) -> StatusStore:

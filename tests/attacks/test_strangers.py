@@ -46,7 +46,7 @@ async def answer(caller: MemoryTransport, node: PeerId, protocol: str, credentia
 async def test_every_protocol_of_every_node_tells_a_stranger_at_most_why_it_is_refused(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)  # it is in real time
+    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)
     swarm = swarm_of(run, tmp_path)
     manifest = swarm.signed.manifest
     async with swarm.organiser(), story() as tasks, MemoryTransport(swarm.network, STRANGER.peer_id) as caller:

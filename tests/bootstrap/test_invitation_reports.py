@@ -21,11 +21,6 @@ NUM_ROUNDS = 16
 pytestmark = pytest.mark.usefixtures("all_verified")
 
 
-@pytest.fixture(autouse=True)
-def _fresh_status(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)  # it is in real time
-
-
 @pytest.fixture
 def swarm(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> VirtualSwarm:
     monkeypatch.setattr(Identity, "load", lambda path: ORGANISER)

@@ -31,7 +31,7 @@ from tests.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def _status_is_never_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)  # it is in real time
+    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)
 
 
 async def organisers_status(swarm: VirtualSwarm) -> StatusDocument:

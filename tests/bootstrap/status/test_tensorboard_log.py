@@ -117,7 +117,6 @@ async def test_the_bootstrap_node_writes_the_curves_of_its_peers(
 ) -> None:
     folder = tmp_path / "curves"
     monkeypatch.setattr("tests.node.virtual_swarm.ServeOptions", functools.partial(ServeOptions, tensorboard=folder))
-    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)  # real seconds, which may cover the whole run
     peers = swarm_of(run, tmp_path, total_rounds=4)
     async with story(), peers.organiser():
         await peers.live("ann", step_s=STEP_S)

@@ -136,7 +136,6 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
         return 400.0 if diverges and self._run._progress.round >= 2 else 1.0
 
     monkeypatch.setattr(Schedule, "begin_step", share_of_rate)
-    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)  # it is in real time
     swarm = trained(run, tmp_path, has_organiser=has_organiser)
     assert len(swarm.events("a", "run_diverged")) == diverges
     texts = [summary_lines(swarm.summaries["a"])[-1], export_of_peer(swarm, tmp_path)]

@@ -20,7 +20,7 @@ FAR = 3
 async def test_the_status_is_renewed_after_the_clock_was_set_back(run: Run, tmp_path: Path) -> None:
     async with scene(run, tmp_path, 1) as here:
         earlier_s = here.swarm_nodes[0].status().generated_at_s - 3600.0
-        with patch("node.status.status_node.unix_time", return_value=earlier_s):
+        with patch.object(here.swarm_nodes[0].resources.clock, "now_s", return_value=earlier_s):
             assert here.swarm_nodes[0].status().generated_at_s == earlier_s
 
 

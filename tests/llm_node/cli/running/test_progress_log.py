@@ -41,9 +41,8 @@ async def log_of(swarm: VirtualSwarm, *names: str) -> str:
 @pytest.mark.parametrize("round_s", [12.0, RUN_S])
 @virtual
 async def test_progress_comes_at_a_steady_rate_whatever_the_length_of_a_round(
-    run: Run, tmp_path: Path, round_s: float, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, round_s: float
 ) -> None:
-    monkeypatch.setattr("node.status.status_node.STATUS_AGE_S", -1.0)  # it is in real time
     swarm = swarm_of(run, tmp_path, total_rounds=round(RUN_S / round_s), sync__round_s=round_s)
     async with swarm.organiser():
         log = await log_of(swarm, "ann")
