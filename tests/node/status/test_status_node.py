@@ -33,7 +33,7 @@ async def test_the_status_of_the_bootstrap_node_includes_peers_in_other_buckets(
         await far.publish(record(identity(FAR), run=here.run, sent_at_s=volunteer.network.now_s()))
         await asyncio.sleep(3.5 * HEARTBEAT_S)
         expected = {identity(FAR).peer_id, *(node.peer for node in here.nodes)}
-        with patch("node.status.status_node.STATUS_AGE_S", -1.0):  # it is in real time
+        with patch("node.status.status_node.STATUS_AGE_S", -1.0):
             assert {peer.peer for peer in organiser.status().peers} == expected
         assert identity(FAR).peer_id not in organiser.directory.peers
 
