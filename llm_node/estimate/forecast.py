@@ -32,8 +32,8 @@ from protocol.errors import UserError
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 
 MEASURED_PEERS = 8
-MEASURED_SPEEDUP = 4.5
-"""In tokens per peer, from the row `eight` of the benchmark `learning`. Two peers reached more than this predicts."""
+MEASURED_SPEEDUP = 4.8
+"""In tokens per peer, from the row `eight` of the benchmark `learning`. Two peers reached what this predicts."""
 SPEEDUP_EXPONENT = math.log(MEASURED_SPEEDUP, MEASURED_PEERS)
 """The assumption for all runs: N peers reach a loss N^SPEEDUP_EXPONENT times sooner than one."""
 
