@@ -132,6 +132,44 @@ def test_invalid_answers_and_missing_ones_are_reported_in_one_line(ask: Ask) -> 
         assert "\n" not in outcomes[kind]["text"]
 
 
+TIMING_OUT = """
+import gc, sys, psutil, trio
+from llm_node.status_client import light_client
+from tests.llm_node.status_client.status_client import ask
+
+def remember_limit(seconds):
+    limit = move_on_after(seconds)
+    if seconds == 1000.0:  # py-libp2p has other limits
+        limits.append(limit)
+    return limit
+
+async def time_out(*args, **options):
+    limits[0].cancel()
+    await trio.sleep_forever()
+
+gc.disable()  # it would close the socket
+limits, move_on_after = [], trio.move_on_after
+trio.move_on_after = remember_limit
+light_client._show_credentials = time_out
+print(ask(sys.argv[1], 1000.0)["text"])
+print(len(psutil.Process().net_connections("tcp")), "sockets")
+"""
+"""Asks a peer for its status. The time limit ends as soon as the stream is open, however long that takes."""
+
+
+@pytest.mark.slow
+@net
+@pytest.mark.skipif(find_spec("libp2p") is None, reason="needs the extra `status`")
+def test_py_libp2p_closes_its_socket_after_a_timeout() -> None:
+    peers = Program("tests.llm_node.status_client.status_peers")
+    command = [sys.executable, "-c", TIMING_OUT, peers.ask(DOCUMENT)["hanging"]]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    peers.process.kill()
+    peers.process.communicate()
+    assert "did not answer within" in done.stdout, done.stderr
+    assert done.stdout.splitlines()[-1] == "0 sockets"
+
+
 @net
 def test_servers_that_are_not_libp2p_peers_are_reported_in_one_line(ask: Ask) -> None:
     greetings = {"http": b"HTTP/1.1 400 Bad Request\r\n\r\n", "zeros": b"\x00" * 4000, "silent": b""}
