@@ -32,8 +32,9 @@ from protocol.wire.transport import Transport
 
 ORGANISER_S = 3.0
 """How long to wait for the bootstrap node, which may be offline, to ask whether there is a new run."""
-PATIENCE_S = 45.0
-"""How long a new peer calls a node that is not at its public relays. After a change of its address, it needs to find new ones."""
+PATIENCE_S = 60.0
+"""How long a new peer calls a node that is not at its public relays. After a change of its address, it needs to find new ones.
+The pauses between calls are 10 and 20 s, so there is a third call if each takes less than 15 s."""
 _AGAIN_S = 2.0
 _REPLACED = "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
 
