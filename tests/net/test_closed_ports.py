@@ -130,7 +130,7 @@ def test_both_commands_punch_a_hole_or_name_the_router_that_allows_none(tmp_path
     with Internet(["home", "home", "strict"]) as net, PublicNetwork(net) as public, RealSwarm(tmp_path) as swarm:
         program = net.program(0, partial(_with_public_network, public.bootstrap_peers))
         node = swarm.start("bootstrap", "bootstrap", str(tmp_path / "run.toml"), "--no-port-mapping", program=program)
-        reach = node.wait_for("reach")
+        reach = node.wait_for("reach", lambda event: event["way"] == "hole")  # the first search for relays may time out
         variables = environment(swarm.temporary) | {"LIBP2P_BOOTSTRAP_PEERS": public.bootstrap_peers}
 
         def run(host: int, *arguments: str, home: Path = tmp_path / "friend") -> subprocess.CompletedProcess[str]:

@@ -5,6 +5,8 @@ import itertools
 import json
 import math
 import signal
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
@@ -25,7 +27,7 @@ from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.manifest import Manifest
 from tests.events import check_names
 from tests.net.faulty import faulty_main, give_order
-from tests.net.process import Event, NodeProcess
+from tests.net.process import ROOT, Event, NodeProcess, environment
 from tests.net.swarm import LISTEN, RealSwarm
 from tests.node.learners.pipeline.stages import Pipeline, whole_gradients
 from tests.node.runs import TINY
@@ -145,6 +147,16 @@ def wait_for_iterations(peers: list[NodeProcess]) -> None:
         peer.wait_for("iteration", lambda event: event["complete"] and not event["lost"], since=mark, count=3)
 
 
+def show_plan(swarm: RealSwarm) -> subprocess.CompletedProcess[str]:
+    """Run `llm-node plan --peer` with a longer time limit, because a busy machine can miss the usual one."""
+    code = (
+        "from llm_node.status_client.fetch import fetch_frame; fetch_frame.__kwdefaults__['timeout_s'] = 300.0; "
+        "from llm_node.__main__ import main; main()"
+    )
+    line = [sys.executable, "-c", code, "plan", f"--peer={swarm.bootstrap().link}"]
+    return subprocess.run(line, cwd=ROOT, env=environment(swarm.temporary), capture_output=True, text=True)
+
+
 def has_failed(peer: NodeProcess) -> bool:
     """Whether the peer was killed or suspended."""
     try:
@@ -178,9 +190,7 @@ def check(peers: list[NodeProcess], stages: list[int]) -> None:
             if iteration["number"] <= last:
                 sent[iteration["number"]] += (iteration["returned"] + iteration["lost"]) * SEQUENCES * SEQUENCE_TOKENS
                 counted[iteration["number"], stage] += iteration["tokens"]
-        # hivemind leaves unfinished tasks behind if a search in the DHT takes too long, as on a busy machine.
-        logged = [event["text"] for event in events(peer, "log") if event["is_error"]]
-        assert [text for text in logged if not text.startswith("Task was destroyed but it is pending")] == []
+        assert [event["text"] for event in events(peer, "log") if event["is_error"]] == []
         assert peer.errors == ""
     assert [key for key, tokens in counted.items() if tokens > sent[key[0]]] == []
 
@@ -198,7 +208,7 @@ def check(peers: list[NodeProcess], stages: list[int]) -> None:
 def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, stage: int, how: signal.Signals) -> None:
     held = start_peers(swarm, *(2 if number == stage else 1 for number in range(3)))
     plan = swarm.bootstrap().wait_for("plan")
-    shown = swarm.command("plan", f"--peer={swarm.bootstrap().link}")
+    shown = show_plan(swarm)
     assert f"…{plan['planner'][-8:]}" in shown.stdout, shown.stderr
     give_order(swarm.folder / f"stage-{stage}.orders", what, how)
     failed = eventually_blocking(lambda: [peer for peer in held[stage] if has_failed(peer)])

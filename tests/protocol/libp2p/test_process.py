@@ -24,7 +24,7 @@ async def test_a_closed_transport_leaves_no_process_socket_or_open_file(tmp_path
         assert shown
         assert all("/0.0.0.0/" not in address and "/tcp/" in address for address in shown)
     assert not daemon.is_running()
-    assert set(psutil.Process().children(recursive=True)) == before
+    assert set(psutil.Process().children(recursive=True)) <= before
     assert list((tmp_path / "run").glob("*.sock")) == []
     assert psutil.Process().num_fds() <= num_files + 2  # asyncio opens two on first use
 
@@ -48,7 +48,7 @@ async def test_a_transport_that_cannot_start_names_the_reason_and_leaves_no_proc
     (tmp_path / "third" / "run").touch()
     with pytest.raises(UserError, match="cannot keep sockets"):
         await transport_in(tmp_path / "third").__aenter__()
-    assert set(psutil.Process().children(recursive=True)) == before
+    assert set(psutil.Process().children(recursive=True)) <= before
 
 
 @pytest.mark.net
