@@ -60,7 +60,8 @@ class StatusNode(SwarmNode):
         self.join_instructions: JoinInstructions | None = None
         """They are in the status document while the run is open."""
         self.awaits_curve = False
-        """Whether this node shows no curve until `copy_curve` is done. Peers would replace theirs by its short one."""
+        """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
+        the short curve of a restored node, and `copy_curve` would get that one back."""
         self._http = http
         self._history = self._open_history()
         self._owner_view = owner_view

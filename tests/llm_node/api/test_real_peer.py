@@ -24,7 +24,6 @@ from tests.net.process import Fork, has_ended
 from tests.net.swarm import LISTEN, RealSwarm, status_until
 from tests.waiting import eventually_blocking
 
-# The tests share a bootstrap node, which sees the record of a revoked peer until it expires.
 pytestmark = pytest.mark.net
 
 SCRIPT = """
