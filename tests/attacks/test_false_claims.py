@@ -1,7 +1,6 @@
 """Attackers outnumber the honest peers, and lie in their records about snapshots and the time."""
 
 import asyncio
-import random
 from pathlib import Path
 from typing import Any
 
@@ -34,13 +33,6 @@ from tests.protocol.samples import flip_bit, ticket, virtual
 from tests.waiting import eventually
 
 TOTAL = 7
-
-
-@pytest.fixture(autouse=True)
-def same_draws(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The organiser tries the snapshots of public peers in a random order."""
-    dice = random.Random(0)
-    monkeypatch.setattr("secrets.SystemRandom", lambda: dice)
 
 
 def planted(swarm: VirtualSwarm, *, change: float = 1e-4) -> dict[str, torch.Tensor]:
