@@ -20,12 +20,12 @@ from pydantic import BaseModel, ValidationError
 
 from bootstrap.creation.large_data import job_file, move_sources
 from bootstrap.creation.new_run import RunRequest
-from bootstrap.restarting.edited_manifest import note_draft
+from bootstrap.restarting.edited_manifest import is_draft, note_draft
 from bootstrap.serve import read_manifest
 from model.data.reading.folders import iter_paths
 from model.data.reading.readers import format_suffix
 from model.data.reading.report import ReadReport
-from node.runtime.home import Home
+from node.runtime.home import Home, peer_home
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
@@ -75,13 +75,15 @@ class SavedRun:
         if not os.path.exists(self.manifest_file):
             return None
         manifest = read_manifest(self.manifest_file)
+        is_published = manifest.run_id in [folder.name for folder in self._home.runs()]
+        if not (is_published or is_draft(self._home, self.manifest_file, manifest)):  # the run was removed
+            return None
         if not self.has_changed:
             self._follow_files(manifest)
             return manifest
         if if_changed == "resume":
             return manifest
-        has_trained = any(peer_home(self._home, manifest).root.rglob("*.checkpoint"))
-        if if_changed == "stop" and has_trained and not has_ended(self._home, manifest):
+        if if_changed == "stop" and has_trained(self._home, manifest) and not has_ended(self._home, manifest):
             raise UserError(
                 f"the options or files have changed since the unfinished run {manifest.name} began; add --if-changed resume "
                 "to go on with the old ones, which `llm-node amend` can change, or --if-changed new to train from the beginning"
@@ -116,9 +118,9 @@ def earlier_name(home: Home, request: RunRequest) -> str:
     return request.name if request.name in names or not names else names[0]
 
 
-def peer_home(home: Home, manifest: Manifest) -> Home:
-    """The files of the peer that `train` starts. It needs a key of its own, and is deleted together with its run."""
-    return Home(home.run(manifest.run_id) / "peer")
+def has_trained(home: Home, manifest: Manifest) -> bool:
+    """Whether the peer inside `train` has saved a checkpoint."""
+    return any(peer_home(home.run(manifest.run_id)).root.rglob("*.checkpoint"))
 
 
 def has_ended(home: Home, manifest: Manifest) -> bool:

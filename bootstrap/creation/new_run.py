@@ -44,6 +44,7 @@ from model.formats.hub_download import download, plain_name
 from model.formats.huggingface import (
     is_our_decoder,
     is_own_model,
+    read_base_model,
     read_chat_template,
     read_config,
     read_dtype,
@@ -458,6 +459,7 @@ def with_description(
     is_local = os.path.isdir(model)
     published = PublishedSpec(
         name="" if is_local else model,
+        ancestor=read_base_model(folder) if is_local else "",
         dtype=read_dtype(folder),
         licence=read_licence(folder),
         blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),

@@ -10,8 +10,10 @@ import os
 from pathlib import Path
 from typing import Any
 
+from node.data.data_blobs import blobs_of_plan
 from node.runtime.home import Home, kept_manifest
 from node.swarm.control_file import ControlFile
+from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 
@@ -20,9 +22,15 @@ _MAX_VALUE_CHARS = 20
 
 
 def note_draft(home: Home, path: Path, manifest: Manifest) -> None:
-    """Remember that this file describes a new run."""
+    """Remember that this file describes a new run, and which blobs must be kept for it."""
+    blobs = [*manifest.blobs, *blobs_of_plan(manifest, None, BlobStore(home.prepared))]
     with contextlib.suppress(OSError):  # `bootstrap` then asks for --new-run
-        (home.organiser_folder() / f"{_path_hash(path)}-{manifest.run_id}.draft").touch()
+        (home.organiser_folder() / f"{_path_hash(path)}-{manifest.run_id}.draft").write_text("\n".join(blobs))
+
+
+def is_draft(home: Home, path: Path, manifest: Manifest) -> bool:
+    """Whether this file describes a run that has never been published."""
+    return bool(_draft_notes(home, path, manifest))
 
 
 def forget_draft(home: Home, path: Path, manifest: Manifest) -> None:
@@ -45,7 +53,7 @@ def published_runs(home: Home, organiser: str) -> list[Manifest]:
 
 def check_unedited(home: Home, path: Path, manifest: Manifest) -> None:
     """Raise UserError if `manifest`, which was read from `path`, is an edited form of a published one."""
-    if manifest.run_id in [folder.name for folder in home.runs()] or _draft_notes(home, path, manifest):
+    if manifest.run_id in [folder.name for folder in home.runs()] or is_draft(home, path, manifest):
         return
     related = [
         p for p in published_runs(home, manifest.organiser) if p.name == manifest.name or p.blobs == manifest.blobs
@@ -108,7 +116,7 @@ def _fields(manifest: Manifest) -> dict[str, Any]:
 def _draft_notes(home: Home, path: Path, manifest: Manifest) -> list[Path]:
     """An edited draft is known by its path, and a moved one by its content."""
     keys = {_path_hash(path), manifest.run_id}
-    return [note for note in home.organiser_folder().glob("*.draft") if keys & set(note.stem.split("-"))]
+    return [note for note in home.draft_notes() if keys & set(note.stem.split("-"))]
 
 
 def _path_hash(path: Path) -> str:

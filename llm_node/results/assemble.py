@@ -14,6 +14,8 @@ from node.checkpoints.own_checkpoints import ledger_in
 from node.checkpoints.stage_backup import decode_stage
 from node.events import divergence_remedy
 from node.learners.script.custom_weights import decode_snapshot
+from node.rounds.divergence import LossHistory
+from node.runtime.home import blobs_of, peer_home
 from node.status.reports import diverged_majority, trusted_reports
 from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
@@ -29,12 +31,13 @@ logger = logging.getLogger(__name__)
 
 
 def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint | None:
-    """This home's own newest checkpoint; None unless it wins against the approved one.
+    """The newest checkpoint of this home's peer, which may be the one inside `train`; None if the approved one is better.
 
     Raises:
         UserError: there is neither.
     """
-    loaded = load_newest(folder / "checkpoints")
+    inside_train = peer_home(folder).root / "runs" / folder.name
+    loaded = load_newest(inside_train / "checkpoints") or load_newest(folder / "checkpoints")
     kept = current(read_approved(folder))
     if loaded is None:
         if kept is None and swarm_has_diverged(manifest, folder):
@@ -43,23 +46,31 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
         if kept is None:
             raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
         return None
-    if kept is None:
+    store = blobs_of(folder)
+    if (kept := current([each for each in read_approved(folder) if each.is_in(store)])) is None:
         return loaded
     versions = Versions(manifest, ControlFile(folder, manifest).read())
+    approved = versions.of(kept.approved.ledger, round=kept.approved.round)
+    # The bootstrap node has chosen a final model by its loss, so it may have less training than the last weights.
+    if approved.is_final or LossHistory.of_checkpoint(loaded.meta).has_diverged:
+        return None
     own = replace(
         versions.of(ledger_in(loaded), round=loaded.meta["round"]), num_rollbacks=loaded.meta["num_rollbacks"]
     )
-    return loaded if wins(own, versions.of(kept.approved.ledger, round=kept.approved.round)) else None
+    return loaded if wins(own, approved) else None
 
 
 def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: FlatWeights) -> dict[str, Tensor]:
     """The weights that users get, laid out like `flat`. Raises UserError if the checkpoint is of another model."""
-    weights = next((saved.tensors[name] for name in ("ema", "replica.base", "theta") if name in saved.tensors), None)
+    # θ also has the steps since the last average. In a final model the base has them too, and is never rounded.
+    names = ("ema", "replica.base", "theta") if ledger_in(saved).is_final else ("ema", "theta", "replica.base")
+    saved_weights = (saved.tensors[name] for name in names if name in saved.tensors)
+    weights = next((each for each in saved_weights if each.sum().isfinite()), None)
     if weights is None or weights.shape != flat.theta.shape:
         raise UserError(
             f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
         )
-    return flat.views(weights.float())  # the θ of a weights-only checkpoint may have 16 bits
+    return flat.views(weights.float())  # θ may have 16 bits
 
 
 def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:

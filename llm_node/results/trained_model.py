@@ -1,8 +1,7 @@
 """Loads the trained model of a run, to continue texts with it or to export it.
 
-The model comes from the newest checkpoint in this home: the EMA of the weights if it has one, else the weights
-after the last averaging. In the home of a bootstrap node, it comes from a checkpoint that this node has approved
-(node/checkpoints/approved.py).
+The model has the best weights in this home: those of its peer's newest checkpoint, or those that its bootstrap node has
+approved (assemble.py).
 """
 
 import functools

@@ -32,7 +32,7 @@ from model.formats.published_files import (
 from model.formats.weights import encode_weights, file_number
 from protocol.errors import DataError, first_problem
 from protocol.helpers.install_hints import require_package
-from protocol.run.manifest import MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
+from protocol.run.manifest import HUB_NAME, MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
 
 WEIGHT_FILES = "model*.safetensors"
 WEIGHT_INDEX = "model.safetensors.index.json"
@@ -260,13 +260,24 @@ def read_dtype(folder: Path) -> Dtype:
 
 def read_licence(folder: Path) -> str:
     """The Hub's name for the licence in a model's card; empty if it names none, or one that the Hub does not list."""
+    licence = _card_field(folder, "license", "[a-z0-9._-]{1,64}")
+    return "" if licence == "other" else licence
+
+
+def read_base_model(folder: Path) -> str:
+    """The model on the Hub from which this one was made, by its card; empty if that names none."""
+    return _card_field(folder, "base_model", HUB_NAME)
+
+
+def _card_field(folder: Path, name: str, pattern: str) -> str:
+    """A value in the metadata of a model's card, or the first one of a list."""
     try:
         card = (folder / CARD_FILE).read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
     metadata = card.partition("\n---")[0] if card.startswith("---") else ""
-    found = re.search(r"""^license: *["']?([a-z0-9._-]{1,64})["']? *$""", metadata, re.MULTILINE)
-    return found[1] if found and found[1] != "other" else ""
+    found = re.search(rf"""^{name}:\s*(?:- +)?["']?({pattern})["']? *$""", metadata, re.MULTILINE)
+    return found[1] if found else ""
 
 
 def open_weights(folder: Path) -> dict[str, Any]:

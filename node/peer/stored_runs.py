@@ -1,17 +1,18 @@
 """The runs in a home: what each holds, and how it is deleted.
 
-All files of a run are in its folder. Manifests are read as plain JSON, because a run may use settings that this
-version refuses.
+All files of a run are in its folder. Those that `init` has made have a second name in the folder `prepared`, which goes with the
+last run or draft that uses them. Manifests are read as plain JSON, because a run may use settings that this version refuses.
 """
 
 import contextlib
 import json
-import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from node.runtime.home import Home, blobs_of
 from protocol.helpers.state_files import read_state
@@ -27,6 +28,7 @@ class StoredRun:
     The methods raise OSError or UserError if the disk fails.
     """
 
+    home: Home
     folder: Path
     name: str = ""
     organiser: str | None = None
@@ -37,11 +39,12 @@ class StoredRun:
 
     def size_bytes(self) -> int:
         """The size of all its files."""
-        return sum(status.st_size for status in self._files())
+        return sum(file.size_bytes for file in _count_names(self.folder.rglob("*")))
 
     def freed_bytes(self) -> int:
-        """The space that `remove` would free. An organiser's data stays, because it has a second name in `prepared`."""
-        return sum(status.st_size for status in self._files() if status.st_nlink == 1)
+        """The space that `remove` would free. Files that other runs share stay."""
+        names = _count_names([*self.folder.rglob("*"), *self._own_prepared_files()])
+        return sum(file.size_bytes for file, num_names in names.items() if num_names == file.num_links)
 
     def has_model(self) -> bool:
         """Whether trained weights of this run are here."""
@@ -53,26 +56,60 @@ class StoredRun:
         """Delete the run, and return the freed bytes. The large folders go before the manifest, so the next call continues if
         this one is interrupted."""
         freed_bytes = self.freed_bytes()
+        for path in self._own_prepared_files():
+            path.unlink(missing_ok=True)
         for path in list(self.folder.iterdir()):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
         shutil.rmtree(self.folder)
         return freed_bytes
 
-    def _files(self) -> Iterator[os.stat_result]:
-        for path in self.folder.rglob("*"):
-            with contextlib.suppress(FileNotFoundError):  # a running node replaces its files
-                if path.is_file():
-                    yield path.lstat()
+    def _own_prepared_files(self) -> list[Path]:
+        if not self.home.prepared.is_dir():
+            return []
+        others = [folder for folder in self.home.runs() if folder != self.folder]
+        own = _blobs_in([self.folder]) - _blobs_in(others) - _blobs_of_drafts(self.home)
+        return [path for path in self.home.prepared.iterdir() if path.stem in own]
+
+
+class _File(NamedTuple):
+    inode: int
+    size_bytes: int
+    num_links: int
+
+
+def _count_names(paths: Iterable[Path]) -> Counter[_File]:
+    """How many of these paths are hard links to each file."""
+    counts = Counter[_File]()
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError):  # a running node replaces its files
+            if path.is_file():
+                status = path.lstat()
+                counts[_File(status.st_ino, status.st_size, status.st_nlink)] += 1
+    return counts
+
+
+def _blobs_in(folders: Iterable[Path]) -> set[str]:
+    return {path.stem for folder in folders for path in folder.glob("blobs/*")}
+
+
+def _blobs_of_drafts(home: Home) -> set[str]:
+    return {blob for note in home.draft_notes() for blob in note.read_text(errors="replace").split()}
+
+
+def unpublished_bytes(home: Home) -> int:
+    """The size of what `init` has prepared for runs that were never published."""
+    published = _blobs_in(home.runs())
+    return sum(file.size_bytes for file in _count_names(p for p in home.prepared.glob("*") if p.stem not in published))
 
 
 def stored_runs(home: Home) -> list[StoredRun]:
     """All runs of a home, the most recently used last."""
-    return [_read_run(folder) for folder in home.runs()]
+    return [_read_run(home, folder) for folder in home.runs()]
 
 
-def _read_run(folder: Path) -> StoredRun:
+def _read_run(home: Home, folder: Path) -> StoredRun:
     with contextlib.suppress(ValueError, LookupError, TypeError):
         manifest = json.loads(read_state(folder / "manifest.bin")[SIGNATURE_BYTES:])
-        return StoredRun(folder=folder, name=manifest["name"], organiser=manifest["organiser"])
-    return StoredRun(folder=folder)
+        return StoredRun(home=home, folder=folder, name=manifest["name"], organiser=manifest["organiser"])
+    return StoredRun(home=home, folder=folder)

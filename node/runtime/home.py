@@ -6,6 +6,7 @@
     <home>/train/                  the manifests that `llm-node train` has made (bootstrap/saved_run.py)
     <home>/wandb/                  the files of the library `wandb`, with `--wandb`
     <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, peers.json, reputations.json, events.jsonl, status.db
+    <home>/runs/<run id>/peer/     the home of the peer inside `llm-node train`
 
 Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).
 The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node. Sockets are in another private folder with a short path,
@@ -161,6 +162,10 @@ class Home:
             raise _unwritable(path, error) from None
         return path
 
+    def draft_notes(self) -> list[Path]:
+        """One file for each manifest that `init` has written and that is not published yet. It lists the manifest's blobs."""
+        return [*self.root.glob("organiser/*.draft")]
+
     def run(self, run: RunId) -> Path:
         """The folder of one run, created if missing.
 
@@ -187,6 +192,11 @@ def blobs_of(folder: Path) -> BlobStore:
     could get the files of another run.
     """
     return BlobStore(folder / "blobs")
+
+
+def peer_home(folder: Path) -> Home:
+    """The home of the peer that `train` starts for the run in this folder. That peer needs a key of its own."""
+    return Home(folder / "peer")
 
 
 def base_path_file(folder: Path, state: InitialStateSpec) -> Path:

@@ -341,6 +341,8 @@ class PublishedSpec(Section):
 
     name: str = Field(default="", pattern=f"^({HUB_NAME})?$")
     """Its name on the Hugging Face Hub; empty if it came from a folder."""
+    ancestor: str = Field(default="", pattern=f"^({HUB_NAME})?$")
+    """For a model from a folder, the model on the Hub that its card names as its base; empty if there is none."""
     dtype: Dtype
     """Precision of its weights."""
     licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")

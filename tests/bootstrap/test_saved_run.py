@@ -10,10 +10,11 @@ from bootstrap.creation.large_data import PartsJob, job_file
 from bootstrap.creation.new_run import planned_run
 from bootstrap.creation.run_length import RunLength
 from bootstrap.creation.run_sources import run_sources
-from bootstrap.saved_run import SavedRun, earlier_name, peer_home
+from bootstrap.restarting.edited_manifest import forget_draft
+from bootstrap.saved_run import SavedRun, earlier_name
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
-from node.runtime.home import Home
+from node.runtime.home import Home, peer_home
 from protocol.errors import UserError
 from tests.bootstrap.creation.requests import request
 
@@ -36,7 +37,7 @@ def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_p
         asked = replace(asked, length=RunLength(epochs=9))
     changed = SavedRun(home, asked)
     assert changed.find("stop") is None, "no training would be lost"
-    (Home.at(peer_home(home, manifest).root).run(manifest.run_id) / "1.checkpoint").touch()
+    (Home.at(peer_home(home.run(manifest.run_id)).root).run(manifest.run_id) / "1.checkpoint").touch()
     with pytest.raises(UserError, match=r"--if-changed resume .* --if-changed new"):
         changed.find("stop")
     assert changed.find("resume") == manifest
@@ -103,3 +104,11 @@ def test_an_export_into_the_data_folder_does_not_change_the_data(tmp_path: Path)
     SavedRun(home, asked).save(manifest := planned_run("1m"))
     write_folder(tmp_path / "model", lambda new: (new / "README.md").touch(), identity="run", force=False)
     assert SavedRun(home, asked).find("stop") == manifest
+
+
+def test_a_run_that_was_published_and_removed_is_prepared_again(tmp_path: Path) -> None:
+    home = Home.at(tmp_path / "home")
+    saved = SavedRun(home, request(tmp_path / "books"))
+    saved.save(manifest := planned_run("1m"))
+    forget_draft(home, saved.manifest_file, manifest)
+    assert saved.find("stop") is None

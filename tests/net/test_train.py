@@ -46,6 +46,8 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
         read_until(first, "The same command continues")
         assert first.wait() == 130
         assert not any(child.is_running() for child in children)
+    stopped = swarm.command("export", str(tmp_path / "stopped"), home)
+    assert (stopped.returncode, stopped.stderr) == (0, "")
 
     with swarm.running(*arguments) as second:
         read_until(second, "Continuing the run chats")

@@ -8,6 +8,7 @@ from model.formats.checkpoint import save_checkpoint
 from node.learners.full_model_learner import FullModelLearner
 from node.peer.join import _remember_run
 from node.runtime.home import Home, keep_manifest
+from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run
 
@@ -21,7 +22,9 @@ def left_home(folder: Path, run: Run, learner: FullModelLearner, *, num_checkpoi
     for round in range(1, num_checkpoints + 1):
         learner.state.round = round
         learner.state.replica.base.add_(0.001)
+        learner.flat.theta.copy_(learner.state.replica.base)
         tensors, meta = learner.state.checkpoint()
+        meta["ledger"] = LedgerState().model_dump_json()
         save_checkpoint(home.run(signed.manifest.run_id) / "checkpoints", tensors, meta, generation=round)
     return home
 

@@ -31,6 +31,7 @@ def runs(
     """List the runs on this machine with their disk use, or remove one."""
     from node.events import EventLog
     from node.peer.old_runs import remove_run
+    from node.peer.stored_runs import unpublished_bytes
     from node.runtime.home import Home
 
     place = Home.at(home)
@@ -41,6 +42,11 @@ def runs(
             events = EventLog()
             events.listen(lambda event: say(event.text))
             remove_run(place, remove, force=force, events=events)
+        if num_bytes := unpublished_bytes(place):
+            say(
+                f"{size(num_bytes)} in {place.prepared} belong to runs that were prepared but never published. "
+                "If you will not publish them, delete that folder."
+            )
     except OSError as error:
         raise UserError(f"cannot use {error.filename or place.root}: {error.strerror}; check its permissions") from None
 
@@ -69,5 +75,3 @@ def _list_runs(home: Home) -> None:
         )
     Console().print(table)
     say("`llm-node runs --remove ID` deletes a run.")
-    if home.prepared.exists():
-        say(f"The data and initial weights that `llm-node init` has made stay in {home.prepared}.")

@@ -80,7 +80,10 @@ def generate(
 
 def chat(
     message: Annotated[
-        str, typer.Argument(show_default=False, help="Answer only this message [default: read messages line by line]")
+        str,
+        typer.Argument(
+            show_default=False, help="Answer only this message [default: all piped text, or else a conversation]"
+        ),
     ] = "",
     system: Annotated[
         str,
@@ -110,8 +113,8 @@ def chat(
     sampling = Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)
     with closing(Chat(trained, sampling, system=_valid(system))) as conversation:
         if message or not sys.stdin.isatty():
-            for line in [message] if message else filter(str.strip, sys.stdin):
-                _stream(conversation.ask(_valid(line.strip())))
+            if message := message or sys.stdin.read().strip():
+                _stream(conversation.ask(_valid(message)))
             return
         say(f"Run {trained.manifest.name} after round {trained.round}. Ctrl-C stops an answer, Ctrl-D ends the chat.")
         for line in _typed_lines():

@@ -69,7 +69,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
         summaries = _train(run, folder, skills)
     run.say("", "Testing the model")
     torch.set_num_threads(1)  # for so small a model, further threads mostly wait for each other
-    trained, _ = run.load_final(device="cpu")
+    trained = run.load_final(device="cpu")
     export_model(trained, folder / "exported", ExportOptions())
     scores = score_skills(starting_model(trained, blobs_of(home.run(run.manifest.run_id))), trained, skills)
     result = _result(summaries) | {

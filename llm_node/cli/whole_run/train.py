@@ -21,7 +21,7 @@ import numpy as np
 from rich.console import Console
 
 from bootstrap.creation.new_run import RunRequest
-from bootstrap.saved_run import IfChanged, SavedRun, has_ended, peer_home
+from bootstrap.saved_run import IfChanged, SavedRun, has_ended, has_trained
 from llm_node.cli.pasting import join_command, pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
@@ -44,7 +44,7 @@ from node.peer.options import PeerOptions
 from node.peer.summary import Summary
 from node.runtime.compute import release_freed_memory
 from node.runtime.device_choice import usable_device
-from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest
+from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, peer_home
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
@@ -158,7 +158,7 @@ class LocalRun:
         Raises:
             KeyboardInterrupt: the user has stopped the peer, which has saved its state.
         """
-        home = Home.at(peer_home(self._home, self.manifest).root)
+        home = Home.at(peer_home(self._folder).root)
         store = blobs_of(home.run(self.manifest.run_id))
         for blob in self.manifest.blobs:  # hard links, instead of a second copy of the base model
             with contextlib.suppress(BlobDamagedError):  # the peer reports it
@@ -185,20 +185,17 @@ class LocalRun:
         release_freed_memory()
         return summary
 
-    def load_final(self, *, device: str) -> tuple[TrainedModel, bool]:
-        """The final model, and whether it is the approved one."""
+    def load_final(self, *, device: str) -> TrainedModel:
+        """The best model in the home."""
         keep_manifest(self._folder, kept_manifest(self._folder))  # other commands take the latest run of the home
-        is_approved = has_ended(self._home, self.manifest)  # false if the bootstrap node has failed
-        home = self._home if is_approved else peer_home(self._home, self.manifest)
-        return load_trained(home, self.manifest.run_id, device=device), is_approved
+        return load_trained(self._home, self.manifest.run_id, device=device)
 
-    def export(self, folder: Path, *, device: str) -> bool:
-        """Write the final model, and print what it has learnt. Returns whether it is the approved one."""
-        trained, is_approved = self.load_final(device=device)
+    def export(self, folder: Path, *, device: str) -> None:
+        """Write the final model, and print what it has learnt."""
+        trained = self.load_final(device=device)
         self.say("", "Exporting the model, and comparing it with the initial one")
         export_model(trained, folder, ExportOptions())
         self.say(*result_lines(trained, self._folder), "", f"The model is in {folder}; transformers can load it.")
-        return is_approved
 
 
 def run_training(
@@ -211,8 +208,7 @@ def run_training(
     run = LocalRun(home, request, hosting=hosting, if_changed=if_changed)
     run.say(*run.report, "")
     folder = folder_for_run(wanted, run.manifest.run_id, may_rename=output is None)
-    has_trained = any(peer_home(home, run.manifest).root.rglob("*.checkpoint"))
-    home_bytes = 0 if has_trained else checkpoints_bytes(run.manifest)
+    home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)
     check_room(folder, export_bytes(run.manifest), home=home.root, home_bytes=home_bytes)
     with ending_all_children():
         if not has_ended(home, run.manifest):
@@ -225,20 +221,22 @@ def run_training(
             try:
                 run.train(published, peer)
             except KeyboardInterrupt:
-                run.say("Stopped. The same command continues the run.")
+                run.say(
+                    "Stopped. The same command continues the run, and `llm-node export FOLDER` writes the model so far."
+                )
                 raise
         else:
             run.say(
                 "The run has ended. If a friend has a model to hand over, or lacks yours, run `llm-node bootstrap` while "
                 "they join. A better model replaces yours, and this command then exports it."
             )
-        is_approved = run.export(folder, device=peer.device)  # meanwhile, friends can still download the final model
+        is_approved = has_ended(home, run.manifest)  # false if the bootstrap node has failed
+        run.export(folder, device=peer.device)  # meanwhile, friends can still download the final model
     if not is_approved:
         run.say(
-            "warning: The bootstrap node has not approved this model, so chat, generate and export cannot load it. "
+            "warning: The bootstrap node has not approved this model, so the run has not ended for your friends. "
             "Unless training has diverged, run the same command again."
         )
-        return
     run.say(
         "Try it: " + ("`llm-node chat`" if run.manifest.may_have_conversations else "`llm-node generate`"),
         f"For Ollama: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`",

@@ -31,7 +31,7 @@ def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **ch
     keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
     weights = FlatParameters(initial_model(manifest, None, store)).theta
     weights = weights + noise * torch.randn(weights.shape, generator=torch.Generator().manual_seed(0))
-    meta = {"round": 1, "tokens": 0, "losses": {}, "num_rollbacks": 0}
+    meta = {"round": 1, "tokens": 0, "losses": {}, "num_rollbacks": 0, "ledger": "{}"}
     save_checkpoint(home.run(manifest.run_id) / "checkpoints", {"ema": weights}, meta, generation=1)
     return load_trained(home, None)
 

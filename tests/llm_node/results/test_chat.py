@@ -23,11 +23,9 @@ from tests.node.homes import left_home
 from tests.node.runs import Run
 
 
-def test_each_line_gets_an_answer_that_stops_at_the_end_of_the_turn(chat_home: Home) -> None:
-    result = CliRunner().invoke(
-        app, ["chat", f"--home={chat_home.root}", "--temperature=0"], input="Zebra c\n\nAgain\n"
-    )
-    assert result.stdout == "Fine.\nFine.\n"
+def test_piped_lines_get_one_answer_that_stops_at_the_end_of_the_turn(chat_home: Home) -> None:
+    result = CliRunner().invoke(app, ["chat", f"--home={chat_home.root}", "--temperature=0"], input="Zebra\nc\n")
+    assert result.stdout == "Fine.\n"
 
 
 @pytest.mark.parametrize("prompt", ["### User:\n", "### User:\nZebra c\n\n### Assistant:\n"])

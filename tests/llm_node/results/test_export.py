@@ -140,6 +140,15 @@ def test_a_model_from_the_hub_is_named_as_base(source: Path, tmp_path: Path, mon
         export_model(volunteers, tmp_path / "other", ExportOptions(adapter=True))
 
 
+def test_a_fine_tune_of_an_export_keeps_its_base(tmp_path: Path, tuned: TrainedModel) -> None:
+    export_model(tuned, tmp_path / "first", ExportOptions(base="owner/base"))
+    second = started(tmp_path, model=str(tmp_path / "first"), rank=2)
+    export_model(second, tmp_path / "second", ExportOptions())
+    assert 'base_model: "owner/base"' in (tmp_path / "second" / "README.md").read_text()
+    export_model(second, tmp_path / "adapter", ExportOptions(adapter=True))
+    assert "base_model:" not in (tmp_path / "adapter" / "README.md").read_text(), "the adapters do not fit that model"
+
+
 def test_the_organisers_paths_are_not_published(source: Path, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(source, tmp_path / "secret-project"))
     config = json.loads((folder / "config.json").read_text())

@@ -12,11 +12,15 @@ import torch
 
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.tokenizer import Tokenizer
+from model.formats.checkpoint import save_checkpoint
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home, blobs_of, keep_manifest, load_run
+from node.runtime.home import Home, blobs_of, keep_manifest, load_run, peer_home
 from protocol.errors import UserError
+from protocol.run.records import LedgerState, SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
+from tests.node.checkpoints.stage_backups import approve
 from tests.node.homes import left_home
+from tests.node.learners.learners import snapshot_of
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, flip_bit
 
@@ -32,11 +36,43 @@ def sample(home: Home, prompt: str = "def ", **changes: Any) -> str:
     return "".join(load_trained(home, None).sample(prompt, Sampling(**options)))
 
 
-def test_the_slow_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: FullModelLearner) -> None:
+def test_the_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: FullModelLearner) -> None:
     trained = load_trained(home, None)
     assert trained.round == 2
     loaded = torch.cat([p.detach().reshape(-1) for p in trained.model.parameters()])
     assert torch.equal(loaded, learner.state.replica.base)
+
+
+@pytest.mark.parametrize(
+    ("approved", "has_diverged", "is_own_best"),
+    [
+        (None, False, True),
+        (LedgerState(num_steps=1), False, True),
+        (LedgerState(num_steps=1), True, False),
+        (LedgerState(num_steps=1, is_final=True), False, False),
+        (LedgerState(num_steps=9), False, False),
+    ],
+    ids=["none approved", "older one approved", "diverged", "ended with an older one", "a friend went on"],
+)
+def test_after_ctrl_c_the_last_step_of_the_peer_inside_train_is_used_if_it_is_best(
+    tmp_path: Path,
+    run: Run,
+    learner: FullModelLearner,
+    approved: LedgerState | None,
+    has_diverged: bool,
+    is_own_best: bool,
+) -> None:
+    home = left_home(tmp_path, run, learner, num_checkpoints=0)
+    (folder,) = home.runs()
+    if approved is not None:
+        approve(folder, [SnapshotRef(round=1, root=blobs_of(folder).put(snapshot_of(learner)), ledger=approved)])
+    learner.flat.theta.add_(0.5)  # steps since the last average
+    learner.state.losses.num_too_high = 9 * has_diverged
+    tensors, meta = learner.state.checkpoint()
+    meta["ledger"] = LedgerState(num_steps=5).model_dump_json()
+    save_checkpoint(peer_home(folder).run(run[0].manifest.run_id) / "checkpoints", tensors, meta, generation=1)
+    loaded = torch.cat([each.detach().flatten() for each in load_trained(home, None).model.parameters()])
+    assert torch.equal(loaded, learner.flat.theta if is_own_best else learner.state.replica.base)
 
 
 def test_samples_have_at_most_max_tokens_tokens(home: Home) -> None:

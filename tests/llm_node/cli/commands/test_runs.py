@@ -4,12 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from node.runtime.home import blobs_of
+from bootstrap.restarting.edited_manifest import note_draft
+from node.runtime.home import blobs_of, peer_home
 from node.units import size
 from protocol.blobs.store import BlobStore
-from protocol.identity import Identity, hold_identity
+from protocol.identity import BlobId, Identity, hold_identity
+from protocol.run.manifest import InitialStateSpec
 from tests.llm_node.cli.runner import done, refused
 from tests.node.peer.test_old_runs import History
+from tests.protocol.samples import manifest
 
 
 @pytest.fixture
@@ -25,18 +28,35 @@ def forget_snapshots(folder: Path) -> None:
         path.unlink()
 
 
-def test_the_list_says_how_much_removing_frees_and_what_init_has_made_stays(history: History) -> None:
+def prepared_for(history: History, *names: str) -> BlobId:
+    """A blob of 2 MB that `init` has made for these runs. The peer inside `train` has a hard link too."""
     prepared = BlobStore(history.home.prepared)
-    big = prepared.put(bytes(2_000_000))
-    blobs_of(history.folders["old"]).take_from(prepared, big)
+    blob = prepared.put(bytes(2_000_000))
+    for folder in (history.folders[name] for name in names):
+        blobs_of(folder).take_from(prepared, blob)
+        blobs_of(peer_home(folder).root).take_from(prepared, blob)
+    return blob
+
+
+def test_what_init_has_made_is_freed_with_the_last_run_that_uses_it(history: History) -> None:
+    prepared_for(history, "old", "latest")
     latest, old = done("runs").splitlines()[1:3]
     assert latest.split()[:2] == [history.folders["latest"].name[:12], "latest"]
     total, freed = " ".join(old.split()[5:7]), " ".join(old.split()[7:9])
     assert total == size(2_051_000)
     assert freed.endswith("kB")
     assert done("runs", "--remove", "old", "--force").endswith(f"frees {freed}\n")
-    assert prepared.has(big)
     assert history.home.runs() == [history.folders["latest"]]
+    assert done("runs", "--remove", "latest", "--force").endswith(f"frees {total}\n")
+    assert not any(history.home.prepared.iterdir())
+
+
+def test_what_an_unpublished_run_needs_stays_and_is_named(history: History, tmp_path: Path) -> None:
+    blob = prepared_for(history, "old")
+    draft = manifest().model_copy(update={"initial_state": InitialStateSpec(files=[blob])})
+    note_draft(history.home, tmp_path / "run.toml", draft)
+    assert f"{size(2_000_000)} in {history.home.prepared}" in done("runs", "--remove", "old", "--force")
+    assert BlobStore(history.home.prepared).has(blob)
 
 
 def test_a_trained_model_is_only_removed_with_force(history: History) -> None:

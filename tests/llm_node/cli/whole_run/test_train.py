@@ -45,7 +45,7 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
     monkeypatch.setattr(train, "prepare_run", lambda *_: (planned_run("1m"), []))
     monkeypatch.setattr(train, "ending_all_children", contextlib.nullcontext)
     monkeypatch.setattr(train.LocalRun, "publish", publish)
-    monkeypatch.setattr(train.LocalRun, "export", Mock(return_value=False))
+    monkeypatch.setattr(train.LocalRun, "export", Mock())
     handlers = {number: signal.signal(number, signal.default_int_handler) for number in SIGNALS}
     yield join
     for number, handler in handlers.items():
@@ -76,15 +76,14 @@ def test_revoking_the_printed_link_does_not_exclude_the_own_peer(tmp_path: Path,
     assert link.ticket.invitation.kind == "trusted"
 
 
-def test_without_an_approved_model_no_command_is_advised_that_would_load_another(
+def test_a_model_that_was_not_approved_gets_a_warning(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Here the bootstrap node approves a model only during the export."""
-    monkeypatch.setattr(train, "has_ended", Mock(side_effect=[False, True]))
+    monkeypatch.setattr(train, "has_ended", Mock(side_effect=[False, False, True]))
     train_in(tmp_path)
     shown = capsys.readouterr().out
     assert "has not approved this model" in shown
-    assert "Try it" not in shown
 
 
 def test_a_finished_run_says_how_a_friend_can_still_hand_over_a_model(
