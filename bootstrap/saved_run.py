@@ -10,7 +10,7 @@ import functools
 import hashlib
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Literal
@@ -23,6 +23,7 @@ from bootstrap.creation.new_run import RunRequest
 from bootstrap.restarting.edited_manifest import is_draft, note_draft
 from bootstrap.serve import read_manifest
 from model.data.reading.folders import iter_paths
+from model.data.reading.local import data_paths
 from model.data.reading.readers import format_suffix
 from model.data.reading.report import ReadReport
 from node.runtime.home import Home, peer_home
@@ -153,13 +154,13 @@ def _inputs(home: Home, request: RunRequest) -> _Inputs:
 def _request_hash(request: RunRequest, describe_file: Callable[[Path, str], object]) -> str:
     """A hash of all options but the name. `describe_file` gets each file, and the part of its name that affects reading."""
 
-    def describe(argument: str) -> str:
+    def describe(argument: str, find: Callable[[Path, ReadReport], Iterator[Path]] = data_paths) -> str:
         if not (location := _local_part(argument)):
             return argument
         path = Path(os.path.expanduser(location))
         with contextlib.suppress(OSError):  # it is reported when the run is prepared
             if path.is_dir():
-                files = [describe_file(file, str(file.relative_to(path))) for file in iter_paths(path, ReadReport())]
+                files = [describe_file(file, str(file.relative_to(path))) for file in find(path, ReadReport())]
             else:
                 files = [describe_file(path, format_suffix(path.name))]
             return json.dumps(files) + argument.removeprefix(location)
@@ -168,7 +169,7 @@ def _request_hash(request: RunRequest, describe_file: Callable[[Path, str], obje
     described = replace(
         request,
         name="",
-        model=describe(request.model),
+        model=describe(request.model, iter_paths),
         data=[*map(describe, request.data)],
         heldout=request.heldout and describe(request.heldout),
     )

@@ -207,6 +207,15 @@ WhereOption = Annotated[
         'repeated. "rating?>=4" also keeps records without a rating.',
     ),
 ]
+KeepSecretsOption = Annotated[
+    bool,
+    typer.Option(
+        "--keep-secrets",
+        rich_help_panel=DATA_SECTION,
+        help="Do not redact what looks like a private key, a password or an access token in the given data. "
+        "All members of a run can read its data, and a model can repeat it.",
+    ),
+]
 ModelOption = Annotated[
     str,
     typer.Option(

@@ -1,22 +1,23 @@
 """Prepares a run for `llm-node init` and `llm-node train`, with a progress bar and a report."""
 
 from bootstrap.creation.new_run import RunRequest, make_run, run_data
-from llm_node.cli.reports.data_report import data_lines, progress_bar
+from llm_node.cli.reports.data_report import data_lines, loss_warnings, progress_bar
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
 from node.runtime.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.run.manifest import Manifest
 
 
-def prepare_run(request: RunRequest, home: Home) -> tuple[Manifest, list[str]]:
-    """Store the run's data in the home; returns its manifest, and a report on its data and steps. See `make_run`."""
+def prepare_run(request: RunRequest, home: Home) -> tuple[Manifest, list[str], list[str]]:
+    """Store the run's data in the home; returns its manifest, a report, and the warnings that end it. See `make_run`."""
     store = BlobStore(home.prepared)
     with progress_bar() as progress:
         data = run_data(request, progress)
         manifest = make_run(request, store, data=data, private=home.organiser_folder())
-    return manifest, [
+    report = [
         *data_lines(manifest, data.results, store),
         *data.notes,
         *steps_lines(manifest),
         *data_warnings(manifest, source_epochs=max(1.0, *(result.epochs for result in data.results))),
     ]
+    return manifest, report, loss_warnings(data.results)

@@ -141,16 +141,17 @@ class Encoder:
             max_chars=_MAX_CHARS_PER_TOKEN * self.sequence_tokens,
         )
         for document in documents:
+            report.losses.count_tokenised(document)
             if isinstance(document, str):
                 yield document
             elif not self.chat_template:
                 reason = 'the run is for plain text and has no chat template; write conversations as {"text": "…"}'
-                report.skip(reason, document.place, was_read=True)
+                report.drop(reason, document)
             else:
                 try:
                     yield writer.write(document)
                 except UnusableRecordError as error:
-                    report.skip(str(error), document.place, was_read=True)
+                    report.drop(str(error), document)
 
     def _tokenise(self, batch: list[str | Rendered]) -> tuple[Iterator[list[int]], Iterator[_Tokenised]]:
         plain = self.tokenizer.encode_many([each for each in batch if isinstance(each, str)])
@@ -180,7 +181,7 @@ class Encoder:
                 data += kept.text.encode()
                 self._report_untrained(kept, place, report)
         if not parts:
-            report.skip(self._too_long, place, was_read=True)
+            report.drop(self._too_long, rendered.conversation)
             return None
         for _ in range(num_dropped):
             report.omit_answer(self._too_long, place)

@@ -60,4 +60,5 @@ def read_local_data(
             f"{path} has only {counts.num_tokens:,} tokens, but more than {manifest.inner.sequence_tokens:,} are needed; "
             + " | ".join(["add text", *report.skipped_lines()[:2]])
         )
-    return np.concatenate([each.tokens for each in documents.values()]), "; ".join([*report.lines(), *counts.lines()])
+    lines = [*report.lines(), *counts.lines(), *report.losses.warnings(source.name)]
+    return np.concatenate([each.tokens for each in documents.values()]), "; ".join(lines)

@@ -10,7 +10,15 @@ import typer
 
 from llm_node.cli.commands.controls import controls_of, is_node_running, when_it_holds
 from llm_node.cli.commands.mirror import MirrorOption, RemoveMirrorOption, amend_mirrors
-from llm_node.cli.options import AnswerColumnOption, HomeOption, PromptColumnOption, RunOption, WhereOption, seconds_in
+from llm_node.cli.options import (
+    AnswerColumnOption,
+    HomeOption,
+    KeepSecretsOption,
+    PromptColumnOption,
+    RunOption,
+    WhereOption,
+    seconds_in,
+)
 from llm_node.cli.output import say
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
@@ -65,6 +73,7 @@ def amend(
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
+    keep_secrets: KeepSecretsOption = False,
     max_chars: Annotated[
         int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
     ] = 0,
@@ -108,7 +117,9 @@ def amend(
     changed_mirrors(controls.file.read().mirrors, added=mirror or [], removed=remove_mirror or [])
     if data:
         check_length_and_data(controls.file.read(), options, manifest=controls.manifest)
-        reading = ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where)
+        reading = ReadOptions.parse(
+            prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+        )
         options = replace(options, data=_prepare(controls, data, home=home, reading=reading, max_chars=max_chars))
     first = controls.amend(options, is_node_running=is_node_running(home))
     if data or length:

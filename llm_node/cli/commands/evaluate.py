@@ -8,7 +8,14 @@ from typing import Annotated
 import typer
 
 from llm_node.cli.commands.trained_model import DeviceOption
-from llm_node.cli.options import AnswerColumnOption, HomeOption, PromptColumnOption, RunOption, WhereOption
+from llm_node.cli.options import (
+    AnswerColumnOption,
+    HomeOption,
+    KeepSecretsOption,
+    PromptColumnOption,
+    RunOption,
+    WhereOption,
+)
 from llm_node.cli.output import say, say_json
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
@@ -27,6 +34,7 @@ def evaluate(
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
+    keep_secrets: KeepSecretsOption = False,
     max_tokens: Annotated[
         int, typer.Option("--max-tokens", min=16, help="Use only this many tokens from the beginning of each --data.")
     ] = 1 << 15,
@@ -62,9 +70,13 @@ def evaluate(
     from model.data.reading.sources import parse_sources
     from node.runtime.home import Home, blobs_of
 
-    if (prompt_column or answer_column or where) and not data:
-        raise UserError("--prompt-column, --answer-column and --where apply only to --data; add it, or leave them out")
-    reading = ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where)
+    if (prompt_column or answer_column or where or keep_secrets) and not data:
+        raise UserError(
+            "--prompt-column, --answer-column, --where and --keep-secrets apply only to --data; add it, or leave them out"
+        )
+    reading = ReadOptions.parse(
+        prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+    )
     sources = [source.preferring("test", "validation") for source in parse_sources(data or [])]
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None
@@ -76,6 +88,7 @@ def evaluate(
         report = ReadReport()
         tokens = source_tokens(trained, source, report, reading=reading, max_tokens=max_tokens)
         sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
+        sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))
         others += compare(start, trained, {source.name: tokens})
     heldout = compare(start, trained, heldout_tokens(trained, store))
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))

@@ -18,6 +18,7 @@ from llm_node.cli.options import (
     EventsOption,
     HomeOption,
     HttpOption,
+    KeepSecretsOption,
     ListenOption,
     MemoryOption,
     NameOption,
@@ -78,6 +79,7 @@ def join(
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
+    keep_secrets: KeepSecretsOption = False,
     noise: Annotated[
         float,
         typer.Option(
@@ -163,8 +165,10 @@ def join(
         raise UserError(
             "--follow cannot be used with --data, because only you decide which run sees your files; leave it out"
         )
-    if (prompt_column or answer_column or where) and not data:
-        raise UserError("--prompt-column, --answer-column and --where apply only to --data; add it, or leave them out")
+    if (prompt_column or answer_column or where or keep_secrets) and not data:
+        raise UserError(
+            "--prompt-column, --answer-column, --where and --keep-secrets apply only to --data; add it, or leave them out"
+        )
     link, given = link_and_addresses(peer)
     addresses = network_options(given, listen, announce, port=0)
     page = page_address(http)
@@ -182,7 +186,9 @@ def join(
         name=name,
         http=page,
         local_data=data,
-        reading=ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where),
+        reading=ReadOptions.parse(
+            prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+        ),
         threads=threads,
         max_rounds=rounds,
         device=device,

@@ -24,6 +24,7 @@ from llm_node.cli.options import (
     HeldoutTokensOption,
     HomeOption,
     HttpOption,
+    KeepSecretsOption,
     ListenOption,
     LoraOption,
     MemorizeOption,
@@ -68,6 +69,7 @@ _LANGUAGE_OPTIONS = (
     "prompt_column",
     "answer_column",
     "where",
+    "keep_secrets",
     "train_on",
     "heldout",
     "seed",
@@ -128,6 +130,7 @@ def init(
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
+    keep_secrets: KeepSecretsOption = False,
     train_on: TrainOnOption = "answers",
     heldout: HeldoutOption = "",
     seed: Annotated[
@@ -190,7 +193,9 @@ def init(
         from_scratch=from_scratch,
         data=data or ["stdlib"],
         heldout=heldout or None,
-        reading=ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where),
+        reading=ReadOptions.parse(
+            prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+        ),
         train_on=train_on,
         heldout_tokens=heldout_tokens,
         memorize=memorize,
@@ -206,8 +211,8 @@ def init(
         made = make_custom_run(request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
         _write_manifest(place, manifest, made, run_lines(made))
         return
-    made, report = prepare_run(request, place)
-    _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made)])
+    made, report, warnings = prepare_run(request, place)
+    _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made), *warnings])
 
 
 def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -> None:

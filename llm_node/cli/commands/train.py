@@ -24,6 +24,7 @@ from llm_node.cli.options import (
     HeldoutOption,
     HeldoutTokensOption,
     HomeOption,
+    KeepSecretsOption,
     LoraOption,
     MemorizeOption,
     MemoryOption,
@@ -80,6 +81,7 @@ def train(
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
+    keep_secrets: KeepSecretsOption = False,
     train_on: TrainOnOption = "answers",
     heldout: HeldoutOption = "",
     heldout_tokens: HeldoutTokensOption = 0,
@@ -160,7 +162,9 @@ def train(
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,
         memorize=memorize,
-        reading=ReadOptions.parse(prompt_columns=prompt_column, answer_column=answer_column, where=where),
+        reading=ReadOptions.parse(
+            prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+        ),
         train_on=train_on,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
         must_end=True,

@@ -11,6 +11,7 @@ from rich import progress as bars
 from rich.console import Console
 
 from bootstrap.creation.source_reader import Progress, SourceResult
+from model.data.reading.losses import LARGE_FRACTION
 from model.data.reading.report import ReadReport
 from model.data.shards import Tokens, boundary
 from model.data.tokenizer import Tokenizer
@@ -80,6 +81,31 @@ def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobS
             details += sample_lines(result, tokenizer)
         heading = "Data" if result.use.is_trained else "Held-out data"
         lines += [f"{heading} {result.name}", *(f"  {line}".rstrip() for line in details), ""]
+    return lines
+
+
+def loss_warnings(results: Sequence[SourceResult]) -> list[str]:
+    """The end of the report: a line for each large part of a source that is not used."""
+    lines = []
+    for result in results:
+        lines += result.read.losses.warnings(result.name)
+        counts = result.counts
+        fractions = {
+            "its examples as duplicates; if that is unexpected, check the files and the chosen columns": (
+                counts.num_duplicates / max(result.read.losses.documents.total, 1)
+            ),
+            "its records, wholly or in part, because the held-out data has them too; use separate data": (
+                result.num_heldout_copies / max(result.read.num_records, result.num_heldout_copies, 1)
+            ),
+            "its text because of its weight; raise that, or add text to the other sources": (
+                0.0 if result.sampling else 1 - result.epochs
+            ),
+        }
+        lines += [
+            f"warning: {result.name} loses {100 * fraction:.0f} % of {what}"
+            for what, fraction in fractions.items()
+            if fraction >= LARGE_FRACTION
+        ]
     return lines
 
 

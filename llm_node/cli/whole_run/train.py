@@ -112,7 +112,8 @@ class LocalRun:
                 "press Ctrl-C now, change it with `llm-node amend`, and add --if-changed resume."
             )
         self.say(f"Preparing the run {request.name}")
-        manifest, self.report = prepare_run(request, self._home)
+        manifest, report, warnings = prepare_run(request, self._home)
+        self.report = [*report, *warnings]
         self._saved.save(manifest)
         return manifest
 

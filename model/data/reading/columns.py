@@ -26,10 +26,12 @@ RECORD_COLUMNS = _TEXT_COLUMNS | CONVERSATION_COLUMNS
 _PROMPT_WORDS = frozenset({
     "prompt", "question", "instruction", "query", "input", "problem", "request", "customer", "user", "human", "q", "source",
 })  # fmt: skip
+_CLASS_WORDS = frozenset({"label", "class", "category", "intent", "sentiment"})
+"""Such a column is the answer only if the table has no better one."""
 _ANSWER_WORDS = frozenset({
     "answer", "response", "reply", "completion", "output", "solution", "agent", "assistant", "bot", "target", "summary",
-    "translation", "label", "class", "category", "intent", "sentiment",
-})  # fmt: skip
+    "translation", "ans",
+}) | _CLASS_WORDS  # fmt: skip
 _METADATA_WORDS = frozenset({
     "", "id", "uuid", "idx", "index", "no", "nr", "unnamed", "hash", "url", "link", "path", "file", "filename", "source",
     "dump", "split", "date", "time", "timestamp", "year", "at", "created", "updated", "title", "author", "by", "lang",
@@ -160,9 +162,16 @@ def _advice(columns: list[str], candidates: list[str], records: list[dict[str, A
 
 def _likely_pair(candidates: list[str], sizes: Counter[str]) -> tuple[str, str]:
     """A guess of prompt and answer: by their names, then by their sizes, and then by their order."""
+    has_question = any(not _PROMPT_WORDS.isdisjoint(_words(column)) for column in candidates)
+    has_choices = any(_words(column)[-1] == "b" for column in candidates)
 
     def role(column: str) -> int:
-        return (not _ANSWER_WORDS.isdisjoint(_words(column))) - (not _PROMPT_WORDS.isdisjoint(_words(column)))
+        """Negative for a prompt, and positive for an answer."""
+        words = {form for word in _words(column) for form in (word, word.removesuffix("s"))}
+        if not _CLASS_WORDS.isdisjoint(words):
+            return 1
+        is_answer = not _ANSWER_WORDS.isdisjoint(words) or ("a" in words and has_question and not has_choices)
+        return 2 * (is_answer - (not _PROMPT_WORDS.isdisjoint(words)))
 
     by_size = sorted(candidates, key=lambda column: -sizes[column])
     pair = [min(by_size, key=role)]

@@ -127,7 +127,7 @@ def to_conversation(
     for turn in context + turns:
         _report_unread_fields(turn, place, labels, report)
     if columns == preference_columns(record):
-        report.omit_answer("rejected in favour of another; only chosen answers are trained", place)
+        report.omit_answer("rejected in favour of another; only chosen answers are trained", place, is_loss=False)
     return Conversation(messages, tools, answers, place)
 
 
@@ -155,7 +155,7 @@ def _is_trained(
     """Whether the answer that was made from `turn` is trained. Reports what is lost of it."""
     is_empty = not (message["content"].strip() or "tool_calls" in message)
     if reason := why_bad or ("it has no text; fill it in or remove it" if is_empty else ""):
-        report.omit_answer(reason, place)
+        report.omit_answer(reason, place, is_loss=False)
         return False
     if has_partial_weight(turn):
         report.change_answer(_PARTIAL_WEIGHT, place)

@@ -6,7 +6,7 @@ only within the folder (model/data/symbolic_links.py), and a file that can be re
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from model.data.documents import SourcePlace
@@ -17,31 +17,35 @@ EXPORT_RECORD = ".llm-node-export.json"
 """Each exported model has this file (llm_node/results/export_folder.py)."""
 
 
-def iter_paths(folder: Path, report: ReadReport, excluded: frozenset[str] = frozenset()) -> Iterator[Path]:
-    """Regular files below a folder in the order of their paths, each once, without folders named in `excluded`."""
+def iter_paths(
+    folder: Path, report: ReadReport, is_wanted: Callable[[Path], bool] = lambda path: True
+) -> Iterator[Path]:
+    """Regular files below a folder in the order of their paths, each once. `is_wanted` is also asked for folders."""
     seen = {_file_id(folder.stat())}
 
     def wanted(parent: str, names: list[str]) -> Iterator[str]:
         for name in sorted(names):
             path = Path(parent, name)
-            reason = _reason_to_skip(path, folder, seen)
-            if reason is None:
-                yield name
-            else:
+            if reason := _reason_to_skip(path, folder):
                 report.skip(reason, SourcePlace(str(path.relative_to(folder))))
+            elif (file_id := _file_id(path.stat())) in seen:
+                report.skip("read already under another name", SourcePlace(str(path.relative_to(folder))))
+            elif is_wanted(path):
+                seen.add(file_id)
+                yield name
 
     def unreadable(error: OSError) -> None:
         report.skip(str(error.strerror), SourcePlace(str(Path(error.filename).relative_to(folder))))
 
     for parent, folders, names in os.walk(folder, followlinks=True, onerror=unreadable):
-        folders[:] = wanted(parent, [name for name in folders if name not in excluded])
+        folders[:] = wanted(parent, folders)
         yield from (Path(parent, name) for name in wanted(parent, names))
 
 
-def _reason_to_skip(path: Path, folder: Path, seen: set[tuple[int, int]]) -> str | None:
-    """The reason to skip a file or folder. None if it should be read; then it is added to `seen`."""
+def _reason_to_skip(path: Path, folder: Path) -> str | None:
+    """The reason to skip a file or folder. None if it should be read."""
     if path.name.startswith("."):
-        return "hidden"
+        return "hidden; to train on it, name it with --data"
     try:
         status = path.stat()
     except FileNotFoundError:
@@ -56,9 +60,6 @@ def _reason_to_skip(path: Path, folder: Path, seen: set[tuple[int, int]]) -> str
         return "an exported model"
     if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)):
         return "not a regular file"
-    if _file_id(status) in seen:
-        return "read already under another name"
-    seen.add(_file_id(status))
     return None
 
 

@@ -31,13 +31,13 @@ def jsonl_rows(file: TextIO, name: str, report: ReadReport) -> Iterator[Row]:
         if len(line) == MAX_RECORD_CHARS:
             while line and not line.endswith("\n"):
                 line = file.readline(CHUNK_BYTES)
-            report.skip(_TOO_LONG, SourcePlace(name, number))
+            report.lose_record(_TOO_LONG, SourcePlace(name, number))
             continue
         try:
             value = _parse(line.lstrip("\ufeff"))
         except (ValueError, RecursionError):
             if line.lstrip("\ufeff").strip():
-                report.skip("not valid JSON; each line must be one JSON object", SourcePlace(name, number))
+                report.lose_record("not valid JSON; each line must be one JSON object", SourcePlace(name, number))
         else:
             yield number, value
 

@@ -6,19 +6,21 @@ skipped, and the report names it. A missing library does end it, unless only a f
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from model.data.documents import Document, SourcePlace
+from model.data.reading.exclusions import IGNORED, Exclusions
 from model.data.reading.folders import iter_paths
-from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS
+from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, OfficeReader
 from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import MissingLibraryError, ReadReport, UnusableFileError
 from model.data.reading.splits import find_splits, split_of
 from model.data.reading.streams import CHUNK_BYTES
+from model.data.reading.text import BINARY
 from model.data.symbolic_links import leads_outside
 
 _DESCRIPTION = re.compile(
@@ -28,6 +30,7 @@ _DESCRIPTION = re.compile(
 )
 _LISTED_SUFFIXES = frozenset({*DOCUMENT_SUFFIXES, *OTHER_FORMATS, ".txt", ".csv", ".tsv", ".xlsx"})
 """The user probably meant to train on such files, so the report lists those that are skipped."""
+_DATA_SUFFIXES = _LISTED_SUFFIXES | {*RECORD_SUFFIXES, ".md", ".arrow", ".zip", ".tar"}
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 _FEW_DOCUMENTS_SHARE = 0.2
 
@@ -56,37 +59,70 @@ def read_local(path: Path, report: ReadReport, *, reading: ReadOptions, split: s
     Raises:
         UnusableFileError: `path` is a file that cannot be read completely.
     """
-    if not path.is_dir():
-        report.total_bytes = report.done_bytes + _size_bytes(path)
-        yield from _read(path, path.name, report, reading=reading, is_named=True)
-        return
+    with closing(OfficeReader(report)) as office:
+        if path.is_dir():
+            yield from _read_folder(path, report, reading=reading, split=split, office=office)
+        else:
+            report.total_bytes = report.done_bytes + _size_bytes(path)
+            yield from _read(path, path.name, report, reading=reading, is_named=True, office=office)
+
+
+def _read_folder(
+    path: Path, report: ReadReport, *, reading: ReadOptions, split: str, office: OfficeReader
+) -> Iterator[Document]:
     split = split or ("train" if folder_splits(path) else "")
     survey = _survey(path, split)
     report.total_bytes = report.done_bytes + survey.total_bytes
     for file in _paths(path, report, split):
         name = str(file.relative_to(path))
-        end_bytes = report.done_bytes + _size_bytes(file)
+        size_bytes = _size_bytes(file)
+        end_bytes = report.done_bytes + size_bytes
+        start_bytes = report.num_bytes
         try:
             if survey.is_dataset and _DESCRIPTION.fullmatch(file.name):
-                raise UnusableFileError("describes the dataset")
-            yield from _read(file, name, report, reading=reading, is_named=survey.num_files == 1)
-        except MissingLibraryError as error:
-            if survey.num_documents > _FEW_DOCUMENTS_SHARE * survey.num_files:
+                report.skip("describes the dataset", SourcePlace(name))
+            else:
+                report.losses.file_bytes.add(size_bytes)
+                yield from _read(file, name, report, reading=reading, is_named=survey.num_files == 1, office=office)
+        except (MissingLibraryError, UnusableFileError) as error:
+            if (
+                isinstance(error, MissingLibraryError)
+                and survey.num_documents > _FEW_DOCUMENTS_SHARE * survey.num_files
+            ):
                 raise
-            report.skip(str(error), SourcePlace(name), is_listed=True)
-        except UnusableFileError as error:
             report.skip(str(error), SourcePlace(name), is_listed=format_suffix(name) in _LISTED_SUFFIXES)
+            if str(error) == BINARY and format_suffix(name) not in _DATA_SUFFIXES:  # pictures and programs are not data
+                report.losses.file_bytes.total -= size_bytes
+            else:
+                report.losses.file_bytes.lose(str(error), size_bytes)
         report.done_bytes = end_bytes
+        report.rank_file(name, report.num_bytes - start_bytes)
+
+
+def data_paths(folder: Path, report: ReadReport) -> Iterator[Path]:
+    """The files of a folder that are meant as data (exclusions.py), in all splits. The report names the others."""
+    exclusions = Exclusions(folder)
+
+    def is_wanted(path: Path) -> bool:
+        if reason := exclusions.reason(path):
+            place = SourcePlace(str(path.relative_to(folder)) + "/" * path.is_dir())
+            advice = f"{reason}; to train on it, name it with --data"
+            report.skip(advice, place, is_listed=True)
+            if reason == IGNORED and format_suffix(path.name) in _DATA_SUFFIXES:
+                report.losses.file_bytes.add(_size_bytes(path), lost_because=advice)
+        return not reason
+
+    return iter_paths(folder, report, is_wanted)
 
 
 def folder_splits(folder: Path) -> set[str]:
     """The splits into which a folder is divided; usually none."""
-    paths = (path for path in iter_paths(folder, ReadReport()) if not _DESCRIPTION.fullmatch(path.name))
+    paths = (path for path in data_paths(folder, ReadReport()) if not _DESCRIPTION.fullmatch(path.name))
     return find_splits((path.relative_to(folder), _size_bytes(path)) for path in paths)
 
 
 def _paths(folder: Path, report: ReadReport, split: str) -> Iterator[Path]:
-    for path in iter_paths(folder, report):
+    for path in data_paths(folder, report):
         name = path.relative_to(folder)
         found = split_of(name)
         if not split and found in ("validation", "test") and format_suffix(path.name) in RECORD_SUFFIXES:
@@ -99,14 +135,19 @@ def _paths(folder: Path, report: ReadReport, split: str) -> Iterator[Path]:
         elif split == "train" and found:
             report.note(f"the {found} split, which is never trained", str(name))
         elif split == "train":
-            report.skip("not in the train split; to train on it, name it with --data", SourcePlace(str(name)))
+            reason = "not in the train split; to train on it, name it with --data"
+            report.skip(reason, SourcePlace(str(name)))
+            if format_suffix(path.name) in _DATA_SUFFIXES and not _DESCRIPTION.fullmatch(path.name):
+                report.losses.file_bytes.add(_size_bytes(path), lost_because=reason)
 
 
-def _read(path: Path, name: str, report: ReadReport, *, reading: ReadOptions, is_named: bool) -> Iterator[Document]:
+def _read(
+    path: Path, name: str, report: ReadReport, *, reading: ReadOptions, is_named: bool, office: OfficeReader
+) -> Iterator[Document]:
     try:
         with path.open("rb") as stored:
             chunks = iter(partial(stored.read, CHUNK_BYTES), b"")
-            yield from read_file(InputFile(name, chunks, is_named, path), report, reading=reading)
+            yield from read_file(InputFile(name, chunks, is_named, path), report, reading=reading, office=office)
     except OSError as error:
         raise UnusableFileError(str(error.strerror or error)) from None
 

@@ -1,23 +1,22 @@
 """Reads PDF, Word, HTML and Excel files, with the libraries of the extra `documents`.
 
-Each file is held in memory while it is read, so its size is limited, and so is the size of what an archive unpacks to.
+A crafted file of a few kilobytes can make these libraries use all memory, or run for hours. So they run in a child process
+(office_worker.py). Its memory, its CPU time and the size of its reply are limited according to the size of the file.
 """
 
-import datetime
-import re
-import warnings
-import zipfile
+import base64
+import hashlib
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
 from io import BytesIO
-from itertools import islice
-from typing import Any
+from typing import NamedTuple, TypedDict
+
+import psutil
 
 from model.data.documents import SourcePlace
 from model.data.reading.columns import Row
 from model.data.reading.report import MissingLibraryError, ReadReport, UnusableFileError
-from model.data.reading.streams import as_file
-from model.data.reading.text import decode
+from protocol.errors import DataError
+from protocol.helpers.child_process import Child, ChildEndedError
 from protocol.helpers.install_hints import require_package
 
 DOCUMENT_SUFFIXES = (".pdf", ".docx", ".html", ".htm", ".xhtml")
@@ -27,214 +26,167 @@ OTHER_FORMATS = {
     **dict.fromkeys((".ppt", ".pptx", ".odp", ".epub", ".mht", ".mhtml"), ".pdf"),
 }
 """For formats that are not read, the one to convert them to."""
-_OLE = b"\xd0\xcf\x11\xe0"
-"""How encrypted files of Word and Excel begin, and those from before 2007."""
-_HAS_PASSWORD = "it has a password; save a copy without one"
-_DECLARED_ENCODING = re.compile(rb"""<(?:meta[^>]+charset|\?xml[^>]+encoding)\s*=\s*["']?([\w-]+)""", re.IGNORECASE)
-_AS_IN_BROWSERS = {
-    "iso-8859-1": "cp1252",
-    "latin1": "cp1252",
-    "us-ascii": "cp1252",
-    "gb2312": "gbk",
-    "shift_jis": "cp932",
+_LIBRARIES = {
+    "pypdfium2": ("PDF", (".pdf",)),
+    "mammoth": ("Word", (".docx",)),
+    "inscriptis": ("HTML and Word", (".docx", ".html", ".htm", ".xhtml")),
+    "openpyxl": ("Excel", (".xlsx",)),
 }
-_UNKNOWN_GLYPH = re.compile("[\0-\x08\x0e-\x1f\ue000-\uf8ff\ufffd]")
-_MAX_UNKNOWN_SHARE = 0.1
-_MAX_TITLE_ROWS = 10
-_MAX_SHEET_ROWS = 2**20
-"""Excel's own limit. A file can claim any row number, and the library then makes up the empty rows before it."""
+_MIB = 2**20
 _MAX_FILE_BYTES = 2**30
 _SMALL_ARCHIVE_BYTES = 2**24
 _MAX_COMPRESSION = 100
 """An archive that is not small is a zip bomb if it unpacks to more than this many times its size."""
-_KEPT_STYLE = re.compile(r"(?:display|white-space)\s*:\s*[\w-]+", re.IGNORECASE)
+# Each limit has a value for an empty file, an increase for each MiB of the file, and a maximum.
+_MEMORY_BYTES = 512 * _MIB, 1024 * _MIB, 4096 * _MIB
+_CPU_S = 10.0, 120.0, 1200.0
+_REPLY_BYTES = 16 * _MIB, 100 * _MIB, 512 * _MIB
+_OVER_LIMIT = "reading it takes too much memory or time for its size; divide it, or save it as .txt or .csv"
+_over_limit: set[bytes] = set()
+"""Hashes of files. A source is read several times, and each attempt would use up the limits again."""
 
 
-def whole_file(chunks: Iterator[bytes]) -> bytes:
-    """The joined chunks. Raises UnusableFileError if they are too large to be held in memory."""
+class WholeFile(NamedTuple):
+    """A file in memory. `stored_bytes` is its size before decompression."""
+
+    content: bytes
+    stored_bytes: int
+
+
+class Sheet(TypedDict):
+    """A sheet of a workbook. `title` is empty if it is the only one. `title_lines` are above the names of the columns."""
+
+    title: str
+    is_hidden: bool
+    title_lines: list[int]
+    columns: list[str]
+    rows: list[tuple[int, list[str]]]
+
+
+class Parsed(TypedDict, total=False):
+    """The child's reply: an error, sheets, or pages. Only a PDF has several pages. `changes` are for the report."""
+
+    error: str
+    sheets: list[Sheet]
+    pages: list[str]
+    changes: list[str]
+
+
+class OfficeReader:
+    """Reads the files of one source, and keeps the child process between them. Call `close` at the end."""
+
+    def __init__(self, report: ReadReport) -> None:
+        self._report = report
+        self._worker: Child | None = None
+
+    def text(self, file: WholeFile, name: str, *, suffix: str) -> str:
+        """The text of a file with one of `DOCUMENT_SUFFIXES`.
+
+        Raises:
+            UnusableFileError: the file is damaged or encrypted, has no text, or exceeds a limit.
+            MissingLibraryError: a library is missing.
+        """
+        parsed = self._parse(file, suffix)
+        pages = parsed["pages"]
+        if not (text := "\n\n".join(filter(None, pages)).strip()):
+            raise UnusableFileError("it has no text; if it has pictures of text, run text recognition (OCR) on it")
+        for change in parsed.get("changes", []):
+            self._report.repair(change, SourcePlace(name), is_listed=True)
+        if suffix == ".pdf":
+            self._report.losses.pages.add(len(pages))
+        if not all(pages):
+            reason = (
+                "pages without readable text are left out; if they are scans, run text recognition (OCR) on the file"
+            )
+            self._report.repair(reason, SourcePlace(name), is_listed=True)
+            self._report.losses.pages.lose(reason, pages.count(""))
+        return text + "\n"
+
+    def sheets(self, file: WholeFile, name: str) -> dict[str, Sheet]:
+        """The visible sheets of an Excel file that are not empty, by their names for the report. Raises as `text` does."""
+        sheets = {}
+        for sheet in self._parse(file, ".xlsx")["sheets"]:
+            place = f"{name} sheet {sheet['title']}" if sheet["title"] else name
+            if sheet["is_hidden"]:
+                self._report.skip("a hidden sheet; to train on it, unhide it", SourcePlace(place))
+                continue
+            for line in sheet["title_lines"]:
+                self._report.skip("above the row with the names of the columns", SourcePlace(place, line))
+            sheets[place] = sheet
+        return sheets
+
+    def close(self) -> None:
+        """End the process, if there is one."""
+        if self._worker is not None:
+            self._worker.close()
+            self._worker = None
+
+    def _parse(self, file: WholeFile, suffix: str) -> Parsed:
+        for package, (formats, suffixes) in _LIBRARIES.items():
+            if suffix in suffixes:
+                require_package(
+                    package, extra="documents", purpose=f"reading {formats} files", error=MissingLibraryError
+                )
+        if (digest := hashlib.sha256(file.content).digest()) in _over_limit:
+            raise UnusableFileError(_OVER_LIMIT)
+        memory_bytes, cpu_s, reply_bytes = (
+            min(least + increase * file.stored_bytes / _MIB, most)
+            for least, increase, most in (_MEMORY_BYTES, _CPU_S, _REPLY_BYTES)
+        )
+        self._worker = self._worker or _start_worker()
+        self._worker.send(suffix, int(memory_bytes), cpu_s)
+        for start in range(0, len(file.content), _MIB):
+            self._worker.send(base64.b64encode(file.content[start : start + _MIB]).decode())
+        self._worker.send()
+        try:
+            parsed: Parsed = self._worker.receive(max_bytes=int(reply_bytes))
+        except ChildEndedError:
+            self.close()
+            _over_limit.add(digest)
+            raise UnusableFileError(_OVER_LIMIT) from None
+        if psutil.Process(self._worker.process.pid).memory_info().rss > _MEMORY_BYTES[0] / 4:
+            self.close()  # the memory that it keeps would count against the limit of the next file
+        if "error" in parsed:
+            raise UnusableFileError(parsed["error"])
+        return parsed
+
+
+def _start_worker() -> Child:
+    variables = {
+        "MALLOC_ARENA_MAX": "1",
+        "OPENBLAS_NUM_THREADS": "1",
+    }  # each thread would reserve a part of the memory limit
+    try:
+        worker = Child("model.data.reading.office_worker:serve", variables=variables, is_silent=True)
+    except OSError as error:
+        raise DataError(
+            f"cannot start a process for reading documents: {error.strerror}; close other programs"
+        ) from None
+    worker.send()
+    return worker
+
+
+def sheet_rows(sheet: Sheet) -> Iterator[Row]:
+    """The records of a sheet."""
+    return ((line, dict(zip(sheet["columns"], cells, strict=True))) for line, cells in sheet["rows"])
+
+
+def whole_file(chunks: Iterator[bytes], report: ReadReport, *, start_bytes: int) -> WholeFile:
+    """The joined chunks of a file, which began when `report.done_bytes` was `start_bytes`.
+
+    Raises:
+        UnusableFileError: they are too large to be held in memory.
+    """
     content = BytesIO()
     for chunk in chunks:
         content.write(chunk)
+        check_compression(content.tell(), stored_bytes=report.done_bytes - start_bytes)
         if content.tell() > _MAX_FILE_BYTES:
             raise UnusableFileError("larger than 1 GB; divide it, or save it as .txt or .csv")
-    return content.getvalue()
+    return WholeFile(content.getvalue(), report.done_bytes - start_bytes)
 
 
-def document_text(content: bytes, name: str, report: ReadReport, *, suffix: str) -> str:
-    """The text of a file with one of `DOCUMENT_SUFFIXES`.
-
-    Raises:
-        UnusableFileError: the file is damaged or encrypted, or has no text.
-        MissingLibraryError: a library is missing.
-    """
-    if suffix == ".pdf":
-        text = _pdf_text(content, name, report)
-    else:
-        text = _html_text(_word_as_html(content) if suffix == ".docx" else _decoded_html(content))
-    if not text.strip():
-        raise UnusableFileError("it has no text; if it has pictures of text, run text recognition (OCR) on it")
-    return text.strip() + "\n"
-
-
-def _require(package: str, formats: str) -> None:
-    require_package(package, extra="documents", purpose=f"reading {formats} files", error=MissingLibraryError)
-
-
-@contextmanager
-def _parsing() -> Iterator[None]:
-    """Translates the errors of a library, and hides its warnings, which are about styles."""
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            yield
-    except (UnusableFileError, ImportError):
-        raise
-    except Exception:  # the libraries pass on the errors of zip and XML parsers, and of their own look-ups
-        raise UnusableFileError("damaged, or not in the format that its name says; open it and save it again") from None
-
-
-def _pdf_text(content: bytes, name: str, report: ReadReport) -> str:
-    _require("pypdfium2", "PDF")
-    import pypdfium2
-
-    pages = []
-    with _parsing():
-        try:
-            document = pypdfium2.PdfDocument(content)
-        except pypdfium2.PdfiumError as error:
-            if error.err_code == pypdfium2.raw.FPDF_ERR_PASSWORD:
-                raise UnusableFileError(_HAS_PASSWORD) from None
-            raise
-        with closing(document):
-            for page in document:
-                with closing(page):
-                    pages.append(_page_text(page.get_textpage().get_text_range()))
-    if any(pages) and not all(pages):
-        reason = "pages without readable text are left out; if they are scans, run text recognition (OCR) on the file"
-        report.repair(reason, SourcePlace(name), is_listed=True)
-    return "\n\n".join(filter(None, pages))
-
-
-def _page_text(extracted: str) -> str:
-    """Empty if the fonts do not say which characters their glyphs are."""
-    text = re.sub("[\x02\ufffe]", "", extracted).replace("\r\n", "\n")  # PDFium marks a hyphen at a line's end
-    known, num_unknown = _UNKNOWN_GLYPH.subn("", text)
-    return known.strip() if num_unknown <= _MAX_UNKNOWN_SHARE * len(text) else ""
-
-
-def _word_as_html(content: bytes) -> str:
-    """Unlike the library's plain text, its HTML keeps lists, the rows of tables, and footnotes."""
-    _require("mammoth", "Word")
-    import mammoth
-
-    _check_archive(content)
-    with _parsing():
-        return str(mammoth.convert_to_html(BytesIO(content), convert_image=lambda image: []).value)
-
-
-def _check_archive(content: bytes) -> None:
-    """Files of Word and Excel are zip archives, unless they are encrypted."""
-    if content.startswith(_OLE):
-        raise UnusableFileError("it has a password or an old format; save a copy without a password, as .docx or .xlsx")
-    with _parsing(), zipfile.ZipFile(BytesIO(content)) as archive:
-        unpacked_bytes = sum(member.file_size for member in archive.infolist())
-    if unpacked_bytes > max(_SMALL_ARCHIVE_BYTES, _MAX_COMPRESSION * len(content)):
+def check_compression(unpacked_bytes: int, *, stored_bytes: int) -> None:
+    """Raises UnusableFileError for a zip bomb."""
+    if unpacked_bytes > max(_SMALL_ARCHIVE_BYTES, _MAX_COMPRESSION * stored_bytes):
         raise UnusableFileError(f"it unpacks to over {_MAX_COMPRESSION} times its size; save it as .txt or .csv")
-
-
-def _decoded_html(content: bytes) -> str:
-    """Editors often save a page as UTF-8 and keep its old declaration, so that is used only if the page is not UTF-8."""
-    if (declared := _DECLARED_ENCODING.search(content[:4096])) and not _is_utf8(content):
-        encoding = declared[1].decode().lower()
-        with suppress(LookupError, ValueError):
-            return content.decode(_AS_IN_BROWSERS.get(encoding, encoding))
-    return decode(as_file([content])).read()
-
-
-def _is_utf8(content: bytes) -> bool:
-    try:
-        content.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
-def _html_text(html: str) -> str:
-    _require("inscriptis", "HTML and Word")
-    from inscriptis.css_profiles import CSS_PROFILES
-    from inscriptis.html_engine import Inscriptis
-    from inscriptis.html_properties import Display
-    from inscriptis.model.config import ParserConfig
-    from inscriptis.model.html_element import HtmlElement
-
-    hidden = {tag: HtmlElement(display=Display.none) for tag in ("nav", "noscript", "template", "svg")}
-    with _parsing():
-        text = Inscriptis(_html_tree(html), ParserConfig(css=CSS_PROFILES["strict"] | hidden)).get_text()
-    text = re.sub(r"(?<=\S) {3,}", "  ", text)  # the padding of tables
-    return re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip() for line in text.split("\n")))
-
-
-def _html_tree(html: str) -> Any:
-    """Margins are removed, because each would become as many spaces or empty lines as the page asks for."""
-    import lxml.html
-
-    # Without `huge_tree`, the parser silently drops everything after 255 nested tags, such as unclosed <font> tags.
-    parser = lxml.html.HTMLParser(encoding="utf-8", huge_tree=True)
-    tree = lxml.html.document_fromstring(f"{html}<br>".encode(), parser)  # an empty page would be an error
-    for element in tree.xpath("//*[@style]"):
-        element.set("style", ";".join(_KEPT_STYLE.findall(element.get("style"))))
-    return tree
-
-
-def excel_sheets(content: bytes, name: str, report: ReadReport) -> dict[str, Iterator[Row]]:
-    """The rows of each visible sheet that is not empty, by its name for the report.
-
-    Raises:
-        UnusableFileError: the file is damaged or encrypted.
-        MissingLibraryError: the library is missing.
-    """
-    _require("openpyxl", "Excel")
-    import openpyxl
-
-    _check_archive(content)
-    sheets = {}
-    with _parsing(), closing(openpyxl.load_workbook(BytesIO(content), read_only=True, data_only=True)) as book:
-        for sheet in book.worksheets:
-            place = f"{name} sheet {sheet.title}" if len(book.worksheets) > 1 else name
-            sheet.reset_dimensions()  # some programs write a wrong size
-            values = enumerate(islice(sheet.values, _MAX_SHEET_ROWS), 1)
-            rows = [(line, cells) for line, row in values if (cells := _filled_cells(row))]
-            if rows and sheet.sheet_state != "visible":
-                report.skip("a hidden sheet; to train on it, unhide it", SourcePlace(place))
-            elif rows:
-                sheets[place] = _sheet_records(rows, place, report)
-    return sheets
-
-
-def _filled_cells(row: tuple[Any, ...]) -> dict[int, str]:
-    """The texts by the numbers of their columns. A row may have thousands of empty cells."""
-    return {number: text for number, value in enumerate(row) if value is not None and (text := _cell_text(value))}
-
-
-def _cell_text(value: Any) -> str:
-    if isinstance(value, datetime.datetime):
-        return str(value).removesuffix(" 00:00:00")
-    if isinstance(value, float):
-        return f"{value:.15g}"  # the digits that Excel shows
-    return str(value).replace("_x000D_", "")  # Excel's escape for a carriage return
-
-
-def _sheet_records(rows: list[tuple[int, dict[int, str]]], name: str, report: ReadReport) -> Iterator[Row]:
-    """The first row with several cells has the names of the columns. A column without a name gets its letter."""
-    from openpyxl.utils import get_column_letter
-
-    is_wide = [len(cells) > 1 for _, cells in rows[:_MAX_TITLE_ROWS]]
-    start = is_wide.index(True) if is_wide.count(True) > is_wide.count(False) else 0
-    for line, _ in rows[:start]:
-        report.skip("above the row with the names of the columns", SourcePlace(name, line))
-    heading = rows[start][1]
-    columns: dict[int, str] = {}
-    for number in sorted({number for _, cells in rows[start:] for number in cells}):
-        column = heading.get(number, "").strip()
-        columns[number] = column if column and column not in columns.values() else get_column_letter(number + 1)
-    for line, cells in rows[start + 1 :]:
-        yield line, {column: cells.get(number, "") for number, column in columns.items()}

@@ -1,4 +1,4 @@
-"""The user's options for reading records: the names of columns, and the conditions of `--where`."""
+"""The user's options for reading records: the names of columns, the conditions of `--where`, and `--keep-secrets`."""
 
 import math
 import operator
@@ -74,15 +74,22 @@ class ReadOptions:
     Attributes:
         prompt_columns: their values are joined to give the user's message.
         answer_column: has the answers. Without `prompt_columns`, it has plain texts or whole conversations.
+        keep_secrets: do not redact keys and credentials (secrets.py).
     """
 
     prompt_columns: tuple[str, ...] = ()
     answer_column: str = ""
     where: tuple[Condition, ...] = ()
+    keep_secrets: bool = False
 
     @classmethod
     def parse(
-        cls, *, prompt_columns: Sequence[str] | None = None, answer_column: str = "", where: Sequence[str] | None = None
+        cls,
+        *,
+        prompt_columns: Sequence[str] | None = None,
+        answer_column: str = "",
+        where: Sequence[str] | None = None,
+        keep_secrets: bool = False,
     ) -> Self:
         """Raises UserError if a condition is not valid, or if the columns cannot be a prompt and its answer."""
         if prompt_columns and not answer_column:
@@ -91,7 +98,7 @@ class ReadOptions:
             )
         if answer_column in (prompt_columns or ()):
             raise UserError(f"{quoted(answer_column)} cannot be both the prompt and the answer; name two columns")
-        return cls(tuple(prompt_columns or ()), answer_column, tuple(map(Condition.parse, where or ())))
+        return cls(tuple(prompt_columns or ()), answer_column, tuple(map(Condition.parse, where or ())), keep_secrets)
 
 
 DEFAULT_READING = ReadOptions()

@@ -13,10 +13,12 @@ from io import StringIO
 from pathlib import Path, PurePosixPath
 from typing import TextIO
 
+import ijson
+
 from model.data.documents import Document, SourcePlace
 from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row, check_filtered_columns
 from model.data.reading.json_rows import has_one_record_per_line, json_rows, jsonl_rows
-from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, document_text, excel_sheets, whole_file
+from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, OfficeReader, Sheet, sheet_rows, whole_file
 from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
@@ -55,20 +57,20 @@ def format_suffix(name: str) -> str:
     return PurePosixPath(path.stem).suffix if path.suffix in COMPRESSED_SUFFIXES else path.suffix
 
 
-def read_file(file: InputFile, report: ReadReport, *, reading: ReadOptions) -> Iterator[Document]:
+def read_file(file: InputFile, report: ReadReport, *, reading: ReadOptions, office: OfficeReader) -> Iterator[Document]:
     """The documents of a file in any format.
 
     Raises:
         UnusableFileError: the file, or the rest of it, cannot be read.
     """
-    documents = _documents(file, report, reading)
+    documents = _documents(file, report, reading, office)
     if (first := next(documents, None)) is not None:
         report.num_files += 1
         yield first
         yield from documents
 
 
-def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
+def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office: OfficeReader) -> Iterator[Document]:
     start_bytes = report.done_bytes
     head_bytes, chunks = look_ahead(decompressed(_counted(file.chunks, report)), _HEAD_BYTES)
     head = decode_head(head_bytes)
@@ -82,12 +84,13 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Ite
     if not head:
         return
     if suffix == ".xlsx":
-        yield from _sheet_documents(file, whole_file(chunks), report, reading)
+        sheets = office.sheets(whole_file(chunks, report, start_bytes=start_bytes), file.name)
+        yield from _sheet_documents(file, sheets, report, reading)
         return
     if suffix in DOCUMENT_SUFFIXES:
         check_filtered_columns(reading, records=[])
-        text = document_text(whole_file(chunks), file.name, report, suffix=suffix)
-        yield from read_text(StringIO(text), file.name, report)
+        text = office.text(whole_file(chunks, report, start_bytes=start_bytes), file.name, suffix=suffix)
+        yield from read_text(StringIO(text), file.name, report, keep_secrets=reading.keep_secrets)
         return
     if suffix == ".parquet" or head_bytes.startswith(_PARQUET):
         rows = _parquet_rows(file, chunks, report, start_bytes)
@@ -95,21 +98,37 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions) -> Ite
         rows = _text_rows(file.name, chunks, report, suffix=suffix, head=head)
     else:
         check_filtered_columns(reading, records=[])
-        yield from read_text(decode(as_file(chunks)), file.name, report)
+        plain = _notebook_text(file.name, chunks, report) if suffix == ".ipynb" else decode(as_file(chunks))
+        yield from read_text(plain, file.name, report, keep_secrets=reading.keep_secrets)
         return
     yield from read_records(rows, file.name, report, reading=reading, is_named=file.is_named)
 
 
-def _sheet_documents(file: InputFile, content: bytes, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
+def _sheet_documents(
+    file: InputFile, sheets: dict[str, Sheet], report: ReadReport, reading: ReadOptions
+) -> Iterator[Document]:
     """A workbook with several sheets is read like a folder of tables."""
-    sheets = excel_sheets(content, file.name, report)
-    for name, rows in sheets.items():
+    for name, sheet in sheets.items():
+        rows = sheet_rows(sheet)
         try:
             yield from read_records(rows, name, report, reading=reading, is_named=file.is_named and len(sheets) == 1)
         except UnusableFileError as error:
             if len(sheets) == 1:
                 raise
             report.skip(str(error), SourcePlace(name), is_listed=True)
+            report.losses.records.add(len(sheet["rows"]), lost_because=str(error))
+
+
+def _notebook_text(name: str, chunks: Iterator[bytes], report: ReadReport) -> TextIO:
+    """The code and text cells of a Jupyter notebook."""
+    try:
+        cells = ["".join(source).strip("\n") for source in ijson.items(as_file(chunks), "cells.item.source")]
+    except (ijson.JSONError, ValueError, TypeError):
+        cells = []
+    if not any(cells):
+        raise UnusableFileError("an empty, damaged or very old notebook; open it and save it again")
+    report.note("a notebook's outputs are left out; to train on them, export it as Markdown", name)
+    return StringIO("\n\n".join(filter(None, cells)) + "\n")
 
 
 def _counted(chunks: Iterator[bytes], report: ReadReport) -> Iterator[bytes]:
@@ -129,7 +148,7 @@ def _format(file: InputFile, head: str) -> str:
         return ".pdf"
     if suffix in OTHER_FORMATS:
         raise UnusableFileError(f"this format is not read; save it as {OTHER_FORMATS[suffix]}")
-    if suffix in RECORD_SUFFIXES or suffix in DOCUMENT_SUFFIXES:
+    if suffix in RECORD_SUFFIXES or suffix in DOCUMENT_SUFFIXES or suffix == ".ipynb":
         return suffix
     if not suffix and _WEB_PAGE.match(head):
         return ".html"
@@ -210,7 +229,7 @@ def csv_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Itera
                 continue
             reason = "not as many fields as in the first line; put fields that contain the separator in quotes"
         for line in range(first_line, reader.line_num + 1):
-            report.skip(reason, SourcePlace(name, line))
+            report.lose_record(reason, SourcePlace(name, line))
 
 
 def _has_valid_quotes(head: str) -> bool:

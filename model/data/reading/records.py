@@ -23,6 +23,7 @@ from model.data.reading.messages import as_message_list
 from model.data.reading.options import ReadOptions
 from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableRecordError, quoted
+from model.data.reading.secrets import redact
 from model.data.reading.text import REPLACED, clean, cut
 
 _NUM_SAMPLE_RECORDS = 100
@@ -54,13 +55,14 @@ def read_records(
             notes.name_unread([record])
         try:
             document = _document(record, chosen, place, reading=reading, labels=labels, report=report)
-            documents = _cleaned(document, place, report)
+            documents = _cleaned(document, place, report, keep_secrets=reading.keep_secrets)
         except UnusableRecordError as error:
-            report.skip(str(error), place)
+            report.lose_record(str(error), place)
         except RecursionError:
-            report.skip("nested too deeply", place)
+            report.lose_record("nested too deeply", place)
         else:
             report.num_records += 1
+            report.losses.records.add()
             yield from documents
     labels.note_idle_conditions()
 
@@ -166,38 +168,46 @@ def _document(
     return value
 
 
-def _cleaned(document: Document, place: SourcePlace, report: ReadReport) -> Iterable[Document]:
-    """Replaces invalid characters, cuts a long text, and adds the size to the report."""
+def _cleaned(document: Document, place: SourcePlace, report: ReadReport, *, keep_secrets: bool) -> Iterable[Document]:
+    """Replaces invalid characters and secrets, cuts a long text, and adds the size to the report."""
     documents: Iterable[Document]
+    cleaner = _Cleaner(keep_secrets=keep_secrets)
     if isinstance(document, Conversation):
-        cleaner = _Cleaner()
         documents = [replace(document, messages=cleaner(document.messages), tools=cleaner(document.tools))]
-        num_bytes, num_invalid = cleaner.num_bytes, cleaner.num_invalid
-    else:
-        text, num_bytes, num_invalid = clean(document)
-        if not text:
-            raise UnusableRecordError("the text is empty")
+    elif text := cleaner(document):
         documents = cut(text)
-    report.num_bytes += num_bytes
-    if num_invalid:
+    else:
+        raise UnusableRecordError("the text is empty")
+    report.num_bytes += cleaner.num_bytes
+    if cleaner.num_invalid:
         report.repair(REPLACED, place)
+    for kind in cleaner.secrets:
+        report.redact(kind, place)
     return documents
 
 
 class _Cleaner:
     """Cleans all strings in a nested value. Keys and roles do not count as text."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, keep_secrets: bool) -> None:
+        self._keep_secrets = keep_secrets
         self.num_bytes = 0
         self.num_invalid = 0
+        self.secrets: list[str] = []
 
-    def __call__(self, value: Any, *, is_text: bool = True) -> Any:
+    def __call__(self, value: Any, *, is_text: bool = True, field: str = "") -> Any:
         if isinstance(value, str):
             value, num_bytes, num_invalid = clean(value)
             self.num_bytes += num_bytes * is_text
             self.num_invalid += num_invalid
+            if is_text and not self._keep_secrets:
+                value, found = redact(value, field=field)
+                self.secrets += [kind for kind, _ in found]
         elif isinstance(value, dict):
-            return {self(key, is_text=False): self(item, is_text=key != "role") for key, item in value.items()}
+            return {
+                self(key, is_text=False): self(item, is_text=key != "role", field=str(key))
+                for key, item in value.items()
+            }
         elif isinstance(value, list | tuple):
             return [self(item) for item in value]
         elif not (value is None or isinstance(value, int | float)):

@@ -3,7 +3,8 @@
 import re
 from dataclasses import dataclass, field
 
-from model.data.documents import SourcePlace
+from model.data.documents import Conversation, SourcePlace
+from model.data.reading.losses import DataLosses
 from protocol.errors import DataError
 from protocol.helpers.safe_text import escaped
 
@@ -11,6 +12,8 @@ _MAX_KINDS = 40
 _MAX_VARIANTS = 5
 _MAX_REASON_CHARS = 400
 _MAX_LISTED_FILES = 20
+_NUM_LARGEST_FILES = 5
+_MIN_LARGE_FRACTION = 0.1
 _KIND = re.compile(r"[^:'\"(]{0,80}")
 """The beginning of a reason, before it quotes anything from the data."""
 
@@ -40,7 +43,7 @@ def _counted(number: int, noun: str) -> str:
 class _Occurrences:
     first: SourcePlace
     number: int = 0
-    further_files: list[str] = field(default_factory=list)
+    further_places: list[str] = field(default_factory=list)
 
 
 class _ReasonCounts:
@@ -60,8 +63,8 @@ class _ReasonCounts:
         if reason not in variants and len(variants) >= _MAX_VARIANTS:
             reason = f"{kind.strip()} (others)"
         found = variants.setdefault(reason, _Occurrences(place))
-        if is_listed and found.number and len(found.further_files) < _MAX_LISTED_FILES:
-            found.further_files.append(place.file)
+        if is_listed and found.number and len(found.further_places) < _MAX_LISTED_FILES:
+            found.further_places.append(str(place))
         found.number += 1
 
     def entries(self) -> list[tuple[str, _Occurrences]]:
@@ -73,9 +76,11 @@ class _ReasonCounts:
         lines = []
         for reason, found in self.entries():
             amount = _counted(found.number, noun or ("record" if found.first.line else "file"))
+            if any(name.endswith("/") for name in (found.first.file, *found.further_places)):
+                amount = "1 folder" if found.number == 1 else f"{amount} or folders"
             place = "first: " * (found.number > 1) + escaped(str(found.first))
-            if found.further_files:
-                place += f"; also {', '.join(map(escaped, found.further_files))}"
+            if found.further_places:
+                place += f"; also {', '.join(map(escaped, found.further_places))}"
             lines.append(f"{verb} {amount} ({place}): {escaped(reason, _MAX_REASON_CHARS)}")
         return lines
 
@@ -97,12 +102,15 @@ class ReadReport:
     num_bytes: int = 0
     done_bytes: int = 0
     total_bytes: int | None = None
+    losses: DataLosses = field(default_factory=DataLosses, repr=False, compare=False)
     _skipped: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _repaired: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _omitted_answers: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _changed_answers: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _ignored_fields: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _notes: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _secrets: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _largest_files: list[tuple[int, str]] = field(default_factory=list, repr=False)
 
     @property
     def num_skipped(self) -> int:
@@ -112,23 +120,38 @@ class ReadReport:
     def num_repaired(self) -> int:
         return self._repaired.total
 
-    def skip(self, reason: str, place: SourcePlace, *, was_read: bool = False, is_listed: bool = False) -> None:
+    def skip(self, reason: str, place: SourcePlace, *, is_listed: bool = False) -> None:
         """Counts a record or a file that is not used.
 
         Args:
-            was_read: takes it out of `num_records` again.
             is_listed: names the file even if it is not the first with this reason.
         """
         self._skipped.add(reason, place, is_listed=is_listed)
-        self.num_records -= was_read
+
+    def drop(self, reason: str, conversation: Conversation) -> None:
+        """Like `skip`, for a conversation that was read but cannot be tokenised."""
+        self.skip(reason, conversation.place)
+        self.num_records -= 1
+        self.losses.lose_conversation(reason, conversation)
+
+    def lose_record(self, reason: str, place: SourcePlace) -> None:
+        """Like `skip`, for a record of a table or a JSON file. Many of these give a warning."""
+        self.skip(reason, place)
+        self.losses.records.add(lost_because=reason)
 
     def repair(self, reason: str, place: SourcePlace, *, is_listed: bool = False) -> None:
         """Counts a record that is used in a changed form. `skip` explains `is_listed`."""
         self._repaired.add(reason, place, is_listed=is_listed)
 
-    def omit_answer(self, reason: str, place: SourcePlace) -> None:
-        """Counts an answer that is not trained, in a record that is not skipped for this reason."""
+    def omit_answer(self, reason: str, place: SourcePlace, *, is_loss: bool = True) -> None:
+        """Counts an answer that is not trained, in a record that is not skipped for this reason.
+
+        Args:
+            is_loss: False if the answer is empty, or if the data or the user has excluded it.
+        """
         self._omitted_answers.add(reason, place)
+        if is_loss:
+            self.losses.answers.lose(reason)
 
     def change_answer(self, reason: str, place: SourcePlace) -> None:
         """Counts an answer that is trained, but not completely or not as it was given."""
@@ -141,6 +164,14 @@ class ReadReport:
     def note(self, choice: str, file: str) -> None:
         """Records a choice that the user should check, such as the trained columns."""
         self._notes.add(choice, SourcePlace(file))
+
+    def redact(self, kind: str, place: SourcePlace) -> None:
+        """Counts a secret that was replaced (secrets.py)."""
+        self._secrets.add(f"looks like {kind}; to train on it, add --keep-secrets", place, is_listed=True)
+
+    def rank_file(self, name: str, num_bytes: int) -> None:
+        """Records how much text a file of a folder has given."""
+        self._largest_files = sorted([*self._largest_files, (num_bytes, name)], reverse=True)[:_NUM_LARGEST_FILES]
 
     def skipped_lines(self) -> list[str]:
         """One line for each reason to skip a record, the most frequent first, and then for each reason to omit an answer."""
@@ -156,4 +187,16 @@ class ReadReport:
             summary += f"; answers left out {self._omitted_answers.total:,}, changed {self._changed_answers.total:,}"
         changes = [*self._repaired.lines("repaired"), *self._changed_answers.lines("changed", "answer")]
         notes = [*self._notes.lines("in"), *self._ignored_fields.lines("in", "message")]
-        return [summary, *notes, *changes, *self.skipped_lines()]
+        secrets = self._secrets.lines("redacted", "secret")
+        return [summary, *notes, *changes, *secrets, *self.skipped_lines(), *self._largest_lines()]
+
+    def _largest_lines(self) -> list[str]:
+        """Names the files that have much of the text, and clearly more than the average file."""
+        least_bytes = self.num_bytes * max(_MIN_LARGE_FRACTION, 1.5 / max(self.num_files, 1))
+        files = [
+            f"{escaped(name)} ({100 * size / self.num_bytes:.0f} %)"
+            for size, name in self._largest_files
+            if size > least_bytes
+        ]
+        remedy = "to leave a file out, list it in a file named .ignore in the folder"
+        return [f"Much of the text is from {', '.join(files)}; {remedy}"] if files else []

@@ -295,14 +295,14 @@ def iter_stdlib(report: ReadReport | None = None) -> Iterator[str]:
     """
     report = report or ReadReport()
     root = Path(sysconfig.get_path("stdlib"))
-    paths = iter_paths(root, ReadReport(), _SKIPPED_FOLDERS) if root.is_dir() else ()
+    paths = iter_paths(root, ReadReport(), lambda path: path.name not in _SKIPPED_FOLDERS) if root.is_dir() else ()
     sizes = {path: path.stat().st_size for path in paths if _is_wanted(path)}
     if not sizes:
         raise DataError(f"no Python sources below {root}; give --data a folder of your own")
     report.total_bytes = report.done_bytes + sum(sizes.values())
     for path, size in sizes.items():
         with suppress(OSError, UnusableFileError), path.open("rb") as binary, decode(binary) as file:
-            yield from read_text(file, path.name, report)
+            yield from read_text(file, path.name, report, keep_secrets=True)  # it is public
             report.num_files += size > 0
         report.done_bytes += size
     for topic in _topics():

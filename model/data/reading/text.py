@@ -16,6 +16,7 @@ from typing import TextIO
 
 from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport, UnusableFileError, UnusableRecordError
+from model.data.reading.secrets import redact, with_whole_secrets
 
 DOCUMENT_CHARS = 256 * 1024
 _SAMPLE_PIECE_CHARS = 64 * 1024
@@ -28,6 +29,7 @@ _NOT_UTF8 = (
     'not UTF-8; save the file again as UTF-8 (in Excel: "CSV UTF-8"), or convert it: iconv -f cp1252 -t utf-8 OLD > NEW '
     "(cp1252 is Western European, cp1250 Central European, cp1251 Cyrillic, cp932 Japanese, gbk Chinese)"
 )
+BINARY = "binary; convert it to text, .jsonl or .parquet"
 REPLACED = "invalid characters were replaced"
 _UNUSABLE_CHARS = re.compile("[\0\ud800-\udfff]")
 """NUL, and characters that UTF-8 cannot encode. JSON can contain them as escapes, for example half an emoji where a text
@@ -73,7 +75,7 @@ def clean(text: str) -> tuple[str, int, int]:
     return text, len(text.encode()), num_invalid
 
 
-def read_text(file: TextIO, name: str, report: ReadReport) -> Iterator[str]:
+def read_text(file: TextIO, name: str, report: ReadReport, *, keep_secrets: bool) -> Iterator[str]:
     """The documents of a plain text file, which counts as one record.
 
     Raises:
@@ -81,12 +83,16 @@ def read_text(file: TextIO, name: str, report: ReadReport) -> Iterator[str]:
     """
     is_counted = is_repaired = False
     first_line = 1
-    for piece in _pieces(file):
+    for piece in with_whole_secrets(_pieces(file)):
         if not is_counted and "\0" in piece:
-            raise UnusableFileError("binary; convert it to text, .jsonl or .parquet")
+            raise UnusableFileError(BINARY)
         if not is_counted:
             check_encoding(piece)
         document, num_bytes, num_invalid = clean(_valid_lines(piece, SourcePlace(name, first_line), report))
+        if not keep_secrets:
+            document, found = redact(document)
+            for kind, line in found:
+                report.redact(kind, SourcePlace(name, first_line + line))
         first_line += piece.count("\n")
         if num_invalid and not is_repaired:
             report.repair(REPLACED, SourcePlace(name))
@@ -99,12 +105,14 @@ def read_text(file: TextIO, name: str, report: ReadReport) -> Iterator[str]:
 
 
 def _valid_lines(text: str, start: SourcePlace, report: ReadReport) -> str:
+    report.losses.lines.add(text.count("\n"))
     if _INVALID not in text:
         return text
     kept = []
     for number, line in enumerate(StringIO(text), start.line):
         if _INVALID in line:
             report.skip(_NOT_UTF8, SourcePlace(start.file, number))
+            report.losses.lines.lose(_NOT_UTF8)
         else:
             kept.append(line)
     return "".join(kept)

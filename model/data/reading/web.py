@@ -6,6 +6,7 @@ An address may contain a password or a signed query, so messages name only the f
 import base64
 import ssl
 from collections.abc import Iterator
+from contextlib import closing
 from http.client import HTTPException, HTTPResponse, responses
 from typing import Any
 from urllib.error import HTTPError, URLError
@@ -13,6 +14,7 @@ from urllib.parse import quote, unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from model.data.documents import Document
+from model.data.reading.office import OfficeReader
 from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
@@ -44,7 +46,7 @@ def read_address(address: str, report: ReadReport, *, reading: ReadOptions) -> I
     Raises:
         UnusableFileError: the download fails, or the file cannot be read completely.
     """
-    with _open(address) as response:
+    with _open(address) as response, closing(OfficeReader(report)) as office:
         name = _name_with_format(address, response)
         if response.headers.get_content_type() == "text/html" and format_suffix(name) not in RECORD_SUFFIXES:
             raise UnusableFileError("a web page instead of data, perhaps a login page; use the address of the raw file")
@@ -53,7 +55,7 @@ def read_address(address: str, report: ReadReport, *, reading: ReadOptions) -> I
             chunks = decompressed(chunks)
         elif response.length is not None:
             report.total_bytes = report.done_bytes + response.length
-        yield from read_file(InputFile(name, chunks, is_named=True), report, reading=reading)
+        yield from read_file(InputFile(name, chunks, is_named=True), report, reading=reading, office=office)
 
 
 def _open(address: str) -> HTTPResponse:

@@ -251,3 +251,26 @@ def test_the_command_reports_the_data_the_mixture_and_the_length(
     for expected in ("Data new.jsonl", "70 %  corpus", "30 %  new.jsonl", "2 times the data"):
         assert expected in result.output
     assert swarm.controls().file.read().rate_changes
+
+
+@virtual
+async def test_later_parts_and_added_data_have_no_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
+    for name in ("first", "more"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / ".gitignore").write_text("private.jsonl")
+        write_texts(tmp_path / name / "private.jsonl")
+        texts = [{"text": f"{name} {number**9} password='a#{number}bcd'", "rating": 5} for number in range(300)]
+        (tmp_path / name / "a.jsonl").write_text("\n".join(map(json.dumps, texts)))
+    swarm = large_swarm(tmp_path, str(tmp_path / "first"), RunLength(epochs=1))
+    async with swarm.organiser(), story():
+        await swarm.until("organiser", "part_prepared", percent=100)
+    amend(swarm, tmp_path / "more")
+    manifest = swarm.signed.manifest
+    store = swarm.store("organiser")
+    tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
+    for dataset in (0, 1):
+        tokens = decode_tokens(b"".join(map(store.read, shards_of(swarm, dataset))), manifest.model.vocab_size)
+        text = tokenizer.decode(tokens.tolist())
+        assert "REDACTED" in text
+        assert "#" not in text

@@ -42,7 +42,7 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
     join = AsyncMock(return_value=Mock(is_stopped=False, is_out_of_quota=False))
 
     monkeypatch.setattr("llm_node.cli.running.terminal.join", join)
-    monkeypatch.setattr(train, "prepare_run", lambda *_: (planned_run("1m"), []))
+    monkeypatch.setattr(train, "prepare_run", lambda *_: (planned_run("1m"), [], []))
     monkeypatch.setattr(train, "ending_all_children", contextlib.nullcontext)
     monkeypatch.setattr(train.LocalRun, "publish", publish)
     monkeypatch.setattr(train.LocalRun, "export", Mock())

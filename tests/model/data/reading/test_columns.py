@@ -42,6 +42,9 @@ def test_the_report_names_the_column_that_was_found(tmp_path: Path, record: dict
         ("source,target\nGood day,Guten Tag", "source", "target"),
         ("sum,result\ntwo and two,4", "sum", "result"),
         (f"essay,feedback\n{LONG},Good", "essay", "feedback"),
+        ("Q,A,label\nWhy?,Because,1", "Q", "A"),
+        ("category,queries,answers\nShipping,Has it been sent?,Yes", "queries", "answers"),
+        ("Q,A,B,label\nWhich?,This,That,B", "Q", "label"),
     ],
 )
 def test_a_table_is_refused_with_options_that_train_its_pair(

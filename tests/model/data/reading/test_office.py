@@ -11,7 +11,7 @@ from typing import Any
 import openpyxl
 import pytest
 
-from model.data.reading import office
+from model.data.reading import office, office_worker
 from protocol.errors import DataError
 from tests.model.data.reading.files import read, turns, written
 
@@ -29,6 +29,10 @@ def pdf(*pages: str, trailer: str = "") -> bytes:
             f"<</Type/Page/Parent 2 0 R/MediaBox[0 0 600 800]/Resources{font}/Contents {len(objects) + 2} 0 R>>"
         )
         objects.append(f"<</Length {len(stream)}>>stream\n{stream}\nendstream")
+    return pdf_of(objects, trailer)
+
+
+def pdf_of(objects: list[str], trailer: str = "") -> bytes:
     body = "".join(f"{number} 0 obj\n{each}\nendobj\n" for number, each in enumerate(objects, 1))
     return f"%PDF-1.3\n{body}trailer<</Root 1 0 R{trailer}>>\n%%EOF".encode("cp1252")
 
@@ -71,7 +75,7 @@ def test_a_folder_of_documents_gives_their_text(tmp_path: Path) -> None:
         "Tea\nMilk & sugar\n",
         "No suffix\n",
     ]
-    assert summary.endswith("from 4 files; repaired 0, skipped 0")
+    assert "from 4 files; repaired 0, skipped 0" in summary
 
 
 @pytest.mark.parametrize(
@@ -159,14 +163,17 @@ def test_files_that_unpack_to_too_much_are_refused(tmp_path: Path, monkeypatch: 
     for name in ("a.docx", "a.xlsx"):
         with pytest.raises(DataError, match="unpacks to over 100 times its size"):
             read(written(tmp_path / name, bomb))
+    with pytest.raises(DataError, match="unpacks to over 100 times its size"):
+        read(written(tmp_path / "a.html.gz", gzip.compress(b"a" * (2**24 + 1))))
     monkeypatch.setattr(office, "_MAX_FILE_BYTES", 1000)
     with pytest.raises(DataError, match="larger than"):
         read(written(tmp_path / "a.html.gz", gzip.compress(b"a" * 1001)))
 
 
-def test_a_sheet_ends_at_the_last_row_that_excel_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(office, "_MAX_SHEET_ROWS", 2)
-    assert read(written(tmp_path / "a.xlsx", xlsx(one=[["text"], ["Hi"], ["beyond"]])))[0] == ["Hi"]
+def test_a_sheet_ends_at_the_last_row_that_excel_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(office_worker, "_MAX_SHEET_ROWS", 2)
+    [sheet] = office_worker.parse(xlsx(one=[["text"], ["Hi"], ["beyond"]]), ".xlsx")["sheets"]
+    assert sheet["rows"] == [(2, ["Hi"])]
 
 
 def test_a_sheet_is_a_table(tmp_path: Path) -> None:
@@ -196,3 +203,53 @@ def test_sheets_and_columns_that_are_not_read_are_named(tmp_path: Path) -> None:
     assert list(map(turns, conversations)) == [["user: Hi", "*assistant: Hello"]] * 2
     for named in ("sheet sums): no column holds text", "sheet secret): a hidden sheet", "not read: 'c'"):
         assert named in summary
+
+
+def nested_forms() -> bytes:
+    """A PDF in which each of nine forms draws the next one ten times."""
+    page = "<</Type/Page/Parent 2 0 R/MediaBox[0 0 99 99]/Contents 4 0 R/Resources<</XObject<</X 5 0 R>>>>>>"
+    objects = ["<</Type/Catalog/Pages 2 0 R>>", "<</Type/Pages/Kids[3 0 R]/Count 1>>", page]
+    for stream in ["/X Do " * 10] * 9 + ["BT /F 9 Tf " + "(hello) Tj " * 100 + "ET"]:
+        form = f"/Subtype/Form/BBox[0 0 99 99]/Resources<</XObject<</X {len(objects) + 2} 0 R>>>>"
+        objects.append(f"<<{form}/Length {len(stream)}>>stream\n{stream}\nendstream")
+    return pdf_of(objects)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("suffix", ["pdf", "docx", "html", "xlsx"])
+def test_a_crafted_file_is_skipped_by_name_and_the_next_is_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suffix: str
+) -> None:
+    monkeypatch.setattr(office, "_MEMORY_BYTES", (2**28, 0, 2**28))  # lower limits are reached sooner
+    monkeypatch.setattr(office, "_REPLY_BYTES", (2**20, 0, 2**20))
+    monkeypatch.setattr(office, "_CPU_S", (4.0, 0.0, 4.0))
+    if suffix == "xlsx":  # each row is filled up to the width of the table
+        content = xlsx(one=[[1] * 700, *[[1, 1]] * 700])
+    elif suffix == "html":  # each line is padded to the width of the column
+        content = f"<table><tr><td>{'a' * 50_000}{'<br>b' * 20_000}<td>c</table>".encode()
+    else:
+        content = nested_forms() if suffix == "pdf" else docx("<p/>" * 4_000_000)
+    written(tmp_path / f"a.{suffix}", content)
+    written(tmp_path / "b.pdf", pdf("Good"))
+    texts, summary = read(tmp_path)
+    assert texts == ["Good\n"]
+    assert f"(a.{suffix}): reading it takes too much memory or time" in summary
+
+
+def test_the_cpu_time_for_a_file_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(office, "_CPU_S", (0.001, 0.0, 0.001))
+    with pytest.raises(DataError, match="too much memory or time"):
+        read(written(tmp_path / "a.html", "<p>slow" * 100_000))
+
+
+def test_equations_are_kept_and_embedded_objects_are_reported(tmp_path: Path) -> None:
+    a, b = (f"<r><t>{letter}</t></r>" for letter in "ab")
+    power = f"<sSup><e><d><dPr><begChr val='['/></dPr><e>{a}</e></d></e><sup>{b}</sup></sSup>"
+    fraction = f"<f><num>{power}</num><den><rad><deg/><e>{b}</e></rad></den></f>"
+    math = 'xmlns="http://schemas.openxmlformats.org/officeDocument/2006/math"'
+    body = f"<p><r><t>It is </t></r><oMath {math}>{fraction}</oMath><r><object><OLEObject/></object></r></p>"
+    body += f"<p><oMathPara {math}><oMath><nary><sub>{a}</sub><sup/><e>{b}</e></nary></oMath></oMathPara></p>"
+    texts, summary = read(written(tmp_path / "a.docx", docx(body)))
+    assert texts == ["It is $\\frac{[a)^{b}}{\\sqrt{b}}$\n\n$∫_{a} b$\n"]
+    assert "(a.docx): equations are written" in summary
+    assert "(a.docx): embedded objects, such as old equations, are left out" in summary

@@ -1,14 +1,14 @@
 """The report of what was read, repaired and skipped."""
 
-from model.data.documents import SourcePlace
+from model.data.documents import Conversation, SourcePlace
 from model.data.reading.report import ReadReport
 
 
 def test_each_reason_has_a_line_with_its_count_and_first_place() -> None:
     report = ReadReport(num_files=3, num_records=9992, num_bytes=12_300_000)
     report.repair("fixed", SourcePlace("a.txt"))
-    report.skip("refused", SourcePlace("a.jsonl", 7), was_read=True)
-    report.skip("refused", SourcePlace("b.jsonl", 1), was_read=True)
+    report.drop("refused", Conversation([], None, (), SourcePlace("a.jsonl", 7)))
+    report.drop("refused", Conversation([], None, (), SourcePlace("b.jsonl", 1)))
     assert report.lines() == [
         "Read 9,990 records (12.3 MB) from 3 files; repaired 1, skipped 2",
         "repaired 1 file (a.txt): fixed",

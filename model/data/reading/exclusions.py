@@ -1,0 +1,138 @@
+"""Decides which files of a folder are not meant as data: ignored files, dependencies, generated files and credentials.
+
+Only the names and ignore files below the folder count. Data folders are often ignored by git, so the folder itself is always
+read. A symbolic link is left out if its target is.
+"""
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec, RegexPattern
+
+from model.data.reading.text import encoding_of
+from protocol.errors import DataError
+from protocol.helpers.safe_text import escaped
+
+IGNORED = "listed in an ignore file"
+_IGNORE_FILES = (".git/info/exclude", ".gitignore", ".ignore")
+"""A later one overrides an earlier one."""
+_EVERYTHING = re.compile(r"/?(\*\*/)?\*\*?\s*")
+_KEPT_PLACEHOLDER = re.compile(r"!(/|\*\*/)?(\..*|readme.*|\*/)", re.IGNORECASE)
+_DEPENDENCIES = frozenset({"node_modules", "bower_components", "jspm_packages", "site-packages", "dist-packages"})
+_ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
+_VENDORED = re.compile(r"_?vendor(ed)?|(third|3rd)[-_]?party|pods", re.IGNORECASE)
+"""These names mean dependencies only in source code, which has one of `_PROJECT_MARKERS`."""
+_PROJECT_MARKERS = (
+    ".git", ".gitignore", "package.json", "pyproject.toml", "setup.py", "go.mod", "Cargo.toml", "composer.json", "Gemfile",
+    "Podfile", "Makefile", "CMakeLists.txt",
+)  # fmt: skip
+_FILE_NAMES = {
+    "a lock file": re.compile(
+        r".*\.lock(b|file)?|.*[-.]lock\.(json|ya?ml)|npm-shrinkwrap\.json|go(\.work)?\.sum|package\.resolved|pylock\..*toml"
+    ),
+    "minified": re.compile(r".*([-.]min\.([cm]?js|css)|\.([cm]?js|css|ts)\.map)(\.gz)?"),
+    "a drawing": re.compile(r".*\.(svg|eps|ai|drawio|excalidraw)"),
+    "named like a file with credentials": re.compile(
+        r".*\.(env|key|pem|ppk|ovpn|tfvars|tfstate(\.backup)?)|id_(rsa|dsa|ecdsa|ed25519)|_?netrc|pgpass(\.conf)?|htpasswd"
+        r"|kubeconfig|(secrets?|credentials|passwords?)(\.(txt|csv|json|ya?ml|toml|ini|xml|properties))?"
+    ),
+}
+_MINIFIABLE = (".js", ".mjs", ".cjs", ".css")
+_HEAD_BYTES = 32 * 1024
+_MINIFIED_LINE_BYTES = 500
+
+
+@dataclass(frozen=True, slots=True)
+class _IgnoreRule:
+    """A line of an ignore file in the folder `base`."""
+
+    base: str
+    pattern: RegexPattern
+    is_for_folders: bool
+
+    def matches(self, path: str, *, is_folder: bool) -> bool:
+        """pathspec also matches all that is inside a matching folder. Then `!src` would undo `*.pem` there, unlike in git."""
+        found = self.pattern.match_file(path[len(self.base) :])
+        return found is not None and not found.match.lastgroup and (is_folder or not self.is_for_folders)
+
+
+class Exclusions:
+    """The rules for one folder of `--data`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._root = Path(os.path.realpath(folder))
+        self._rules = lru_cache(maxsize=128)(self._read_rules)
+
+    def reason(self, path: Path) -> str:
+        """Why a file or subfolder is left out; empty if it is read. Its parents must have been checked already.
+
+        Raises:
+            DataError: an ignore file cannot be read.
+        """
+        paths = [self._root / path.relative_to(self._folder)]
+        if (target := Path(os.path.realpath(path))) != paths[0]:
+            paths += [each for each in (target, *target.parents) if self._root in each.parents]
+        return next(filter(None, map(self._own_reason, paths)), "")
+
+    def _own_reason(self, path: Path) -> str:
+        is_folder = os.path.isdir(path)
+        if is_folder and self._has_dependencies(path):
+            return "dependencies"
+        matching = (rule for rule in reversed(self._rules(path.parent)) if rule.matches(str(path), is_folder=is_folder))
+        if (last := next(matching, None)) and last.pattern.include:
+            return IGNORED
+        if is_folder:
+            return ""
+        by_name = (reason for reason, names in _FILE_NAMES.items() if names.fullmatch(path.name.lower()))
+        return next(by_name, "") or ("minified" if _is_minified(path) else "")
+
+    def _has_dependencies(self, folder: Path) -> bool:
+        if _VENDORED.fullmatch(folder.name):
+            return any(_has_any(each, _PROJECT_MARKERS) for each in folder.parents if each.is_relative_to(self._root))
+        return folder.name in _DEPENDENCIES or _has_any(folder, _ENVIRONMENT_MARKERS)
+
+    def _read_rules(self, folder: Path) -> list[_IgnoreRule]:
+        """The rules that hold in a folder. The last one that matches decides."""
+        lines = [line for name in _IGNORE_FILES for line in _lines(folder / name)]
+        if folder != self._root:
+            return [*self._rules(folder.parent), *_parsed(lines, folder)]
+        # "*" with "!.gitignore" is a usual way to ignore the folder itself. With other exceptions, it chooses files.
+        if all(_KEPT_PLACEHOLDER.fullmatch(line) for line in lines if line.startswith("!")):
+            lines = [line for line in lines if not _EVERYTHING.fullmatch(line)]
+        return list(_parsed(lines, folder))
+
+
+def _lines(path: Path) -> list[str]:
+    try:
+        content = path.read_bytes() if os.path.isfile(path) else b""
+    except OSError as error:
+        raise DataError(f"cannot read {escaped(str(path))}: {error.strerror}; check its permissions") from None
+    return content.decode(encoding_of(content), "replace").lstrip("\ufeff").splitlines()
+
+
+def _parsed(lines: list[str], folder: Path) -> Iterator[_IgnoreRule]:
+    for line in lines:
+        is_for_folders = line.rstrip().endswith("/")
+        with suppress(ValueError, re.error):  # git also passes over a pattern that is not valid
+            for pattern in GitIgnoreSpec.from_lines([line.rstrip()[:-1] if is_for_folders else line]).patterns:
+                if pattern.include is not None:
+                    yield _IgnoreRule(os.path.join(folder, ""), pattern, is_for_folders)
+
+
+def _has_any(folder: Path, names: tuple[str, ...]) -> bool:
+    return any(os.path.exists(folder / name) for name in names)
+
+
+def _is_minified(path: Path) -> bool:
+    """Whether most of the beginning of a script or style sheet is in very long lines."""
+    if path.suffix.lower() in _MINIFIABLE:
+        with suppress(OSError), path.open("rb") as file:  # an error is reported when the file is read
+            head = file.read(_HEAD_BYTES)
+            return sum(len(line) for line in head.splitlines() if len(line) > _MINIFIED_LINE_BYTES) > len(head) / 2
+    return False

@@ -1,0 +1,65 @@
+"""What is left out of a folder."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.model.data.reading.files import read, written
+
+
+def fill(folder: Path, names: str) -> None:
+    """Each file has its name as its text."""
+    for name in names.split():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        written(folder / name, name)
+
+
+@pytest.mark.parametrize("ignore_file", [".gitignore", ".ignore", ".git/info/exclude"])
+def test_ignore_files_work_as_in_git(tmp_path: Path, ignore_file: str) -> None:
+    fill(tmp_path, f"{ignore_file} a.log top out/a src/top src/out src/kept.log src/lib/b.log")
+    written(tmp_path / ignore_file, "\ufeff*.log\r\n[z-a]\n!\n/top\nout/\n!out/a")
+    written(tmp_path / "src/.gitignore", "!kept.log\n!lib")
+    (tmp_path / "link").symlink_to("out/a")
+    (tmp_path / "folder_link").symlink_to("out")
+    assert read(tmp_path)[0] == ["src/kept.log", "src/out", "src/top"]
+
+
+@pytest.mark.parametrize(("rules", "texts"), [("*\n!.gitignore\nb", ["a", "c"]), ("*\n!c", ["c"])])
+def test_a_named_folder_is_read_although_it_ignores_itself(tmp_path: Path, rules: str, texts: list[str]) -> None:
+    fill(tmp_path, "a b c")
+    written(tmp_path / ".gitignore", rules)
+    assert read(tmp_path)[0] == texts
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["data/a", "node_modules/a", "vendor/a", "e/pyvenv.cfg", "uv.lock", "pnpm-lock.yaml", "a.min.js", "prod.env"],
+)
+def test_what_is_left_out_is_reported_and_can_be_named(tmp_path: Path, name: str) -> None:
+    fill(tmp_path, f"lock.py {name}")
+    written(tmp_path / ".gitignore", "data")
+    top = name.partition("/")[0]
+    texts, summary = read(tmp_path)
+    assert texts == ["lock.py"]
+    assert any(f"({top}" in line and line.endswith("name it with --data") for line in summary.split("\n"))
+    assert read(tmp_path / top)[0] == [name]
+
+
+def test_long_lines_and_vendors_are_left_out_only_in_code(tmp_path: Path) -> None:
+    fill(tmp_path, "vendor/offer.txt")
+    written(tmp_path / "bundle.js", "f();" * 200)
+    written(tmp_path / "book.txt", "word " * 200)
+    texts, summary = read(tmp_path)
+    assert texts == ["word " * 200, "vendor/offer.txt"]
+    assert "Much of the text is from book.txt (98 %);" in summary
+
+
+def test_a_notebook_gives_its_cells_without_outputs(tmp_path: Path) -> None:
+    cells = [{"source": "# Title"}, {"source": ["a = 1\n", "a"], "outputs": [{"text": "result"}]}]
+    path = written(tmp_path / "a.ipynb", json.dumps({"cells": cells}))
+    written(tmp_path / "b.ipynb", '{"cells": [{"source": 1}')
+    texts, summary = read(tmp_path)
+    assert texts == read(path)[0] == ["# Title\n\na = 1\na\n"]
+    assert "(a.ipynb): a notebook's outputs are left out" in summary
+    assert "(b.ipynb): an empty, damaged" in summary

@@ -1,0 +1,93 @@
+"""Redaction of keys and credentials. All of them are made up, and are joined here so that scanners do not report them."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from model.data.reading.secrets import redact
+from tests.bootstrap.creation.prepared import pairs, prepare, write_records
+from tests.llm_node.cli.runner import done
+from tests.model.data.reading.files import jsonl, read, written
+
+RANDOM = "q7Zr2Kx9" * 5
+BEGIN, END = (f"-----{word} RSA PRIVATE KEY-----" for word in ("BEGIN", "END"))
+KEY = f"{BEGIN}\n{RANDOM}\n{RANDOM}\n{END}\n"
+
+
+@pytest.mark.parametrize(
+    ("form", "secret"),
+    [
+        (f"{BEGIN}%s{END}", f"\nProc-Type: 4,ENCRYPTED\n\n{RANDOM}\nab==\n"),
+        (f'"{BEGIN}%s{END}"', rf"\n{RANDOM}\n"),
+        (f"{BEGIN}%s", f"\n{RANDOM}\n{RANDOM}"),
+        ("İ use %s.", f"ghp_{RANDOM}"),
+        ("id,%s,", "AKIA" + "Q7" * 8),
+        ("join --peer %s", f"llmnode1{RANDOM * 3}"),
+        ("Authorization: Bearer %s", RANDOM),
+        ("postgres://app:%s@db/shop", "p@ss-word"),
+        ('DATABASE_PASSWORD = "%s"', "two words"),
+        ("SECRET_KEY: str = '%s'", "a$(b=9#c*"),
+        ('connect(password="%s")', "Monkey"),
+        ('{"pass": "%s"}', "supersecret"),
+        (r"{\"apiKey\": \"%s\"}", RANDOM),
+        ("export DB_PASS=%s\n", "swordfish"),
+        ("  password: %s\n", "swordfish"),
+        ("aws_secret_access_key = %s", f"a/{RANDOM}"),
+        ("https://a.org/?token=%s&page=2", RANDOM),
+        ("Server=db;Pwd=%s;", "hunter22"),
+        ("<password>%s</password>", "blue-kettle"),
+        ("define('DB_PASSWORD', '%s');", "hunter22"),
+    ],
+)
+def test_only_the_secret_is_replaced(form: str, secret: str) -> None:
+    assert redact(form % secret)[0] == form % "REDACTED"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f'text.startswith("{BEGIN}") and text.endswith("{END}")',
+        'password = input("Password: ") + other("x")',
+        "login(password=self.password, api_key=keys[0], secret: SecretStr)",
+        'API_KEY = os.environ["API_KEY"]\nPASSWORD=${PASSWORD}\napi_key = "your-key-here"',
+        '{"password": "Kennwort", "eos_token": "</s>", "key": "layer1", "compass": "north"}',
+        "He told her the secret: everything was lost in Asia.",
+        "postgres://user:password@host and https://a.org:80/@name",
+    ],
+)
+def test_ordinary_code_and_prose_stay(text: str) -> None:
+    assert redact(text) == (text, [])
+
+
+def test_a_secret_is_found_wherever_a_long_file_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("model.data.reading.text.DOCUMENT_CHARS", 200)
+    for num_lines in range(20, 105, 5):
+        texts, summary = read(written(tmp_path / "a.txt", "a\n" * num_lines + KEY))
+        assert "".join(texts) == "a\n" * num_lines + f"{BEGIN}REDACTED{END}\n"
+        assert f"(a.txt line {num_lines + 1}): looks like a private key" in summary
+
+
+def test_the_arguments_of_tools_are_redacted(tmp_path: Path) -> None:
+    call = {"function": {"name": "login", "arguments": json.dumps({"password": RANDOM, "file": KEY})}}
+    messages = [{"role": "user", "content": "Go"}, {"role": "assistant", "content": "", "tool_calls": [call]}]
+    documents, summary = read(written(tmp_path / "a.jsonl", jsonl({"messages": messages})))
+    assert RANDOM not in f"{documents}{summary}"
+
+
+def test_no_part_of_a_run_has_the_secret(tmp_path: Path) -> None:
+    system = {"system": f"password='{'zq' * 20}'"}
+    data, heldout = (
+        write_records(tmp_path / f"{word}.jsonl", [each | system for each in pairs(40, word)]) for word in "AB"
+    )
+    run = prepare(tmp_path, data, heldout=str(heldout))
+    for part in (run.trained, run.heldout, run.manifest.tokenizer.chat_template, "".join(run.data.tokenizer_sample())):
+        assert "REDACTED" in part
+        assert "zq" not in part
+
+
+@pytest.mark.parametrize("options", [[], ["--keep-secrets"]])
+def test_the_organiser_can_keep_secrets(tmp_path: Path, options: list[str]) -> None:
+    data = written(tmp_path / "a.txt", KEY + " ".join(map(str, range(2000))))
+    report = done("init", tmp_path / "run.toml", "--model=1m", "--data", data, "--home", tmp_path / "home", *options)
+    assert (RANDOM in report) == bool(options)
