@@ -36,7 +36,8 @@ logger = logging.getLogger(__name__)
 _FIRST_RESPAWN_DELAY_S, _LAST_RESPAWN_DELAY_S = 0.2, 60.0
 _HEADER_TIMEOUT_S = 5.0
 _CIRCUIT = Multiaddr("/p2p-circuit").to_bytes()
-
+_UNWANTED_PROTOCOLS = ("/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", "/libp2p/circuit/relay/0.2.0/hop")
+"""p2pd would serve these to strangers, and has no options against that. It would store, echo and relay what they send."""
 
 _CONTROL_ERRORS = (OSError, asyncio.IncompleteReadError, P2PDaemonError)
 OTHER_PEER_ANSWERS = "another peer answers there"
@@ -109,7 +110,7 @@ class Daemon(RestartableP2P):
         return any(stream.peer == peer and not stream.is_closed for stream in self._streams)
 
     async def call_protobuf_handler(self, peer_id: PeerID, *args: Any, **kwargs: Any) -> Any:
-        """Make a DHT call. p2pd alone would not find a peer behind a router, because it does not know its relays."""
+        """Make a DHT call. p2pd alone would not find the peer, because hivemind gives it no address."""
         await self._before_call(PeerId(peer_id.to_base58()))
         return await super().call_protobuf_handler(peer_id, *args, **kwargs)
 
@@ -152,6 +153,8 @@ class Daemon(RestartableP2P):
 
     async def _begin(self) -> None:
         await self._process.start()
+        for protocol in _UNWANTED_PROTOCOLS:
+            await self._remove_built_in(protocol)
         await self.attach(self._control_address, self._stream_address, max_message_bytes=MAX_MESSAGE_BYTES)
         self.peer_id = PeerID((await self._ask(Request(type=Request.IDENTIFY))).identify.id)
         for protocol in self._protocols:
@@ -230,12 +233,27 @@ class Daemon(RestartableP2P):
         with contextlib.suppress(*_CONTROL_ERRORS):
             await self._ask(Request(type=Request.DISCONNECT, disconnect=request))
 
+    async def _connections(self) -> Any:
+        try:
+            return (await self._ask(Request(type=Request.LIST_PEERS))).peers
+        except _CONTROL_ERRORS:
+            return []
+
+    async def remote_addresses(self, peer: PeerId) -> list[bytes]:
+        """The binary multiaddress of each connection to a peer."""
+        wanted = binary_id(peer)
+        return [each.addrs[0] for each in await self._connections() if each.id == wanted]
+
+    async def is_connected(self, peer: PeerId) -> bool:
+        """Whether there is a direct or relayed connection to a peer."""
+        try:
+            return bool(await self.remote_addresses(peer))
+        except ValueError:  # a malformed id
+            return False
+
     async def connected_peers(self) -> dict[PeerId, bool]:
         """The connected peers, each with whether one of its connections is direct."""
-        try:
-            connections = (await self._ask(Request(type=Request.LIST_PEERS))).peers
-        except _CONTROL_ERRORS:
-            return {}
+        connections = await self._connections()
         direct = {each.id for each in connections if not each.addrs[0].endswith(_CIRCUIT)}
         return {PeerId(PeerID(each.id).to_base58()): each.id in direct for each in connections}
 
@@ -249,7 +267,7 @@ class Daemon(RestartableP2P):
         return stream
 
     async def open_stream(self, peer: PeerId, protocol: str, *, timeout_s: float) -> Libp2pStream:
-        """Open a stream to a peer that p2pd is connected to or can find.
+        """Open a stream to a peer. Without a connection, p2pd dials whatever addresses that peer has told it earlier.
 
         Raises:
             PeerUnreachableError: the stream could not be opened.
@@ -284,6 +302,12 @@ class Daemon(RestartableP2P):
         address = self._stream_address.to_bytes()
         handler = p2pd_pb2.StreamHandlerRequest(addr=address, proto=[protocol], balanced=False)
         await self._ask(Request(type=Request.STREAM_HANDLER, streamHandler=handler))
+
+    async def _remove_built_in(self, protocol: str) -> None:
+        """p2pd removes only our handlers, so one of ours replaces its own first."""
+        await self._register(protocol)
+        handler = p2pd_pb2.RemoveStreamHandlerRequest(addr=self._stream_address.to_bytes(), proto=[protocol])
+        await self._ask(Request(type=Request.REMOVE_STREAM_HANDLER, removeStreamHandler=handler))
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert isinstance(reader, DirectReader)

@@ -10,7 +10,7 @@ protocol/libp2p/dht_storage.py.
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -60,6 +60,8 @@ _SEARCH_S = 10.0
 """A search ends after this time, and uses the nodes that have answered."""
 _SILENT_PEER_PAUSE_S = 5.0
 _MAX_REMEMBERED_SILENT_PEERS = 4096
+_MAX_NAMED_PEERS = 4096
+_NUM_SOURCES = 2
 
 
 class RecordValidator(RecordValidatorBase):  # type: ignore[misc]  # hivemind is untyped
@@ -109,9 +111,15 @@ class Libp2pDht(Dht):
 
     Args:
         validator: checks records; None accepts all.
+        connect: tries to connect to a peer.
     """
 
-    def __init__(self, daemon: Daemon, validator: Validator | None) -> None:
+    def __init__(
+        self, daemon: Daemon, validator: Validator | None, *, connect: Callable[[PeerId], Awaitable[None]]
+    ) -> None:
+        self._connect = connect
+        self._named_by: dict[PeerID, list[PeerID]] = {}
+        """The last nodes that have named each peer as their neighbour."""
         self._daemon = daemon
         self._validator = RecordValidator(validator)
         self._node: Any = None
@@ -136,6 +144,19 @@ class Libp2pDht(Dht):
     def knows(self, peer: PeerId) -> bool:
         """Whether `peer` is in the routing table."""
         return PeerID.from_base58(peer) in self._node.protocol.routing_table
+
+    def likely_neighbours(self, peer: PeerId) -> list[PeerId]:
+        """Nodes that probably know `peer`: those that have named it, and then the nearest ones in the routing table."""
+        wanted = PeerID.from_base58(peer)
+        place = node_id(wanted)
+        nearest = self._node.protocol.routing_table.get_nearest_neighbors(place, _NUM_SOURCES, exclude=place)
+        return [PeerId(each.to_base58()) for each in [*self._named_by.get(wanted, []), *dict(nearest).values()]]
+
+    def _note_source(self, source: PeerID, named: Iterable[PeerID]) -> None:
+        for peer in named:
+            self._named_by[peer] = list(dict.fromkeys([source, *self._named_by.pop(peer, [])]))[:_NUM_SOURCES]
+            if len(self._named_by) > _MAX_NAMED_PEERS:
+                del self._named_by[next(iter(self._named_by))]
 
     @property
     def num_neighbours(self) -> int:
@@ -276,6 +297,7 @@ class Libp2pDht(Dht):
                 value, neighbours = answer
                 answered[node] = known[node]
                 known.update(neighbours)
+                self._note_source(known[node], neighbours.values())
                 use(value)
 
         with suppress(TimeoutError):
@@ -300,8 +322,9 @@ class Libp2pDht(Dht):
             return True
         member = self.gate.member(PeerId(peer.to_base58()))
         if member is None and not trusted_only:
-            with suppress(TimeoutError):  # the gate goes on asking, for the next search
+            with suppress(TimeoutError):  # p2pd goes on dialling and the gate asking, for the next search
                 async with asyncio.timeout(_CALL_TIMEOUT_S):
+                    await self._connect(PeerId(peer.to_base58()))
                     member = await self.gate.identify(PeerId(peer.to_base58()))
         return member is not None and (member.is_trusted or not trusted_only)
 

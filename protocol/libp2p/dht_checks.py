@@ -24,6 +24,7 @@ MAX_KEYS_PER_FIND = 4
 """An answer can contain all records of each requested key, so this limits how much one request makes us send."""
 _MAX_VALUE_BYTES = 1 << 20
 _MAX_NEIGHBOURS = 32
+_MAX_PEER_ID_BYTES = 64
 
 
 def node_id(peer: PeerID) -> DHTID:
@@ -108,6 +109,8 @@ def check_response(response: Any, peer: PeerID) -> None:
         nodes, peers = result.nearest_node_ids, result.nearest_peer_ids
         if len(nodes) != len(peers) or len(nodes) > _MAX_NEIGHBOURS:
             raise _violation("an answer has too many neighbours, or incomplete ones", peer)
+        if any(len(other) > _MAX_PEER_ID_BYTES for other in peers):
+            raise _violation("an answer has a peer id that is too long", peer)
         if any(node != node_id(PeerID(other)).to_bytes() for node, other in zip(nodes, peers, strict=True)):
             raise _violation("an answer contains a node id that does not belong to its peer", peer)
         if not _is_possible_expiry(result.expiration_time) or len(result.value) > _MAX_VALUE_BYTES:

@@ -13,7 +13,7 @@ A host name can lead anywhere, and can change after it was checked. So it is rep
 checked, dialled and cached. Names that the user gave stay as they are. They count as public, unless only a local network
 can define them.
 
-This does not cover the addresses that p2pd learns by itself, from libp2p's identify protocol and routing.
+This does not cover the addresses that p2pd learns by itself, from libp2p's identify protocol.
 """
 
 import ipaddress

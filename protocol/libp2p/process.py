@@ -35,6 +35,9 @@ _GO_SETTINGS = {"GOMEMLIMIT": "512MiB", "GOGC": "400"}
 """With these settings Go collects garbage less often, which saves a third of the CPU time for bulk data. The heap
 stays below 512 MiB."""
 _SMALL_GO_SETTINGS = {"GOMEMLIMIT": "64MiB", "GOGC": "25"}
+_MAX_MEMORY_BYTES = 1 << 30
+_SMALL_MAX_MEMORY_BYTES = 256 << 20
+_MEMORY_POLL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +54,6 @@ class DaemonConfig:
         port_mapping: whether to ask the router to forward our ports, with UPnP or NAT-PMP.
         saves_memory: whether to relay fewer connections and collect garbage more often, for a small server.
         public_relays: whether to meet peers through the public network (rendezvous.py); None for only if that is needed.
-        routes: whether p2pd tells other peers where to find each other, and whether they can be reached.
     """
 
     runtime_dir: Path
@@ -63,7 +65,6 @@ class DaemonConfig:
     port_mapping: bool = True
     saves_memory: bool = False
     public_relays: bool | None = None
-    routes: bool = True
 
 
 class DaemonProcess:
@@ -171,12 +172,12 @@ class DaemonProcess:
             "relayDiscovery": 0,
             "relay": 1,
             "relayService": 0,  # see protocol/libp2p/relay.py
-            "forceReachabilityPublic": int(config.relay_service),
-            "autonat": int(config.routes),
+            "forceReachabilityPublic": 1,  # or p2pd would ask connected strangers to test its port
+            "autonat": 0,  # it also turns on DCUtR, and both dial for strangers
             "natPortMap": int(config.port_mapping and not all(map(is_loopback, self.listen))),
             "connManager": 1,
             "connGrace": "10s",
-            "dhtServer": int(config.routes),
+            "dhtServer": 0,  # see protocol/libp2p/address_lookup.py
             "tls": 1,
             "noise": 0,
             "idleTimeout": "30s",
@@ -185,9 +186,26 @@ class DaemonProcess:
         return [f"-{name}={value}" for name, value in options.items() if value != ""]
 
     async def wait(self) -> None:
-        """Return when p2pd has ended."""
+        """Return when p2pd has ended, or must be ended because it uses too much memory.
+
+        p2pd has no limits of its own. It buffers any number of streams, and keeps what each new peer says about itself.
+        """
         assert self._child is not None
-        await self._child.wait()
+        assert self._drain is not None
+        child = self._child
+        ended = self._drain  # it ends with p2pd's output
+        while not ended.done():
+            with contextlib.suppress(psutil.Error):
+                if (used_bytes := psutil.Process(child.pid).memory_info().rss) > self._max_memory_bytes():
+                    logger.warning("p2pd uses %d MiB of memory; another machine may be flooding it", used_bytes >> 20)
+                    return
+            await asyncio.wait([ended], timeout=_MEMORY_POLL_S)
+
+    def _max_memory_bytes(self) -> int:
+        if self._config.saves_memory:
+            return _SMALL_MAX_MEMORY_BYTES
+        for_relaying_bytes = psutil.virtual_memory().total // 4 if self._config.relay_service else 0
+        return max(_MAX_MEMORY_BYTES, for_relaying_bytes)
 
     def terminate(self) -> None:
         """Ask p2pd to end, and do not wait for it."""

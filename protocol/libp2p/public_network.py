@@ -24,7 +24,6 @@ from protocol.libp2p.daemon import Daemon, binary_id
 from protocol.libp2p.hivemind import Multiaddr, MultiaddrError, PeerID
 from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage, read_protobuf, write_protobuf
-from protocol.libp2p.relay import HOP
 from protocol.wire.transport import Stream, Traffic
 
 BOOTSTRAP_VARIABLE = "LIBP2P_BOOTSTRAP_PEERS"
@@ -166,7 +165,7 @@ class PublicNetwork:
         """Whether the existing connection to a node still works. This also keeps the port open in the router."""
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with asyncio.timeout(QUERY_TIMEOUT_S):
-                if node in await self.daemon.connected_peers():
+                if await self.daemon.is_connected(node):
                     async with await self.daemon.open_stream(node, _PING, timeout_s=QUERY_TIMEOUT_S) as stream:
                         await stream.write(bytes(_PING_BYTES))
                         return await stream.read_exactly(_PING_BYTES) == bytes(_PING_BYTES)
@@ -200,11 +199,10 @@ async def visit(
     async def do_nothing(*_: object) -> None:
         pass
 
-    process = DaemonProcess(key_file, DaemonConfig(runtime_dir=runtime_dir, port_mapping=False, routes=False))
+    process = DaemonProcess(key_file, DaemonConfig(runtime_dir=runtime_dir, port_mapping=False))
     daemon = Daemon(process, traffic=traffic, on_stream=on_stream, on_respawn=do_nothing, before_call=do_nothing)
     await daemon.start()
     try:
-        await daemon.serve(HOP)  # or p2pd would relay for strangers
         yield PublicNetwork(daemon, bootstrap)
     finally:
         await daemon.shutdown()

@@ -5,6 +5,7 @@ connections that it relays are encrypted between their two ends. protocol/run/re
 """
 
 from protocol.identity import Identity
+from protocol.libp2p.address_lookup import ADDRESSES_PROTOCOL
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
@@ -17,6 +18,7 @@ def relay_server(identity: Identity, config: DaemonConfig, users: RelayUsers) ->
     refusing = Gate(transport)
     Gate(transport, users).present(identity, None)
     transport.daemon.call_guard.gate = refusing  # so that the server never becomes a part of a run's DHT
+    transport.unhandle(ADDRESSES_PROTOCOL)  # its users may be in different runs
     transport.offer_relay(True)
     transport.handle(REVOCATIONS_PROTOCOL, users.serve_revocations)
     return transport

@@ -331,7 +331,7 @@ class Rendezvous:
     async def _call_unless_connected(self, peer: PeerId) -> None:
         folder = await self._free_folders.get()
         try:
-            if peer in await self._daemon.connected_peers():
+            if await self._daemon.is_connected(peer):
                 return
             self._report_once(NOTICE)
             refused = Incoming(self._traffic)
@@ -363,7 +363,7 @@ class Rendezvous:
             if await self._dial(listener):
                 return
             await stream.read_exactly(1)
-            if peer in await self._daemon.connected_peers():
+            if await self._daemon.is_connected(peer):
                 return
             listen = [*network.daemon.listen, *self._daemon.listen]
             path = await self._punching.punch(stream, peer, listener.sources, listen=listen)

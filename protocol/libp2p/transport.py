@@ -2,7 +2,7 @@
 
 Each `Libp2pTransport` has its own p2pd process and exchanges the bytes of each stream with it through a Unix socket.
 The streams are plain libp2p streams, so any libp2p implementation can open them. Peers are reached at the addresses in
-their signed records, at the addresses given at the start, or through libp2p's own routing. A peer that
+their signed records, at the addresses given at the start, or at those that other members know (address_lookup.py). A peer that
 cannot be dialled is reached through its relays (reservations.py), and then directly if possible (hole_punching.py).
 If the run has no relay, the two meet through public ones (rendezvous.py).
 
@@ -14,13 +14,16 @@ import asyncio
 import contextlib
 import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from itertools import islice
-from typing import Self
+from typing import Any, Self
+from weakref import WeakValueDictionary
 
 from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
-from protocol.identity import Identity, PeerId
+from protocol.identity import Identity, PeerId, is_peer_id
+from protocol.libp2p.address_lookup import ADDRESSES_PROTOCOL, ask_for_addresses, serve_addresses
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, is_relayed, on_this_machine, split_address
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
@@ -61,6 +64,12 @@ _NUM_RECONNECTS = 4
 _MAX_RELAYED_IN_LITTLE_MEMORY = 64
 _MAX_KNOWN_PEERS = 4096
 _MAX_ADDRESSES_PER_PEER = 8
+_NUM_ASKED = 3
+"""Nodes that are asked for the addresses of a peer."""
+_MAX_LOOKUPS = 4
+"""Requests for addresses to one node at the same time. More would use up the streams that it allows us."""
+_LOOKUP_DELAY_S = 1.0
+"""Known addresses are dialled for this long before other nodes are asked."""
 
 
 class Libp2pTransport(Transport):
@@ -132,7 +141,9 @@ class Libp2pTransport(Transport):
             addresses=self.addresses,
             report=report,
         )
-        self.dht = Libp2pDht(self.daemon, validator)
+        self.dht = Libp2pDht(self.daemon, validator, connect=self._connect_for_call)
+        self.incoming.handlers[ADDRESSES_PROTOCOL] = partial(serve_addresses, addresses_of=self._addresses_of)
+        self._lookups = WeakValueDictionary[tuple[PeerId, bool], asyncio.Semaphore]()
         self._tasks = BackgroundTasks()
         self._registrations = BackgroundTasks()
         self._is_running = False
@@ -219,11 +230,15 @@ class Libp2pTransport(Transport):
         try:
             async with asyncio.timeout(timeout_s):
                 await self._ready()
-                if peer in self._known or any(self._reservations.groups):
-                    await self._try_connect(peer, timeout_s)
+                await self._find(peer, timeout_s)
                 return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)
         except TimeoutError:
             raise DeadlineError(f"no stream to {peer} within {timeout_s:g} s") from None
+
+    async def open_if_connected(self, peer: PeerId, protocol: str) -> Stream:
+        if not await self.daemon.is_connected(peer):
+            raise PeerUnreachableError(f"{peer} is no longer connected")
+        return await self.daemon.open_stream(peer, protocol, timeout_s=_CONNECT_TIMEOUT_S)
 
     async def dial_back(self, stream: Stream, ports: list[int]) -> Reach:
         assert isinstance(stream, Libp2pStream)
@@ -236,7 +251,8 @@ class Libp2pTransport(Transport):
             return "hole"
         return "relay" if self._relay.is_on and await can_relay_to(self.daemon, stream.peer) else "none"
 
-    async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:
+    def _permitted(self, peer: PeerId, addresses: list[str]) -> dict[str, str]:
+        """Those addresses from another node that belong to `peer` and may be dialled, each with its path."""
         paths: dict[str, str] = {}
         for address in addresses[:_MAX_ADDRESSES_PER_PEER]:
             try:
@@ -245,7 +261,10 @@ class Libp2pTransport(Transport):
                 continue
             if named == peer != self.peer_id:
                 paths |= {each: each.removesuffix(f"/p2p/{peer}") for each in self._dial_policy.permitted(address)}
-        if paths:
+        return paths
+
+    async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:
+        if paths := self._permitted(peer, addresses):
             self._known.pop(peer, None)
             self._known[peer] = list(paths.values())
             if len(self._known) > _MAX_KNOWN_PEERS:
@@ -256,7 +275,6 @@ class Libp2pTransport(Transport):
         try:
             await self.daemon.start()
             await self.dht.start()
-            # Without a handler for HOP, p2pd answers with its own relay, which cuts connections after 128 KiB.
             for protocol in [HOP, *self.incoming.handlers]:
                 await self.daemon.serve(protocol)
             self._is_running = True
@@ -298,35 +316,67 @@ class Libp2pTransport(Transport):
         """Connect at any of these paths. Raises PeerUnreachableError."""
         if PUBLIC_RELAYS not in paths:
             return await self.daemon.connect(peer, paths, timeout_s=timeout_s)
-        if peer in await self.daemon.connected_peers():
+        if await self.daemon.is_connected(peer):
             return self.rendezvous.note_connection(peer)
-        attempts = [asyncio.create_task(self.rendezvous.connect(peer))]
+        attempts = [self.rendezvous.connect(peer)]  # first, because its error says most
         if others := [path for path in paths if path != PUBLIC_RELAYS]:
-            attempts.append(asyncio.create_task(self.daemon.connect(peer, others, timeout_s=timeout_s)))
-        try:
-            for attempt in asyncio.as_completed(attempts):
-                with contextlib.suppress(PeerUnreachableError):
-                    return await attempt
-            return attempts[0].result()  # raises the error that says most
-        finally:
-            for task in attempts:
-                task.cancel()
-            await asyncio.gather(*attempts, return_exceptions=True)
+            attempts.append(self.daemon.connect(peer, others, timeout_s=timeout_s))
+        return await _first_success(attempts)
 
     async def _try_connect(self, peer: PeerId, timeout_s: float) -> bool:
         try:
-            paths = self._paths(peer) or self._reservations.likely_paths(peer)
-            await self._connect(peer, paths, timeout_s=timeout_s)
+            await self._connect(peer, self._paths(peer), timeout_s=timeout_s)
         except PeerUnreachableError as error:
             logger.debug("%s", error)
             return False
         return True
 
+    async def _find(self, peer: PeerId, timeout_s: float) -> None:
+        """Connect to a peer at its known addresses, or at those that other nodes give. Raises PeerUnreachableError."""
+        if await self.daemon.is_connected(peer):
+            return self.rendezvous.note_connection(peer)
+        has_failed = asyncio.Event()
+
+        async def dial_known() -> None:
+            try:
+                await self._connect(peer, self._paths(peer), timeout_s=timeout_s)
+            except PeerUnreachableError as error:
+                has_failed.set()
+                raise PeerUnreachableError(f"{peer} is not reachable: {error}") from None
+
+        async def ask_and_dial(node: PeerId) -> None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LOOKUP_DELAY_S):
+                    await has_failed.wait()
+            told = self._permitted(peer, await self._ask(node, of=peer)).values()
+            await self.daemon.connect(peer, [path for path in told if path != PUBLIC_RELAYS], timeout_s=timeout_s)
+
+        connected = await self.daemon.connected_peers()
+        likely = dict.fromkeys([*self.dht.likely_neighbours(peer), *self._initial] if is_peer_id(peer) else [])
+        asked = [node for node in likely if node in connected][:_NUM_ASKED]
+        return await _first_success([dial_known(), *map(ask_and_dial, asked)])
+
+    async def _ask(self, node: PeerId, *, of: PeerId) -> list[str]:
+        """Questions about the node itself have their own limit, because the answers to the others wait for them."""
+        async with self._lookups.setdefault((node, node == of), asyncio.Semaphore(_MAX_LOOKUPS)):
+            return await ask_for_addresses(self.daemon, node, of=of)
+
+    async def _addresses_of(self, peer: PeerId) -> list[str]:
+        """What this node tells a member that looks for `peer`."""
+        if peer == self.peer_id:
+            return await self.addresses()
+        if self.incoming.gate is not None and self.incoming.member(peer) is None:
+            return []
+        known = [f"{path}/p2p/{peer}" for path in self._known.get(peer, [])]
+        if known and not await self.daemon.is_connected(peer):
+            return known
+        return await self._ask(peer, of=peer) or known
+
     async def _connect_for_call(self, peer: PeerId) -> None:
-        """Connect through a relay if that may be needed. A peer in the routing table is connected already."""
-        paths = self._paths(peer) or self._reservations.likely_paths(peer)
-        if any(map(is_relayed, paths)) and not self.dht.knows(peer):
-            await self._try_connect(peer, _CONNECT_TIMEOUT_S)
+        """p2pd knows the way to a peer in the routing table already."""
+        if not self.dht.knows(peer):
+            with contextlib.suppress(PeerUnreachableError):  # the call then fails in the way that hivemind expects
+                await self._find(peer, _CONNECT_TIMEOUT_S)
 
     async def _reconnect(self) -> None:
         """Dial some known peers that are missing in the routing table, and join the DHT through them."""
@@ -376,3 +426,17 @@ class Libp2pTransport(Transport):
         members = [peer for peer in relayed if self.incoming.gate is None or self.incoming.member(peer)]
         self.traffic.num_relayed_peers = len(members)
         await self._hole_punching.improve(members)
+
+
+async def _first_success(attempts: Sequence[Coroutine[Any, Any, None]]) -> None:
+    """Run attempts to connect at the same time, until one succeeds. If all fail, raise the error of the first one."""
+    tasks = [asyncio.create_task(attempt) for attempt in attempts]
+    try:
+        for ended in asyncio.as_completed(tasks):
+            with contextlib.suppress(PeerUnreachableError):
+                return await ended
+        return tasks[0].result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -134,7 +134,10 @@ class Gate(Gatekeeper):
 
     async def _ask(self, peer: PeerId, membership: AdmittedPeers) -> None:
         with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with asyncio.timeout(ASK_TIMEOUT_S), await self._transport.open(peer, CERTIFICATE_PROTOCOL) as stream:
+            async with (
+                asyncio.timeout(ASK_TIMEOUT_S),
+                await self._transport.open_if_connected(peer, CERTIFICATE_PROTOCOL) as stream,
+            ):
                 try:
                     membership.admit(peer, (await read_message(stream, CertificateReply)).certificate)
                 finally:

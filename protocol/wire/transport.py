@@ -270,12 +270,16 @@ class Transport(ABC):
 
     @abstractmethod
     async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = 10.0) -> Stream:
-        """Open a stream to `peer`, using existing connections, known addresses or the DHT's routing.
+        """Open a stream to `peer`, using existing connections, known addresses or those that other members know.
 
         Raises:
             PeerUnreachableError: the peer cannot be reached or does not serve `protocol`.
             DeadlineError: the stream was not open within `timeout_s`.
         """
+
+    async def open_if_connected(self, peer: PeerId, protocol: str) -> Stream:
+        """Like `open`, but without dialling. This is for strangers, which can give a third party's address as their own."""
+        return await self.open(peer, protocol)
 
     @abstractmethod
     async def dial_back(self, stream: Stream, ports: list[int]) -> Reach:

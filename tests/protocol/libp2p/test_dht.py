@@ -50,7 +50,7 @@ async def test_a_search_returns_only_nodes_that_answer() -> None:
         await asyncio.sleep(3.0)
         return None
 
-    dht = Libp2pDht(mock.Mock(), None)
+    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
     dht._node = mock.Mock(node_id=DHTID.generate("own"), _call_find_with_blacklist=find)
     dht._node.protocol.bucket_size = 20
     dht._node.protocol.routing_table.get_nearest_neighbors.return_value = [*real.items()]
@@ -73,7 +73,7 @@ async def test_heartbeats_search_again_only_after_a_while_or_when_a_holder_fails
         await dht.get("key")
         return len(asked)
 
-    dht = Libp2pDht(mock.Mock(), None)
+    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
     dht._node = mock.MagicMock(node_id=DHTID.generate("own"), _call_find_with_blacklist=find)
     dht._node.protocol.bucket_size = 20
     dht._node.protocol.routing_table.get_nearest_neighbors.return_value = [*nodes.items()]
@@ -89,7 +89,7 @@ async def test_heartbeats_search_again_only_after_a_while_or_when_a_holder_fails
 async def test_a_trusted_node_holds_a_key_that_public_peers_surround() -> None:
     key, trusted = DHTID.generate(source="key"), identity(1).peer_id
     sybils = {DHTID(int(key) ^ number): PeerID.from_base58(identity(number).peer_id) for number in range(2, 32)}
-    dht = Libp2pDht(mock.Mock(), None)
+    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
     dht.gate = mock.Mock(is_trusted=False, trusted_peers=lambda: [trusted])
     dht.gate.member = lambda peer: Member(invitation="any", is_trusted=peer == trusted)
     dht._daemon.peer_id = PeerID.from_base58(identity(0).peer_id)

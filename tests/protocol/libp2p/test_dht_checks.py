@@ -18,10 +18,12 @@ def test_forged_answers_that_would_end_or_misdirect_a_search_are_refused() -> No
     endless = dht_pb2.FindResult(type=dht_pb2.FOUND_DICTIONARY, value=b"", expiration_time=math.inf)
     forged = dht_pb2.FindResult(nearest_node_ids=[node_id(peer).to_bytes()], nearest_peer_ids=[other.to_bytes()])
     honest = dht_pb2.FindResult(nearest_node_ids=[node_id(other).to_bytes()], nearest_peer_ids=[other.to_bytes()])
+    long = dht_pb2.FindResult(nearest_node_ids=[node_id(PeerID(bytes(65))).to_bytes()], nearest_peer_ids=[bytes(65)])
     check_response(dht_pb2.FindResponse(results=[honest]), peer)
     for bad in (
         dht_pb2.FindResponse(results=[endless]),
         dht_pb2.FindResponse(results=[forged]),
+        dht_pb2.FindResponse(results=[long]),
         dht_pb2.PingResponse(peer=dht_pb2.NodeInfo(node_id=node_id(other).to_bytes())),
     ):
         with pytest.raises(ProtocolError):

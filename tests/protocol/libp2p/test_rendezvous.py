@@ -16,13 +16,14 @@ from protocol.libp2p import public_network
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router
 from protocol.libp2p.daemon import binary_id
 from protocol.libp2p.hivemind import Multiaddr
-from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage
+from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage, read_protobuf, write_protobuf
 from protocol.libp2p.public_network import BOOTSTRAP_VARIABLE, OutsideView, PublicNetwork, bootstrap_nodes
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.membership import Membership
 from protocol.run.run_facts import RunFacts
-from tests.protocol.nodes import answers, transport_in
+from protocol.wire.transport import Stream
+from tests.protocol.nodes import answers, echo, transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, ticket, virtual
 from tests.waiting import eventually
 
@@ -32,7 +33,13 @@ MANIFEST = manifest(ORGANISER)
 @contextlib.asynccontextmanager
 async def public_node(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Libp2pTransport]:
     monkeypatch.setattr("protocol.libp2p.rendezvous.HEAD_START_S", 0.0)
+
+    async def name_no_nodes(stream: Stream) -> None:
+        await write_protobuf(stream, await read_protobuf(stream, KademliaMessage, max_bytes=100))
+
     async with transport_in(folder / "p", relay_service=True) as node:
+        node.handle("/ipfs/kad/1.0.0", name_no_nodes)
+        node.handle("/ipfs/ping/1.0.0", echo)
         monkeypatch.setenv(BOOTSTRAP_VARIABLE, (await node.addresses())[0])
         yield node
 
