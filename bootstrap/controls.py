@@ -20,13 +20,13 @@ from bootstrap.amendments.amending import (
 from bootstrap.amendments.length_change import Reached, reached_by
 from bootstrap.invitation_book import InvitationBook, opened_book
 from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
-from node.runtime.home import ADDRESSES_FILE, Home, blobs_of, kept_manifest, read_list
+from node.runtime.home import ADDRESSES_FILE, RELAYS_FILE, Home, blobs_of, kept_manifest, read_list
 from node.status.store import SeenRecord, stored_records
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
 from protocol.run.control import MAX_REVOKED, Control
-from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink
+from protocol.run.invitation_link import MAX_ADDRESSES, MAX_RELAYS, InvitationLink
 from protocol.run.invitations import Invitation, Kind, Ticket
 from protocol.run.ledger import earliest_end
 from protocol.run.manifest import Manifest
@@ -141,7 +141,8 @@ class Controls:
         addresses = read_list(self.folder / ADDRESSES_FILE)[:MAX_ADDRESSES]
         if not addresses:
             raise UserError("the run has no address yet; start `llm-node bootstrap MANIFEST` first")
-        return InvitationLink(run=self.manifest.run_id, addresses=addresses, ticket=ticket).encode()
+        relays = read_list(self.folder / RELAYS_FILE)[:MAX_RELAYS]
+        return InvitationLink(run=self.manifest.run_id, addresses=addresses, ticket=ticket, relays=relays).encode()
 
     def invite(self, *, kind: Kind, name: str = "", lasts_s: float | None = None) -> Ticket:
         """Issue an invitation. Without `lasts_s`, it never expires."""

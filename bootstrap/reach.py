@@ -24,7 +24,8 @@ _WORKS: dict[Way, str] = {
     "add --public-relays.",
     "relay": "Friends can reach this machine through a relay of this run.",
     "hole": "Friends can reach this machine, although it has no open port: public relays introduce them, and they then "
-    "connect directly. That fails only if a friend's router gives each connection a random port.",
+    "connect directly. Some routers, firewalls and guest Wi-Fi networks prevent that; such friends need a relay of this "
+    "run (docs/network.md).",
 }
 
 
@@ -61,8 +62,11 @@ def unreachable_text(way: Way | None, *, port: str, uses_public_relays: bool, or
             "Use another network, such as home Wi-Fi instead of a mobile or campus network.",
         ]
     elif uses_public_relays:
-        cause = "it has no open port, and no public relay answers"
-        easiest = ["Check the internet connection. A firewall must allow outgoing TCP connections to any port."]
+        cause = "it has no open port, and no public relay can be found"
+        easiest = [
+            "Check the internet connection. A firewall must allow outgoing TCP connections to any port.",
+            "The known IPFS nodes may be gone: set LIBP2P_BOOTSTRAP_PEERS to the address of any running one.",
+        ]
     else:
         cause = "it has no open port, and public relays are turned off"
         easiest = ["Leave out --no-public-relays, and do not set LIBP2P_BOOTSTRAP_PEERS to nothing."]

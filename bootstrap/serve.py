@@ -11,7 +11,7 @@ import json
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -46,6 +46,7 @@ from node.learners.script.custom_weights import fetch_custom_weights
 from node.runtime.compute import Compute, ThreadCompute
 from node.runtime.home import (
     ADDRESSES_FILE,
+    RELAYS_FILE,
     Home,
     blobs_of,
     keep_manifest,
@@ -124,9 +125,10 @@ async def serve_run(
         identity = Identity.load_or_create(home.identity)
         repair_small_files(home)
         signed = _local_manifest(home, source, identity, is_new_run=options.is_new_run)
+        link = source if isinstance(source, InvitationLink) else None
         transport = Libp2pTransport(
             identity=identity,
-            config=config,
+            config=replace(config, link_relays=link.relays if link else (), public_nodes_file=home.public_nodes),
             validator=validate_entry,
             report=lambda text: events.info("public_relays", text),
         )
@@ -138,7 +140,6 @@ async def serve_run(
         async with transport:
             is_first_run = not (options.is_new_run or published_runs(home, identity.peer_id))
             asks_peers = signed is None or (is_first_run and bool(config.initial_peers))
-            link = source if isinstance(source, InvitationLink) else None
             ask = partial(manifest_of_peers, home, transport, addresses=config.initial_peers, link=link, events=events)
             if signed is None:
                 signed = await ask()
@@ -247,8 +248,11 @@ async def serve(
                 fetch_custom_weights(manifest, node) if manifest.custom else fetch_initial_files(manifest, node, None)
             )
             approval = _start_callbacks(home, node, controls, compute=compute, options=options)
+            relays = await transport.public_relays()
             addresses = await transport.addresses()
-            link = InvitationLink(run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket).encode()
+            link = InvitationLink(
+                run=manifest.run_id, addresses=_for_links(addresses), ticket=ticket, relays=relays
+            ).encode()
             await _store_link_addresses(node, controls)
             events.detail(
                 "serving",
@@ -384,10 +388,11 @@ async def _store_link_addresses(node: StatusNode, controls: Controls) -> None:
     for peer, record in sorted(node.directory.trusted_trainers.items()):
         usable = await node.transport.learn(peer, record.addresses)
         addresses += [address for address in usable if _is_on_internet(address) == is_on_internet][:1]
-    path = controls.folder / ADDRESSES_FILE
-    if addresses[:MAX_ADDRESSES] != read_list(path):
-        with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones
-            write_state(path, json.dumps(addresses[:MAX_ADDRESSES]).encode(), is_cache=True)
+    relays = await node.transport.public_relays()
+    for name, content in {ADDRESSES_FILE: addresses[:MAX_ADDRESSES], RELAYS_FILE: relays}.items():
+        if content != read_list(controls.folder / name):
+            with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones
+                write_state(controls.folder / name, json.dumps(content).encode(), is_cache=True)
 
 
 class _SwarmWatch:

@@ -44,10 +44,11 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
     home = Home(Path(request.home))
     scratch = Home(Path(request.scratch))
     visitor = Identity.load_or_create(scratch.identity)
+    link = InvitationLink.decode(request.link) if request.link else None
     notice: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     async with contextlib.AsyncExitStack() as stack:
         # First, because p2pd needs some seconds to let the router open its port.
-        finding, transport = await _start_node(stack, visitor, request, report=notice.set_result)
+        finding, transport = await _start_node(stack, visitor, request, home=home, link=link, report=notice.set_result)
         yield finding
         for check in (check_kernels, check_extras):
             yield check()
@@ -58,7 +59,6 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
             yield finding
         finding, identity = check_home(home)
         yield finding
-        link = InvitationLink.decode(request.link) if request.link else None
         wanted = Wanted(home, tuple(request.addresses), link, PeerOptions())
         member = identity or visitor
         node = None
@@ -93,7 +93,13 @@ def _present(transport: Libp2pTransport, wanted: Wanted, *, visitor: Identity, m
 
 
 async def _start_node(
-    stack: contextlib.AsyncExitStack, identity: Identity, request: CheckRequest, *, report: Callable[[str], None]
+    stack: contextlib.AsyncExitStack,
+    identity: Identity,
+    request: CheckRequest,
+    *,
+    home: Home,
+    link: InvitationLink | None,
+    report: Callable[[str], None],
 ) -> tuple[Finding, Libp2pTransport | None]:
     listen = on_all_interfaces(request.port)
     try:
@@ -103,7 +109,12 @@ async def _start_node(
         listen = on_all_interfaces(0)
     runtime = Home(Path(request.scratch)).runtime
     config = DaemonConfig(
-        runtime_dir=runtime, listen=listen, port_mapping=request.port_mapping, public_relays=request.public_relays
+        runtime_dir=runtime,
+        listen=listen,
+        port_mapping=request.port_mapping,
+        public_relays=request.public_relays,
+        link_relays=link.relays if link else (),
+        public_nodes_file=home.public_nodes,
     )
     transport = Libp2pTransport(identity=identity, config=config, validator=None, report=report)
     Gate(transport)  # refuses all peers

@@ -164,7 +164,8 @@ def _run_finding(found: RunNode | None, problems: list[str], *, addresses: list[
         others = f" or {len(addresses) - 1} more" * (len(addresses) > 1)
         remedy = "check your network and this machine's date; ask the organiser whether the node is running"
         if any(map(is_public, addresses)):
-            remedy += ". If it is, its firewall blocks that port, and it must start with --public-relays"
+            remedy += ". If it is, a firewall on either side blocks that port. "
+            remedy += "Try another network, or ask the organiser to start with --public-relays"
         return Finding("run", "failure", f"no node answers{first}{others}", remedy)
     name = found.membership.facts.manifest.name
     if found.is_bootstrap_node:

@@ -45,7 +45,12 @@ async def _fetch(request: FetchRequest, home: Home) -> bytes | FetchFailure:
     may_call = inquiry.public_relays and PUBLIC_RELAYS in request.paths
     listen = on_all_interfaces(0) if may_call else ["/ip4/127.0.0.1/tcp/0"]  # a called node may connect back
     config = DaemonConfig(
-        runtime_dir=home.runtime, listen=listen, port_mapping=False, public_relays=inquiry.public_relays
+        runtime_dir=home.runtime,
+        listen=listen,
+        port_mapping=False,
+        public_relays=inquiry.public_relays,
+        link_relays=inquiry.link_relays,
+        public_nodes_file=inquiry.public_nodes_file,
     )
     own = Identity.load_or_create(home.identity)
     transport = Libp2pTransport(identity=own, config=config, validator=None, report=_tell_once)

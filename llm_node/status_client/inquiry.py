@@ -1,6 +1,8 @@
 """Chooses the nodes that `llm-node status` asks, and the member in whose name it asks."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from node.runtime.home import ADDRESSES_FILE, LOCAL_FILE, Home, load_run, read_certificate, read_list
 from protocol.errors import UserError
@@ -17,6 +19,7 @@ class Inquiry:
     Attributes:
         ticket: that of the invitation link. Only it can certify the client's own key, which the run's relays demand.
         public_relays: whether they may be used to reach a node without an open port.
+        link_relays: see `DaemonConfig`, also for `public_nodes_file`.
     """
 
     addresses: list[str]
@@ -24,6 +27,8 @@ class Inquiry:
     certificate: Certificate | None = None
     ticket: Ticket | None = None
     public_relays: bool = True
+    link_relays: Sequence[str] = ()
+    public_nodes_file: Path | None = None
 
 
 def inquiry_of(
@@ -39,7 +44,13 @@ def inquiry_of(
         UserError: there are no addresses, and the home has no such run.
     """
     temporary = Identity.generate()
-    stranger = Inquiry(addresses=addresses, member=temporary, public_relays=public_relays)
+    stranger = Inquiry(
+        addresses=addresses,
+        member=temporary,
+        public_relays=public_relays,
+        link_relays=link.relays if link else (),
+        public_nodes_file=home.public_nodes,
+    )
     if link is not None:
         return replace(stranger, certificate=link.ticket.certify(temporary.peer_id), ticket=link.ticket)
     if not addresses and not home.runs():

@@ -248,8 +248,8 @@ def _not_found(wanted: Wanted, failures: list[str]) -> str:
         other = "You can also add a running peer's address with another --peer"
         if any(map(is_public, wanted.link.addresses)):
             return (
-                f"{problem}; either the organiser's machine is offline, or its firewall blocks that port and it must "
-                f"start with --public-relays. {other}"
+                f"{problem}; either the organiser's machine is offline, or a firewall on either side blocks that port. "
+                f"Try another network, or ask the organiser to start with --public-relays. {other}"
             )
         place = (
             "on the organiser's machine"

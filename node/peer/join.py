@@ -62,7 +62,13 @@ async def join(
         await wait_for_quota(monitor, events)
         given = tuple(config.initial_peers)
         wanted = Wanted(home, given, link, peer_options)
-        config = replace(config, initial_peers=wanted.addresses, cached_peers=wanted.cached_addresses)
+        config = replace(
+            config,
+            initial_peers=wanted.addresses,
+            cached_peers=wanted.cached_addresses,
+            link_relays=link.relays if link else (),
+            public_nodes_file=home.public_nodes,
+        )
         transport = Libp2pTransport(
             identity=identity,
             config=config,

@@ -3,6 +3,7 @@
     <home>/identity.key            the peer's Ed25519 key, 0600 (see `llm-node identity`)
     <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
     <home>/prepared/               the blobs that `llm-node init` has made; never served from here
+    <home>/public_nodes.txt        public IPFS nodes that have answered; a cache without a copy
     <home>/train/                  the manifests that `llm-node train` has made (bootstrap/saved_run.py)
     <home>/wandb/                  the files of the library `wandb`, with `--wandb`
     <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, peers.json, reputations.json, events.jsonl, status.db
@@ -37,6 +38,8 @@ from protocol.wire.messages import decode_message, encode_message
 
 ADDRESSES_FILE = "addresses.json"
 """In the organiser's folder of a run: the addresses for new invitation links."""
+RELAYS_FILE = "relays.json"
+"""Beside it: the public relays for new invitation links."""
 LOCAL_FILE = "local.json"
 """In the folder of a run: where programs on this machine reach the home's node."""
 _MAX_RUNTIME_BYTES = 80
@@ -139,6 +142,11 @@ class Home:
     def traffic(self) -> Path:
         """The file with the traffic of each month."""
         return self.root / "traffic.json"
+
+    @property
+    def public_nodes(self) -> Path:
+        """The file with the public IPFS nodes that have answered last."""
+        return self.root / "public_nodes.txt"
 
     @property
     def runtime(self) -> Path:

@@ -54,6 +54,8 @@ class DaemonConfig:
         port_mapping: whether to ask the router to forward our ports, with UPnP or NAT-PMP.
         saves_memory: whether to relay fewer connections and collect garbage more often, for a small server.
         public_relays: whether to meet peers through the public network (rendezvous.py); None for only if that is needed.
+        link_relays: the public relays that the invitation link names.
+        public_nodes_file: remembers public nodes for later sessions.
     """
 
     runtime_dir: Path
@@ -65,6 +67,8 @@ class DaemonConfig:
     port_mapping: bool = True
     saves_memory: bool = False
     public_relays: bool | None = None
+    link_relays: Sequence[str] = ()
+    public_nodes_file: Path | None = None
 
 
 class DaemonProcess:

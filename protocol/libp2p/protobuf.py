@@ -25,7 +25,7 @@ _SCHEMA = {
     ],
     "StopMessage": [("int32", "type", 1), ("Peer", "peer", 2), ("int32", "status", 4)],
     "KademliaMessage": [("int32", "type", 1), ("bytes", "key", 2), ("repeated Peer", "closer_peers", 8)],
-    "IdentifyMessage": [("bytes", "observed_address", 4)],
+    "IdentifyMessage": [("repeated bytes", "protocols", 3), ("bytes", "observed_address", 4)],
 }
 """The fields of each message, as (type, name, number)."""
 _MAX_LENGTH_BYTES = 3

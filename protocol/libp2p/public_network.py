@@ -5,6 +5,8 @@ pass a public relay. It stores nothing in the public DHT, and does not serve it.
 
 Why not p2pd's DHT client: it sends queries in the background for as long as it runs, and it dials every address that a
 stranger names, also private ones and those of its outdated QUIC. The lookup here dials only public IPv4 addresses, with TCP.
+
+The entry nodes of IPFS may be gone. So a lookup also begins at the relays in the invitation link, and at remembered nodes.
 """
 
 import asyncio
@@ -12,12 +14,14 @@ import contextlib
 import hashlib
 import ipaddress
 import os
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+import re
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from protocol.errors import LlmNodeError, UserError
+from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import is_public
 from protocol.libp2p.daemon import Daemon, binary_id
@@ -43,7 +47,9 @@ LOOKUP_TIMEOUT_S = 20.0
 _MAX_PARALLEL_QUERIES = 6
 _SLOW_S = 1.5
 """Many public nodes never answer. After this time, a query no longer holds up further ones."""
-_MAX_QUERIES = 120
+_MAX_QUERIES = 150
+_NUM_REMEMBERED = 24
+_NODE_ADDRESS = re.compile(r"(/ip4/[0-9.]+/tcp/[0-9]+)/p2p/([1-9A-HJ-NP-Za-km-z]{46,53})")
 _MAX_PEERS_PER_ANSWER = 20
 _MAX_PATHS_PER_PEER = 2
 _NUM_OBSERVERS = 4
@@ -61,7 +67,7 @@ Nodes = dict[PeerId, list[str]]
 
 
 def bootstrap_nodes() -> Nodes:
-    """The nodes at which a lookup begins.
+    """The entry nodes.
 
     Raises:
         UserError: BOOTSTRAP_VARIABLE has a malformed address.
@@ -79,6 +85,71 @@ def bootstrap_nodes() -> Nodes:
             raise UserError(f"{BOOTSTRAP_VARIABLE} has {address[:100]!a}; use addresses like /ip4/…/tcp/…/p2p/…")
         nodes.setdefault(PeerId(peer), []).append(path)
     return nodes
+
+
+class KnownNodes:
+    """The nodes at which a lookup begins.
+
+    Raises:
+        UserError: BOOTSTRAP_VARIABLE has a malformed address.
+    """
+
+    def __init__(self, config: DaemonConfig) -> None:
+        self.entry = bootstrap_nodes()
+        self.in_link = _checked(config.link_relays)
+        self._file = config.public_nodes_file
+        self._remembered: list[str] = []
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                self._remembered = self._file.read_text(errors="replace").split()[:_NUM_REMEMBERED]
+
+    def all(self) -> Nodes:
+        """Each node with its addresses from all sources."""
+        nodes: Nodes = {}
+        for source in (self.entry, self.in_link, _checked(self._remembered)):
+            for node, paths in source.items():
+                nodes[node] = list(dict.fromkeys([*nodes.get(node, []), *paths]))
+        return nodes
+
+    def remember(self, addresses: Sequence[str]) -> None:
+        """Note nodes that have just answered. Older ones go only to make room, because this machine may be offline."""
+        self._remembered = list(dict.fromkeys([*addresses, *self._remembered]))[:_NUM_REMEMBERED]
+        if addresses and self._file is not None:
+            with contextlib.suppress(OSError):
+                write_atomically(self._file, ["\n".join(self._remembered).encode()], is_cache=True)
+
+
+def _checked(addresses: Iterable[str]) -> Nodes:
+    """The nodes at those full addresses that are well formed and public."""
+    nodes: Nodes = {}
+    for match in map(_NODE_ADDRESS.fullmatch, addresses):
+        if match is not None and _may_dial(match[1]):
+            nodes.setdefault(PeerId(match[2]), []).append(match[1])
+    return nodes
+
+
+class _Candidates:
+    """The addresses that answers give for each node. An answer may be false, so each different one can be tried."""
+
+    def __init__(self) -> None:
+        self.tried: set[tuple[PeerId, frozenset[str]]] = set()
+        self._votes = defaultdict[PeerId, Counter[frozenset[str]]](Counter)
+
+    @property
+    def untried(self) -> set[PeerId]:
+        return {node for node, votes in self._votes.items() if votes}
+
+    def add(self, nodes: Nodes) -> None:
+        for node, paths in nodes.items():
+            if (node, frozenset(paths)) not in self.tried:
+                self._votes[node][frozenset(paths)] += 1
+
+    def take(self, node: PeerId) -> list[str]:
+        """The untried addresses of a node on which most answers agree."""
+        ((paths, _),) = self._votes[node].most_common(1)
+        del self._votes[node][paths]
+        self.tried.add((node, paths))
+        return sorted(paths)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +176,7 @@ class PublicNetwork:
         """The live nodes whose ids are nearest to `target`, the nearest one first. They are connected afterwards."""
         loop = asyncio.get_running_loop()
         goal = _position(target)
-        nodes = dict(self._bootstrap)
+        candidates = _Candidates()
         asked_at_s: dict[PeerId, float] = {}
         running: dict[asyncio.Task[Nodes | None], PeerId] = {}
         live: set[PeerId] = set()
@@ -113,15 +184,21 @@ class PublicNetwork:
         def nearest_of(some: set[PeerId]) -> list[PeerId]:
             return sorted(some - {target}, key=lambda node: _position(node) ^ goal)[:NUM_NEAREST]
 
+        def ask(node: PeerId) -> None:
+            asked_at_s[node] = loop.time()
+            running[asyncio.create_task(self._ask_for_nearer(node, candidates.take(node), target))] = node
+
+        candidates.add(self._bootstrap)
+        for node in self._bootstrap:  # all at once, because most may be gone, and the nearest ones may lie
+            ask(node)
         deadline_s = loop.time() + LOOKUP_TIMEOUT_S
         try:
             while loop.time() < deadline_s:
                 recent = {node for node in running.values() if loop.time() < asked_at_s[node] + _SLOW_S}
-                unasked = nodes.keys() - asked_at_s.keys()
-                room = min(_MAX_PARALLEL_QUERIES - len(recent), _MAX_QUERIES - len(asked_at_s))
+                unasked = candidates.untried - live - recent
+                room = max(0, min(_MAX_PARALLEL_QUERIES - len(recent), _MAX_QUERIES - len(candidates.tried)))
                 for node in [each for each in nearest_of(live | recent | unasked) if each in unasked][:room]:
-                    asked_at_s[node] = loop.time()
-                    running[asyncio.create_task(self._ask_for_nearer(node, nodes[node], target))] = node
+                    ask(node)
                 if not running or live.issuperset(nearest_of(live | unasked | set(running.values()))):
                     break
                 done, _ = await asyncio.wait(running, timeout=_SLOW_S / 4, return_when=asyncio.FIRST_COMPLETED)
@@ -129,7 +206,7 @@ class PublicNetwork:
                     node = running.pop(query)
                     if (named := query.result()) is not None:
                         live.add(node)
-                        nodes = named | nodes
+                        candidates.add(named)
             return nearest_of(live)
         finally:
             for query in running:
@@ -152,6 +229,14 @@ class PublicNetwork:
         }
         return {peer: paths[:_MAX_PATHS_PER_PEER] for peer, paths in named.items() if paths}
 
+    async def addresses_of(self, nodes: Iterable[PeerId]) -> list[str]:
+        """The full public addresses at which these nodes are connected. Those in the answers may be false."""
+        addresses = []
+        for node in nodes:
+            paths = map(_path_of, await self.daemon.remote_addresses(node))
+            addresses += [f"{path}/p2p/{node}" for path in paths if _may_dial(path)][:1]
+        return addresses
+
     async def outside_view(self, nodes: Sequence[PeerId]) -> OutsideView:
         """How some of these connected nodes see the port of this visit. The majority counts, because a node can lie."""
         seen = await asyncio.gather(*(observed_path(self.daemon, node) for node in nodes[:_NUM_OBSERVERS]))
@@ -159,7 +244,7 @@ class PublicNetwork:
         if not counts:
             return OutsideView()
         ((path, count),) = counts.most_common(1)
-        return OutsideView(path=path, has_random_ports=count == 1 and len(counts) > 1)
+        return OutsideView(path=path, has_random_ports=count == 1 and len(counts) > 2)
 
     async def is_alive(self, node: PeerId) -> bool:
         """Whether the existing connection to a node still works. This also keeps the port open in the router."""

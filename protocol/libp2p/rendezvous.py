@@ -1,7 +1,7 @@
 """Connects two nodes that have no open port and no common relay, through the public network (public_network.py).
 
 A node that cannot be reached *listens*: it holds reservations at the public nodes whose ids are nearest to its own. A caller
-looks up the same nodes. So only the peer id is needed, and an invitation link outlives relays and IP addresses.
+looks up the same nodes. So an invitation link outlives IP addresses, and also the relays that it names as a way into the network.
 
     caller                                          listener
     CallRequest: credentials, addresses  ─────────►
@@ -44,9 +44,9 @@ from protocol.libp2p.process import ROUTER_S, DaemonConfig
 from protocol.libp2p.public_network import (
     BOOTSTRAP_VARIABLE,
     QUERY_TIMEOUT_S,
+    KnownNodes,
     OutsideView,
     PublicNetwork,
-    bootstrap_nodes,
     visit,
 )
 from protocol.libp2p.relay import reserve
@@ -78,6 +78,7 @@ MIN_HOLD_S, MAX_HOLD_S = 120.0, 3000.0
 HEAD_START_S = 2.0
 """A call waits this long, so that no third party is contacted if another address works."""
 CALL_TIMEOUT_S = 60.0
+_FIRST_SEARCH_S = 30.0
 MAX_ADDRESSES = 8
 _MAX_CALLS = 3
 """Calls that a node makes at the same time. Each needs a p2pd."""
@@ -86,6 +87,11 @@ _MAX_WAITING_CALLS = 16
 _MAX_REQUEST_BYTES = 4096
 _REQUEST_TIMEOUT_S = 5.0
 _DIAL_TIMEOUT_S = 8.0
+_WAYS_IN = (
+    "check that this machine is online and may open TCP connections to any port, ask the organiser for a new link, set "
+    f"{BOOTSTRAP_VARIABLE} to the address of any running IPFS node, or ask for a VPN or a small server with llm-node relay "
+    "(docs/network.md)"
+)
 _STRANGER = Member(invitation="", is_trusted=False)
 """In an open run, all callers without an invitation share the limits of one public invitation."""
 
@@ -157,7 +163,9 @@ class Rendezvous:
         self._addresses = addresses
         self._report = report
         self._reported: set[str] = set()
-        self._bootstrap = bootstrap_nodes()
+        self._nodes = KnownNodes(config)
+        self._relays: list[str] = []
+        self._has_searched = asyncio.Event()
         self._listening = asyncio.Event()
         self._needed_since_s = math.inf
         self._calls: dict[PeerId, asyncio.Task[None]] = {}
@@ -180,7 +188,7 @@ class Rendezvous:
         """Why this node may not use the public network, as a clause; empty if it may."""
         if self._config.public_relays is False:
             return "--no-public-relays is set"
-        if not self._bootstrap:
+        if not self._nodes.entry:
             return f"{BOOTSTRAP_VARIABLE} is empty"
         if not self._config.public_relays and all(map(is_loopback, self._config.listen)):
             return "--listen has only loopback addresses"
@@ -206,6 +214,14 @@ class Rendezvous:
 
     # ---- listening ----
 
+    async def relays(self) -> list[str]:
+        """See `Transport.public_relays`."""
+        if self.is_listening:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(self._needed_since_s + _FIRST_SEARCH_S):
+                    await self._has_searched.wait()
+        return self._relays
+
     async def run(self) -> None:
         """Listen whenever that is needed. Each search for relays begins a new visit."""
         loop = asyncio.get_running_loop()
@@ -218,6 +234,7 @@ class Rendezvous:
             except Exception as error:  # a task root
                 _log_failure("listening at public relays", error)
                 self.way = "none"
+                self._has_searched.set()
             pause_s = 1.0 if loop.time() - began_s >= MIN_HOLD_S else min(2.0 * pause_s, MIN_HOLD_S)
             await asyncio.sleep(pause_s)
 
@@ -229,7 +246,7 @@ class Rendezvous:
         async with contextlib.AsyncExitStack() as stack:
             network = await stack.enter_async_context(
                 visit(
-                    self._bootstrap,
+                    self._nodes.all(),
                     runtime_dir=folder,
                     traffic=self._traffic,
                     key_file=self._key_file,
@@ -237,11 +254,13 @@ class Rendezvous:
                 )
             )
             stack.push_async_callback(calls.tasks.end)
-            nearest = await network.nearest(self._daemon.own_id)
+            nearest = await self._look_up(network, self._daemon.own_id)
             outside = await network.outside_view(nearest)
             calls.handlers[CALL_PROTOCOL] = lambda stream: self._answer_within_quota(stream, network, outside)
             await network.daemon.serve(CALL_PROTOCOL)
             lifetimes_s = await _reserve_at_some(network, nearest)
+            self._relays = await network.addresses_of(lifetimes_s)
+            self._has_searched.set()
             self.way = "random_ports" if outside.has_random_ports else "hole"
             await network.keep_only(lifetimes_s)
             await self._hold(network, lifetimes_s)
@@ -337,21 +356,24 @@ class Rendezvous:
             refused = Incoming(self._traffic)
             async with (
                 asyncio.timeout(CALL_TIMEOUT_S),
-                visit(self._bootstrap, runtime_dir=folder, traffic=self._traffic, on_stream=refused.accept) as network,
+                visit(
+                    self._nodes.all(), runtime_dir=folder, traffic=self._traffic, on_stream=refused.accept
+                ) as network,
             ):
                 await self._call(peer, network)
         finally:
             self._free_folders.put_nowait(folder)
 
     async def _call(self, peer: PeerId, network: PublicNetwork) -> None:
-        nearest = await network.nearest(peer)
-        if not nearest:
+        if not (nearest := await self._look_up(network, peer)):
             raise NoWayError(
-                "this machine cannot reach the public relays; check its internet connection, and that its firewall allows "
-                "outgoing TCP connections to any port"
+                f"no public IPFS node can be found, so they are gone or cannot be reached from here; {_WAYS_IN}"
             )
+        in_link = [
+            node for node in self._nodes.in_link if node not in nearest and await network.daemon.is_connected(node)
+        ]
         outside = await network.outside_view(nearest)
-        async with await _open_call(network, peer, relays=nearest) as stream:
+        async with await _open_call(network, peer, relays=[*nearest, *in_link]) as stream:
             gate = self._incoming.gate
             credentials = b"" if gate is None else gate.credentials(caller=network.daemon.own_id, called=peer)
             await write_message(stream, CallRequest(credentials=credentials, caller=await self._own_endpoint(outside)))
@@ -374,6 +396,11 @@ class Rendezvous:
             self._punching.mapped_port = MappedPort(local=network.daemon.listen[0], public=outside.path)
 
     # ---- both sides ----
+
+    async def _look_up(self, network: PublicNetwork, peer: PeerId) -> list[PeerId]:
+        nearest = await network.nearest(peer)
+        self._nodes.remember(await network.addresses_of(nearest))
+        return nearest
 
     async def _own_endpoint(self, outside: OutsideView) -> Endpoint:
         own = self._daemon.own_id
@@ -434,9 +461,13 @@ async def _open_call(network: PublicNetwork, peer: PeerId, *, relays: list[PeerI
         with contextlib.suppress(PeerUnreachableError):
             await network.daemon.connect(peer, [f"/p2p/{relay}/p2p-circuit"], timeout_s=_DIAL_TIMEOUT_S)
             return await network.daemon.open_stream(peer, CALL_PROTOCOL, timeout_s=_DIAL_TIMEOUT_S)
+    if len(relays) < NUM_RELAYS:
+        raise NoWayError(
+            f"too few public IPFS nodes answer to tell whether that machine is online; {_WAYS_IN}", may_pass=True
+        )
     raise NoWayError(
-        "the public relays answer, but that machine is not connected to them; ask its owner whether llm-node is running "
-        "there, and what it says about being reached",
+        "that machine was not found at the public relays that answer, so it is offline, or the two machines reach different "
+        "relays; ask its owner whether llm-node is running there, and what it says about being reached",
         may_pass=True,
     )
 
@@ -447,7 +478,7 @@ def _cause(*, is_here: bool, is_there: bool) -> str:
         return "the routers of both machines give each connection a random port"
     if is_here or is_there:
         return f"the router of {'this' if is_here else 'that'} machine gives each connection a random port"
-    return "a firewall or router of one of the two machines allows no hole"
+    return "a firewall, a router or a Wi-Fi network with client isolation blocks the connection, on either side"
 
 
 def _no_hole(*, is_here: bool, is_there: bool) -> NoWayError:

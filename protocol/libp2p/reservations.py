@@ -3,7 +3,8 @@
 Every node does this, also a public one: a peer with only IPv6 cannot dial a public IPv4 address. A reservation is
 renewed every few seconds, which also shows whether its relay is still there.
 
-Among equally good relays, each node has its own order (rendezvous hashing). So the traffic spreads over all of them.
+Among equally good relays, each node has its own order (rendezvous hashing). So the traffic spreads over all of them, and
+other nodes can still compute where a node is likely to be.
 
 Why not p2pd's own reservations (autorelay): it uses only the relays that it knew at its start, and after a failure it
 waits up to an hour.
@@ -14,6 +15,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
@@ -31,6 +33,8 @@ FIRST_RETRY_S = 5.0
 _TIMEOUT_S = 10.0
 _MAX_TRIED = 8
 """Relays that are tried at the same time, so that one that stalls does not delay the others."""
+_NUM_GUESSES = 4
+"""More than NUM_RELAYS, because a peer skips the relays that it cannot reach."""
 _MAX_PATH_CHARS = 120
 """With two peer ids added, the address must fit into a record."""
 
@@ -66,6 +70,13 @@ class Reservations:
     def paths(self) -> list[str]:
         """The addresses of this node through its relays, without its own peer id."""
         return [_through(path, relay) for relay, held in self._held.items() for path in held.paths]
+
+    def likely_paths(self, peer: PeerId) -> list[str]:
+        """Where to try a peer whose record is unknown: at the first relays in its order that have not failed us, and at ours."""
+        working = (relay for relay in relay_order(peer, self.groups) if not self._retries.has_failed(relay))
+        guessed = {relay: one_per_ip_version(self._direct_paths(relay)) for relay in islice(working, _NUM_GUESSES)}
+        own = {relay: held.paths[:1] for relay, held in self._held.items() if relay != peer}
+        return [_through(path, relay) for relay, paths in (guessed | own).items() for path in paths]
 
     async def update(self) -> None:
         """Renew the reservations that are due, replace lost ones, and change to better relays."""

@@ -20,6 +20,10 @@ class Retries:
         """Whether `peer` may be tried now."""
         return peer not in self._pauses or asyncio.get_running_loop().time() >= self._pauses[peer][1]
 
+    def has_failed(self, peer: PeerId) -> bool:
+        """Whether the last attempt with `peer` has failed."""
+        return peer in self._pauses
+
     def postpone(self, peer: PeerId) -> None:
         """Begin the next pause."""
         earlier = self._pauses.pop(peer, None)

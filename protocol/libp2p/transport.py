@@ -173,6 +173,9 @@ class Libp2pTransport(Transport):
     async def use_public_relays(self, is_needed: bool) -> None:
         await self.rendezvous.set_needed(is_needed)
 
+    async def public_relays(self) -> list[str]:
+        return await self.rendezvous.relays()
+
     async def way(self) -> Way | None:
         if not self.rendezvous.is_listening:
             if all(map(is_loopback, self.daemon.listen)):
@@ -339,7 +342,9 @@ class Libp2pTransport(Transport):
 
         async def dial_known() -> None:
             try:
-                await self._connect(peer, self._paths(peer), timeout_s=timeout_s)
+                await self._connect(
+                    peer, self._paths(peer) or self._reservations.likely_paths(peer), timeout_s=timeout_s
+                )
             except PeerUnreachableError as error:
                 has_failed.set()
                 raise PeerUnreachableError(f"{peer} is not reachable: {error}") from None

@@ -8,13 +8,15 @@ bytes are encrypted between the two p2pd processes, like those of any other conn
 
 import asyncio
 import contextlib
+import random
 import socket
 from collections.abc import Sequence
 
 from protocol.libp2p.addresses import ip_and_port
 
 TIMEOUT_S = 5.0
-_POLL_S = 0.05
+_POLL_S = 0.01, 0.04
+"""The range of the pauses. They are random, so that the two peers do not keep missing each other by the same time."""
 _PIECE_BYTES = 1 << 18
 
 Origins = dict[tuple[str, int], str]
@@ -24,17 +26,35 @@ Origins = dict[tuple[str, int], str]
 async def connect_to_any(paths: Sequence[str], *, listen: Sequence[str]) -> socket.socket | None:
     """The first connection to one of these IP addresses that comes about within TIMEOUT_S; None if there is none.
 
+    Some routers answer an early SYN with a reset. So a failed attempt is repeated, until two SYNs cross on the way.
+
     Args:
         listen: of these addresses, the first one of the same IP version is the source.
     """
-    sockets = []
+    routes = []
     for path in paths:
         own = next((address for address in listen if address[:5] == path[:5]), "")  # of the same IP version
-        source, target = ip_and_port(own), ip_and_port(path)
-        if source is not None and target is not None:
-            with contextlib.suppress(OSError):  # no route, or these ports are in use
-                sockets.append(_begin_connection(source, target))
-    return await _first_connected(sockets)
+        if (source := ip_and_port(own)) and (target := ip_and_port(path)):
+            routes.append((source, target))
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + TIMEOUT_S
+    attempts: dict[tuple[tuple[str, int], tuple[str, int]], socket.socket] = {}
+    try:
+        while routes and loop.time() < deadline_s:
+            for route in routes:
+                if route not in attempts:
+                    with contextlib.suppress(OSError):  # no route, or these ports are in use
+                        attempts[route] = _begin_connection(*route)
+            await asyncio.sleep(random.uniform(*_POLL_S))
+            for route in list(attempts):
+                if _is_connected(attempts[route]):
+                    return attempts.pop(route)
+                if attempts[route].getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    attempts.pop(route).close()
+        return None
+    finally:
+        for each in attempts.values():
+            each.close()
 
 
 def _begin_connection(source: tuple[str, int], target: tuple[str, int]) -> socket.socket:
@@ -48,21 +68,6 @@ def _begin_connection(source: tuple[str, int], target: tuple[str, int]) -> socke
             made.connect(target)
         on_error.pop_all()
     return made
-
-
-async def _first_connected(sockets: Sequence[socket.socket]) -> socket.socket | None:
-    """The first of the sockets that gets connected within TIMEOUT_S. All others are closed."""
-    found = None
-    try:
-        for _ in range(round(TIMEOUT_S / _POLL_S) if sockets else 0):
-            if found := next(filter(_is_connected, sockets), None):
-                break
-            await asyncio.sleep(_POLL_S)
-        return found
-    finally:
-        for each in sockets:
-            if each is not found:
-                each.close()
 
 
 def _is_connected(candidate: socket.socket) -> bool:

@@ -21,6 +21,7 @@ from protocol.wire.messages import Value, pack, unpack
 PREFIX = "llmnode1"
 _ANY_PREFIX = re.compile(r"llmnode[1-9]")
 MAX_ADDRESSES = 5
+MAX_RELAYS = 3
 _MAX_CHARS = 4096
 """Also protects the decoder of base58, whose time is quadratic in the length."""
 _CHECKSUM_BYTES = 4
@@ -34,21 +35,22 @@ class InvitationLink:
 
     Args:
         addresses: full addresses of at most MAX_ADDRESSES nodes of the run. The transport checks their form.
+        relays: full addresses of at most MAX_RELAYS public relays, through which a friend can enter the public network.
     """
 
     run: RunId
     addresses: Sequence[str]
     ticket: Ticket
+    relays: Sequence[str] = ()
 
     def encode(self) -> str:
         """The invitation link as text. Fields that can be computed from others are left out, to keep it short."""
         invitation = self.ticket.invitation
-        places: list[Value] = [
-            [path, base58.b58decode(peer)] for path, _, peer in (each.rpartition("/p2p/") for each in self.addresses)
-        ]
         is_public = invitation.kind == "public"
         signed: list[Value] = [invitation.name, is_public, invitation.expires_at_s, invitation.signature]
-        content = pack([bytes.fromhex(self.run), self.ticket.secret, *signed, places])
+        content = pack(
+            [bytes.fromhex(self.run), self.ticket.secret, *signed, _places(self.addresses), _places(self.relays)]
+        )
         return f"{PREFIX}{base58.b58encode(content + _checksum(content)).decode()}"
 
     @classmethod
@@ -84,12 +86,13 @@ class InvitationLink:
                 int(expiry_s),
                 bytes(signature),
                 list(places),
+                list(relays),
                 *_,
             ]:
                 pass  # a later version may append values
             case _:
                 raise ValueError("wrong fields")
-        if len(run) != hashlib.sha256().digest_size or len(places) > MAX_ADDRESSES:
+        if len(run) != hashlib.sha256().digest_size or len(places) > MAX_ADDRESSES or len(relays) > MAX_RELAYS:
             raise ValueError("wrong lengths")
         invitation = Invitation(
             key=Identity.generate(secret).peer_id,
@@ -100,7 +103,16 @@ class InvitationLink:
             signature=signature,
         )
         ticket = Ticket(invitation=invitation, secret=secret)
-        return cls(run=RunId(run.hex()), addresses=tuple(map(_address, places)), ticket=ticket)
+        return cls(
+            run=RunId(run.hex()),
+            addresses=tuple(map(_address, places)),
+            ticket=ticket,
+            relays=tuple(map(_address, relays)),
+        )
+
+
+def _places(addresses: Sequence[str]) -> list[Value]:
+    return [[path, base58.b58decode(peer)] for path, _, peer in (each.rpartition("/p2p/") for each in addresses)]
 
 
 def _address(place: object) -> str:

@@ -237,6 +237,10 @@ class Transport(ABC):
         """Say whether other members lack a way to this node. If it has no open port either, it then listens at public
         relays, and `addresses` include that."""
 
+    async def public_relays(self) -> list[str]:
+        """The full addresses of this node's latest public relays. This waits up to half a minute for the first search."""
+        return []
+
     async def way(self) -> Way | None:
         """How peers in other networks reach this node; None while that is not known."""
         return None

@@ -145,4 +145,5 @@ async def test_the_organiser_is_told_each_change_of_the_way_once_and_with_remedi
     assert [event.level for event in (hole, random_ports, none, relay)] == ["info", "warning", "warning", "info"]
     remedies = ["random port", "friend with an open port", "another network", "VPN", "port 4002", relay_command("ID")]
     assert sorted(remedies, key=random_ports.text.index) == remedies
-    assert "no public relay answers" in none.text
+    assert "no public relay can be found" in none.text
+    assert "set LIBP2P_BOOTSTRAP_PEERS" in none.text

@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from typing import Literal, Self
 
 from tests.net import namespaces
-from tests.net.namespaces import main_inside, run
+from tests.net.namespaces import main_inside, run, start_delay
 
 HostKind = Literal["public", "ipv4", "ipv6", "home", "strict", "double"]
 """public: both IP versions; ipv4, ipv6: public, with only that version; home: behind a router that keeps the source port;
@@ -115,6 +115,18 @@ class Internet:
         self._last_bytes[index] += 1
         run(*ip, "address", "add", f"{self.public_ipv4(index)}/24", "dev", "up")
         run(*ip, "route", "add", "default", "via", f"11.{index}.0.1")
+
+    def send_resets(self, index: int) -> None:
+        """Make the router of a host answer an unexpected SYN with a reset, instead of dropping it."""
+        rule = 'insert rule ip home in iifname "up" ct state new meta l4proto tcp reject with tcp reset'
+        run("ip", "netns", "exec", self._router(index), "nft", rule)
+
+    def add_latency(self, one_way_s: float) -> None:
+        """Delay the IPv4 packets between all present hosts."""
+        addresses = [self.public_ipv4(index) for index in range(len(self._last_bytes))]
+        start_delay(self._core, {each: dict.fromkeys(addresses, one_way_s) for each in addresses}, self._cleanup)
+        for index in range(len(addresses)):
+            run("ip", "-n", self._core, "rule", "add", "iif", f"port{index}", "table", "100")
 
     def _router(self, index: int) -> str:
         """The router that has the host's public address."""

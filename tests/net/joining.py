@@ -219,6 +219,23 @@ def relays_die(machines: Machines) -> Joining:
     return machines.join("friend", organiser.link)
 
 
+def entry_nodes_dead(machines: Machines) -> Joining:
+    """The entry node dies after the link was printed. The friend has never been in the public network."""
+    machines.add(organiser="home", friend="home")
+    link = machines.train().link
+    machines.public.nodes[0].kill()
+    return machines.join("friend", link)
+
+
+def routers_reset(machines: Machines) -> Joining:
+    """Both routers answer an early SYN with a reset. A round trip takes 10 ms."""
+    machines.add(organiser="home", friend="home")
+    machines.internet.add_latency(0.005)
+    for name in ("organiser", "friend"):
+        machines.internet.send_resets(machines.host(name))
+    return machines.join("friend", machines.train().link)
+
+
 def address_changes(machines: Machines) -> Joining:
     """The organiser's router gets a new address. An earlier friend must average again, and then a new one joins."""
     machines.add(organiser="home", first="home", friend="home")
@@ -267,4 +284,14 @@ def no_way(machines: Machines) -> Joining:
     return machines.join("friend", machines.train().link)
 
 
-CASES = (all_behind_routers, two_routers, relays_die, address_changes, public_member, rented_relay, no_way)
+CASES = (
+    all_behind_routers,
+    two_routers,
+    relays_die,
+    entry_nodes_dead,
+    routers_reset,
+    address_changes,
+    public_member,
+    rented_relay,
+    no_way,
+)

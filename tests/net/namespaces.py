@@ -147,32 +147,37 @@ class Namespaces:
             run("ip", "-n", place, "address", "delete", f"{host}/24", "dev", "line")
             run("ip", "-n", place, "route", "add", ROUTER, "dev", "line")
             run("ip", "-n", place, "route", "add", "default", "via", ROUTER)
-        inside = ("ip", "netns", "exec", self._switch)
-        settings = ("net.ipv4.ip_forward=1", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.default.rp_filter=0")
-        run(*inside, "sysctl", "-q", "-w", *settings)
         run("ip", "-n", self._switch, "address", "add", f"{ROUTER}/24", "dev", "switch")
-        delay = subprocess.Popen(
-            [*inside, sys.executable, "-m", "tests.net.delay", "delay"],
-            cwd=Path(__file__).parents[2],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            start_new_session=True,  # Ctrl-C must not end it before the hosts
-        )
-        stack.enter_context(delay)
-        assert delay.stdin is not None
-        assert delay.stdout is not None
-        stack.callback(delay.stdin.close)
         rows = zip(self.hosts, self._latency_s, strict=True)
-        delay.stdin.write(json.dumps({host: dict(zip(self.hosts, row, strict=True)) for host, row in rows}) + "\n")
-        delay.stdin.flush()
-        if delay.stdout.readline() != "ready\n":
-            raise RuntimeError("tests/net/delay.py did not start; its error is above")
-        run("ip", "-n", self._switch, "link", "set", "delay", "up", "txqueuelen", "10000")
-        run("ip", "-n", self._switch, "route", "add", "default", "dev", "delay", "table", "100")
+        start_delay(self._switch, {host: dict(zip(self.hosts, row, strict=True)) for host, row in rows}, stack)
         run("ip", "-n", self._switch, "rule", "add", "iif", "switch", "table", "100")
 
     @staticmethod
     def _passed(place: str, device: str) -> int:
         shown: list[dict[str, Any]] = json.loads(run("tc", "-n", place, "-s", "-j", "qdisc", "show", "dev", device))
         return sum(int(entry["bytes"]) for entry in shown if entry["kind"] == "tbf")
+
+
+def start_delay(router: str, latency_s: dict[str, dict[str, float]], stack: ExitStack) -> None:
+    """Delay the packets that this namespace routes by its table 100, until `stack` is closed."""
+    inside = ("ip", "netns", "exec", router)
+    settings = ("net.ipv4.ip_forward=1", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.default.rp_filter=0")
+    run(*inside, "sysctl", "-q", "-w", *settings)
+    delay = subprocess.Popen(
+        [*inside, sys.executable, "-m", "tests.net.delay", "delay"],
+        cwd=Path(__file__).parents[2],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,  # Ctrl-C must not end it before the hosts
+    )
+    stack.enter_context(delay)
+    assert delay.stdin is not None
+    assert delay.stdout is not None
+    stack.callback(delay.stdin.close)
+    delay.stdin.write(json.dumps(latency_s) + "\n")
+    delay.stdin.flush()
+    if delay.stdout.readline() != "ready\n":
+        raise RuntimeError("tests/net/delay.py did not start; its error is above")
+    run("ip", "-n", router, "link", "set", "delay", "up", "txqueuelen", "10000")
+    run("ip", "-n", router, "route", "add", "default", "dev", "delay", "table", "100")

@@ -96,15 +96,15 @@ LINK = InvitationLink(
 DEAD_NETWORK = f"/ip4/127.0.0.1/tcp/1/p2p/{identity(1).peer_id}"
 
 
-async def test_doctor_names_third_parties_and_blames_this_machine_if_none_answers(
+async def test_doctor_names_third_parties_and_says_so_if_none_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LIBP2P_BOOTSTRAP_PEERS", DEAD_NETWORK)
     monkeypatch.setattr("protocol.libp2p.rendezvous.HEAD_START_S", 0.0)
     found = await examined(tmp_path, LINK)
     assert found["relays"].text == NOTICE
-    assert found["run"].text == "no connection to the organiser: this machine cannot reach the public relays"
-    assert "firewall" in found["run"].remedy
+    assert found["run"].text.startswith("no connection to the organiser: no public IPFS node can be found")
+    assert all(remedy in found["run"].remedy for remedy in ("new link", "LIBP2P_BOOTSTRAP_PEERS", "llm-node relay"))
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ import torch
 
 import llm_node
 from protocol.libp2p.rendezvous import NOTICE
+from protocol.run.invitation_link import InvitationLink
 from tests.net import joining
 from tests.net.joining import Joining, Machines, machines_in
 from tests.net.public_network import obstacle
@@ -51,7 +52,14 @@ def test_three_machines_behind_routers_train_together_and_then_need_no_third_par
 
 @pytest.mark.parametrize(
     "case",
-    [joining.two_routers, joining.relays_die, joining.address_changes, joining.public_member, joining.rented_relay],
+    [
+        joining.two_routers,
+        joining.relays_die,
+        joining.entry_nodes_dead,
+        joining.address_changes,
+        joining.public_member,
+        joining.rented_relay,
+    ],
 )
 def test_a_friend_joins_with_the_printed_link(machines: Machines, case: Callable[[Machines], Joining]) -> None:
     check_joined(case(machines), machines)
@@ -99,10 +107,15 @@ def test_a_script_behind_a_router_hosts_a_run_that_another_script_joins(machines
 
 def test_a_reachable_organiser_and_a_friend_behind_a_router_contact_no_third_party(machines: Machines) -> None:
     machines.add(organiser="ipv4", friend="home")
-    result = machines.join("friend", machines.train().link)
+    link = machines.train().link
+    result = machines.join("friend", link)
     check_joined(result, machines)
-    result.friend.wait_for_averaging(3)
     assert machines.public.traffic_bytes() == 0
+    stranger, *others = machines.public.nodes
+    stranger.ipfs("swarm", "connect", InvitationLink.decode(link).addresses[0])
+    result.friend.wait_for_averaging(3, since=result.friend.mark())
+    assert [node.traffic_bytes() for node in others] == [0, 0, 0]
+    assert machines.internet.public_ipv4(machines.host("friend")) not in stranger.ipfs("swarm", "peers")
 
 
 @pytest.mark.parametrize("option", [LISTEN, "--no-public-relays"])

@@ -26,6 +26,7 @@ async def test_a_newcomer_reaches_members_without_their_records_and_strangers_ar
             gate.present(identity(1), ticket().certify(node.peer_id))
         for node in (member, newcomer, stranger):
             await node.connect((await first.addresses())[0])
-        assert newcomer.dht.knows(member.peer_id)
+        await newcomer.dht.get("run/key")
+        assert newcomer.incoming.member(member.peer_id) is not None
         assert await ask_for_addresses(stranger.daemon, first.peer_id, of=member.peer_id) == []
         assert await ask_for_addresses(member.daemon, first.peer_id, of=stranger.peer_id) == []

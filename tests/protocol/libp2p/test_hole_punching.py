@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from protocol.identity import PeerId
+from protocol.libp2p import tunnel
 from protocol.libp2p.hole_punching import PUNCH_PROTOCOL, PunchMessage
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire.messages import read_message, write_message
@@ -32,6 +33,16 @@ def may_end(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     monkeypatch.setattr("protocol.libp2p.tunnel.pass_from_daemon", pass_on)
     monkeypatch.setattr("protocol.libp2p.tunnel.pass_to_daemon", pass_on)
     return event
+
+
+async def test_a_punch_goes_on_after_a_reset() -> None:
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", 0))
+        asyncio.get_running_loop().call_soon(other.listen)  # after the first attempt
+        path = f"/ip4/127.0.0.1/tcp/{other.getsockname()[1]}"
+        made = await tunnel.connect_to_any([path], listen=["/ip4/127.0.0.1/tcp/0"])
+        assert made is not None
+        made.close()
 
 
 async def ask_for_tunnel(caller: Libp2pTransport, peer: PeerId) -> bool:

@@ -16,8 +16,9 @@ from protocol.libp2p import public_network
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router
 from protocol.libp2p.daemon import binary_id
 from protocol.libp2p.hivemind import Multiaddr
+from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage, read_protobuf, write_protobuf
-from protocol.libp2p.public_network import BOOTSTRAP_VARIABLE, OutsideView, PublicNetwork, bootstrap_nodes
+from protocol.libp2p.public_network import BOOTSTRAP_VARIABLE, KnownNodes, OutsideView, PublicNetwork, bootstrap_nodes
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.membership import Membership
@@ -79,10 +80,13 @@ async def test_the_error_says_whether_the_relays_or_the_peer_are_missing(
     async with contextlib.AsyncExitStack() as stack:
         async with public_node(tmp_path, monkeypatch):
             caller = await stack.enter_async_context(transport_in(tmp_path / "c", public_relays=True))
-            with pytest.raises(NoWayError, match="that machine is not connected to them") as caught:
+            with pytest.raises(NoWayError, match="too few public IPFS nodes answer to tell"):
+                await caller.dial(f"{PUBLIC_RELAYS}/p2p/{identity(3).peer_id}")
+            monkeypatch.setattr("protocol.libp2p.rendezvous.NUM_RELAYS", 1)
+            with pytest.raises(NoWayError, match="that machine was not found") as caught:
                 await caller.dial(f"{PUBLIC_RELAYS}/p2p/{identity(1).peer_id}")
             assert caught.value.may_pass
-        with pytest.raises(NoWayError, match="this machine cannot reach the public relays"):
+        with pytest.raises(NoWayError, match="no public IPFS node can be found"):
             await caller.dial(f"{PUBLIC_RELAYS}/p2p/{identity(2).peer_id}")
 
 
@@ -136,6 +140,34 @@ def test_the_addresses_of_the_public_network_are_checked(monkeypatch: pytest.Mon
         monkeypatch.setenv(BOOTSTRAP_VARIABLE, wrong)
         with pytest.raises(UserError, match=BOOTSTRAP_VARIABLE):
             bootstrap_nodes()
+
+
+@pytest.mark.net
+async def test_without_entry_nodes_a_listener_uses_remembered_nodes_and_a_caller_those_of_the_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(public_network, "_may_dial", bool)  # also loopback
+    options: dict[str, Any] = {"public_relays": True, "relay_service": True, "public_nodes_file": tmp_path / "nodes"}
+    async with public_node(tmp_path, monkeypatch) as relay:
+        async with transport_in(tmp_path / "earlier", **options) as earlier:
+            await listen(earlier)
+        monkeypatch.setenv(BOOTSTRAP_VARIABLE, f"/ip4/127.0.0.1/tcp/1/p2p/{identity(0).peer_id}")
+        async with transport_in(tmp_path / "n", **options) as node:
+            await node.use_public_relays(True)
+            relays = await node.public_relays()
+            assert relays == await relay.addresses()
+            async with transport_in(tmp_path / "f", public_relays=True, link_relays=relays) as friend:
+                assert await answers(friend, await friend.dial((await node.addresses())[-1]))
+                assert not await friend.daemon.is_connected(relay.peer_id)
+
+
+def test_a_link_or_a_damaged_file_gives_only_public_tcp_addresses(tmp_path: Path) -> None:
+    paths = ["/ip4/192.168.0.1/tcp/80", "/dns4/example.org/tcp/1", "/ip4/11.0.0.2/tcp/1/ws", "", "/ip4/11.0.0.2/tcp/1"]
+    addresses = [f"{path}/p2p/{ORGANISER.peer_id}" for path in paths]
+    file = tmp_path / "nodes"
+    file.write_bytes(b"\xff\0 /ip4/11.0.0.3/tcp/1/p2p/0\n" + "\n".join(addresses).encode())
+    known = KnownNodes(DaemonConfig(runtime_dir=tmp_path, link_relays=addresses, public_nodes_file=file))
+    assert known.all() == {ORGANISER.peer_id: paths[-1:]}
 
 
 def network_that_answers(monkeypatch: pytest.MonkeyPatch, answer: Any) -> tuple[PublicNetwork, AsyncMock]:
@@ -216,8 +248,26 @@ async def test_an_answer_that_names_only_silent_nodes_does_not_end_a_lookup(monk
     assert honest in await network.nearest(ORGANISER.peer_id)
 
 
+@virtual
+async def test_an_early_answer_with_false_addresses_hides_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    liar, honest, *wanted = (identity(number).peer_id for number in range(100, 112))
+    true = ["/ip4/11.0.0.2/tcp/1"]
+    named = {
+        identity(0).peer_id: {liar: true, honest: true},
+        liar: {node: ["/ip4/11.6.6.6/tcp/1"] for node in wanted},
+        honest: dict.fromkeys(wanted, true),
+    }
+
+    async def connect_slowly(node: PeerId, paths: list[str], **_: object) -> None:
+        await asyncio.sleep(3600.0 if node in wanted and paths != true else 1.0 if node == honest else 0.1)
+
+    network, connect = network_that_answers(monkeypatch, lambda node: naming(named.get(node, {})))
+    connect.side_effect = connect_slowly
+    assert set(await network.nearest(ORGANISER.peer_id)) >= set(wanted)
+
+
 @pytest.mark.parametrize(
-    ("ports", "is_random"), [([1, 1, 1], False), ([2, 1, 1], False), ([1, 2, 3], True), ([1], False)]
+    ("ports", "is_random"), [([1, 1, 1], False), ([2, 1, 1], False), ([1, 2, 3], True), ([1], False), ([1, 2], False)]
 )
 async def test_one_lying_node_does_not_make_the_ports_look_random(
     monkeypatch: pytest.MonkeyPatch, ports: list[int], is_random: bool

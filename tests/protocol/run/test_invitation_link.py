@@ -18,7 +18,8 @@ from tests.protocol.samples import ORGANISER, RUN, damaged, fuzz, ticket
 
 def link_of(kind: Kind) -> InvitationLink:
     addresses = (f"/ip4/203.0.113.7/tcp/4001/p2p/{ORGANISER.peer_id}",)
-    return InvitationLink(run=RunId(RUN), addresses=addresses, ticket=ticket("Zoë", kind=kind))
+    relays = ("/ip4/203.0.113.8/tcp/4001/p2p/QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ",)
+    return InvitationLink(run=RunId(RUN), addresses=addresses, ticket=ticket("Zoë", kind=kind), relays=relays)
 
 
 LINK = link_of("trusted")
