@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from node.data.public_order import PublicOrder, first_position
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
-from node.swarm.progress import Progress
+from node.swarm.progress import DataShortage, Progress
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import BlobDamagedError
@@ -103,7 +104,10 @@ class BatchSource(ABC):
                 self._unit = None
             num_missing -= len(parts[-1])
         if 0 < num_missing == num_sequences and self._run.facts.ledger.is_used_up:
+            self._note_shortage(None)
             self._choice.propose_end()
+        elif 0 < num_missing == num_sequences:  # the next part of the data is not prepared yet
+            self._note_shortage("waiting")
         self._prefetch(num_sequences)
         return torch.cat(parts)
 
@@ -121,6 +125,9 @@ class BatchSource(ABC):
     def stop_downloads(self) -> None:  # noqa: B027  # most sources download nothing
         """Cancel what `next` has started in the background."""
 
+    def _note_shortage(self, shortage: DataShortage | None) -> None:
+        self._progress.data_shortage = shortage
+
     def _current_unit(self) -> WorkUnit | None:
         if self._unit is None:
             self._unit = self._choice.take()
@@ -128,7 +135,8 @@ class BatchSource(ABC):
         return self._unit
 
     async def _instead_of_next_unit(self, num_sequences: int) -> Windows | None:
-        """Wait for the data of the next work unit. If it does not arrive in time, return other text for these sequences."""
+        """Wait for the data of the next work unit. If it does not arrive in time, begin another work unit, or else return
+        other text for these sequences."""
         return None
 
     @abstractmethod
@@ -179,6 +187,7 @@ class ShardSource(BatchSource):
     def __init__(self, supply: ShardSupply, *, choice: WorkUnitChoice, progress: Progress) -> None:
         super().__init__(choice, progress)
         self._supply = supply
+        supply.on_shortage = self._note_shortage
         self._opened: dict[tuple[BlobId, int], Windows] = {}
         """By shard and epoch; the one that was used last is at the end."""
 
@@ -187,10 +196,17 @@ class ShardSource(BatchSource):
 
     async def _instead_of_next_unit(self, num_sequences: int) -> Windows | None:
         for unit in self._choice.upcoming(1):
-            blob = await self._supply.choose(unit.shard, num_tokens=num_sequences * self._sequence_tokens)
-            if blob != self._supply.blob_of(unit.shard):
+            num_tokens = num_sequences * self._sequence_tokens
+            blob = await self._supply.choose(unit.shard, num_tokens=num_tokens, take_other=self._begin_stored_unit)
+            if self._unit is None and blob != self._supply.blob_of(unit.shard):
                 return await self._windows_of(unit, blob)
         return None
+
+    def _begin_stored_unit(self, stored: Container[BlobId]) -> BlobId | None:
+        """Take a free work unit of one of these shards, and return that shard."""
+        self._unit = self._choice.take_stored(lambda shard: self._supply.blob_of(shard) in stored)
+        self._num_read = 0
+        return None if self._unit is None else self._supply.blob_of(self._unit.shard)
 
     async def _open(self, unit: WorkUnit) -> tuple[Windows, range]:
         windows = await self._windows_of(unit, await self._supply.choose(unit.shard))

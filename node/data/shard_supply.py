@@ -1,7 +1,7 @@
 """Downloads the shards that a peer needs, and limits how many it stores.
 
-Peers download shards from each other, some seconds before they need them. If a shard does not arrive in time, a stored
-one is used instead, until the stored text has been repeated so often that it would harm the model. A trusted peer also
+Peers download shards from each other, some seconds before they need them. If a shard does not arrive in time, the peer
+trains the free work units of its stored shards. Then it repeats these shards a few times, and then it waits. A trusted peer also
 downloads the whole dataset if it has room for it, so that it can finish the run while the organiser is offline.
 """
 
@@ -13,6 +13,7 @@ from contextlib import suppress
 from model.data.shards import ShardIndex, token_dtype
 from node.events import EventLog
 from node.runtime.pins import Pins
+from node.swarm.progress import DataShortage
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
@@ -76,6 +77,8 @@ class ShardSupply:
         """Why the last download of a shard has failed. Its time in `_due_s` is that of the failure."""
         self._repeated_tokens = 0
         """Tokens of stored shards that have been used in place of the shard that is missing now."""
+        self.on_shortage: Callable[[DataShortage | None], None] = lambda shortage: None
+        """Is called when `choose` repeats a shard or waits, and with None when that has ended."""
 
     def replace_index(self, index: ShardIndex, *, dropped: Container[str]) -> None:
         """Use the shards of an amended run. Raises like the constructor.
@@ -130,6 +133,7 @@ class ShardSupply:
         self._downloads.clear()
         self._due_s.clear()
         self._failures.clear()
+        self.on_shortage(None)
 
     def replace_lost(self, lost: set[str]) -> None:
         """From now on, use the other shards in turn in place of these."""
@@ -142,11 +146,12 @@ class ShardSupply:
         shard = self._shards[number % len(self._shards)]
         return self._replacements.get(shard, shard)
 
-    async def choose(self, number: int, *, num_tokens: int = 0) -> BlobId:
+    async def choose(self, number: int, *, num_tokens: int = 0, take_other: Callable[[Container[BlobId]], BlobId | None] = lambda stored: None) -> BlobId:
         """The blob of this shard, or that of a stored one if it does not arrive in time.
 
         Args:
             num_tokens: what the caller would read of a stored one. After MAX_REPEATS epochs, this waits instead.
+            take_other: gets the stored shards before any is repeated. If it returns one, that is the result.
         """
         wanted = self.blob_of(number)
         self._request(wanted)
@@ -156,6 +161,9 @@ class ShardSupply:
         has_warned = False
         while not self._store.has(wanted):
             stored = await asyncio.to_thread(self._stored_shards)
+            if (other := take_other(set(stored))) is not None:
+                wanted = other
+                break
             stored_tokens = sum(self._tokens.get(shard, 0) for shard in stored)
             if self._repeated_tokens < MAX_REPEATS * stored_tokens:
                 if not self._repeated_tokens:
@@ -163,7 +171,9 @@ class ShardSupply:
                     self._events.detail("shard_late", text, shard=wanted[:12])
                 num_used = self._repeated_tokens * len(stored) // stored_tokens
                 self._repeated_tokens += num_tokens
+                self.on_shortage("repeating")
                 return stored[(int(wanted[:8], 16) + num_used) % len(stored)]
+            self.on_shortage("waiting")
             if wanted in self._failures:
                 if not has_warned:
                     has_warned = True
@@ -176,6 +186,7 @@ class ShardSupply:
             wanted = self.blob_of(number)  # it may have been replaced
             self._request(wanted)
         self._repeated_tokens = 0
+        self.on_shortage(None)
         return wanted
 
     async def read(self, blob: BlobId) -> bytes | None:

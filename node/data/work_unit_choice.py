@@ -9,7 +9,7 @@ The marks of a public peer do not count. It reads the data in an order of its ow
 
 import functools
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from node.data.data_order import DataOrder, WorkUnit, permutation
 from node.data.public_order import PublicOrder
@@ -60,6 +60,18 @@ class WorkUnitChoice:
             return None
         if not self.run.facts.trained.has_room_for(number):
             number = self.run.facts.trained.state.start
+        return self._mark(number)
+
+    def take_stored(self, is_stored: Callable[[int], bool]) -> WorkUnit | None:
+        """Like `take`, but only among the upcoming work units whose shard is stored. A public peer gets None, because
+        audits rely on its order."""
+        if self.public is None and not self.run.facts.ledger.is_used_up:
+            for number in filter(self.run.facts.trained.has_room_for, self._upcoming_numbers()):
+                if is_stored(self._order.unit(number).shard):
+                    return self._mark(number)
+        return None
+
+    def _mark(self, number: int) -> WorkUnit:
         self.run.facts.trained.mark(number)
         self.run.facts.ledger.mark(number)
         return self._order.unit(number)
@@ -69,8 +81,10 @@ class WorkUnitChoice:
         if self.public is not None:
             num_halves = min(2 * num_units, BLOCK_UNITS)
             return [self.public.unit(self.public_position + number) for number in range(num_halves)]
-        numbers = itertools.chain(self._free_units(), self._free_units(blocks_ahead=1))
-        return [self._order.unit(number) for number in itertools.islice(numbers, num_units)]
+        return [self._order.unit(number) for number in itertools.islice(self._upcoming_numbers(), num_units)]
+
+    def _upcoming_numbers(self) -> Iterator[int]:
+        return itertools.chain(self._free_units(), self._free_units(blocks_ahead=1))
 
     def propose_end(self) -> None:
         """Call this when there is nothing left to train on. The run then ends with this round, or with one of the next."""

@@ -22,6 +22,9 @@ NUM_ROUNDS = 64
 Result = Literal["used", "refused", "broken", "silent"]
 """The counts of an `InvitationNote`."""
 
+DataShortage = Literal["repeating", "waiting"]
+"""What a peer does while it has the data of no free work unit."""
+
 _RESULTS: Mapping[str, Result] = {
     "averaged": "used",
     "clipped": "used",
@@ -106,6 +109,7 @@ class Progress:
     initial_loss: float | None = None
     """`first_heldout_loss`, if that was measured on the weights that the run began with."""
     has_diverged: bool = False
+    data_shortage: DataShortage | None = None
     partners: PartnerCounts = field(default_factory=PartnerCounts)
     exchanges_ok: int = 0
     exchanges_failed: int = 0

@@ -5,7 +5,8 @@
     work units  │0│1│2│ …
 
 A work unit is one of the equal parts of a shard. A large dataset has one part per shard. A small dataset has more, so that many
-peers can share it, and so that the progress of a run grows in small steps. Peers use up one block before they begin the next.
+peers can share it, and so that the progress of a run grows in small steps. Peers use up one block before they begin the next,
+unless its shards are missing.
 All these numbers follow from the manifest. With local data or a custom model, a work unit is only a number of tokens.
 """
 

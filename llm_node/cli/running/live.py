@@ -108,6 +108,8 @@ class LiveView:
         speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"
         if progress.time_to_first_step_s is None:
             speed = "working on the first step, which can take minutes"
+        if progress.data_shortage == "waiting":
+            speed = f"not training · {count(progress.session_tokens)} {unit} contributed"
         rows: list[tuple[str, RenderableType]] = [
             ("round", _round(peer, self._console.width)),
             ("run", _run(peer)),
@@ -155,11 +157,15 @@ def num_other_peers(peer: Peer) -> int:
 
 
 def time_left(peer: Peer) -> str:
-    """The time until the end of the run, or why there is none."""
+    """The time until the end of the run, or why it is not known."""
     manifest, session = peer.manifest, peer.session
     left = "time left not known yet" if manifest.has_end or session.run.facts.control.length_changes else "no fixed end"
     if 0 < session.run.facts.total_rounds <= peer.progress.round:
         left = "training is done"
+    elif peer.progress.data_shortage == "waiting":
+        left = "waiting for a node that has the next data"
+    elif peer.progress.data_shortage == "repeating":
+        left = "repeating old data while waiting for more"
     elif (rounds := session.run.expected_rounds) < math.inf:
         position = peer.progress.round if session.run.clock.started_at_s is None else session.run.clock.position
         left_s = session.run.facts.times.between_s(position, rounds)

@@ -91,7 +91,8 @@ def _progress_text(peer: Peer) -> str:
         return f"Getting the data and the weights · received {size(traffic.received_bytes)}"
     if state in ("paused", "waiting", "leaving"):
         return ""
-    if progress.time_to_first_step_s is None:
+    is_waiting = progress.data_shortage == "waiting"
+    if progress.time_to_first_step_s is None and not is_waiting:
         return "Working on the first step, which can take minutes"
     parts = [
         done_text(run.done_share),
@@ -102,7 +103,7 @@ def _progress_text(peer: Peer) -> str:
             heldout_round=progress.heldout_round,
             evaluation_set=peer.manifest.evaluation_set,
         ),
-        f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
+        "" if is_waiting else f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
         f"round {progress.round}",
     ]
     if (others := num_other_peers(peer)) or progress.exchanges_ok or progress.exchanges_failed:

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from node.data.batches import LocalSource, ShardSource, open_source
+from node.data.shard_supply import MAX_REPEATS
 from node.data.work_unit_choice import WorkUnitChoice
 from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
@@ -149,12 +150,39 @@ async def test_while_shards_are_missing_training_goes_on_and_their_data_is_used_
         source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
         used = names(await source.next(1000))
         assert (len(used), asyncio.get_running_loop().time()) == (1000, began_s)
-        assert session.run.facts.ledger.used_share <= 1 / NUM_SHARDS
+        assert session.run.facts.ledger.used_share == 1 / NUM_SHARDS
+        assert session.progress.data_shortage == "repeating"
         shelf.failing = None
         await asyncio.sleep(60.0)
         shelf.have(*range(NUM_SHARDS))
         assert len(await source.next(1000)) >= EPOCH - SHARD_SEQUENCES
         assert session.run.facts.ledger.is_used_up
+
+
+@pytest.mark.expects_warning("prefetch_failed")
+@pytest.mark.expects_warning("shard_unavailable")
+@virtual
+async def test_a_peer_trains_the_work_units_that_it_has_before_it_repeats_or_waits(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    shelf.have(0, 2, 5)
+    shelf.failing = TransportError("no peer has the shard")
+    async with sessions_of(shelf, tmp_path, total_tokens=2 * shelf.manifest.data.train_tokens) as (session,):
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+
+        def state() -> tuple[float, str | None]:
+            return session.run.facts.ledger.used_share, session.progress.data_shortage
+
+        for share in (0.25, 0.5):
+            assert len(set(names(await source.next(EPOCH // 2)))) == EPOCH // 2
+            assert state() == (share, None)
+        await source.next(MAX_REPEATS * EPOCH)
+        assert state() == (0.5, "repeating")
+        rest = asyncio.create_task(source.next(EPOCH))
+        await asyncio.sleep(60.0)
+        assert state() == (0.5, "waiting")
+        shelf.have(1, 3, 4)
+        await rest
+        assert state() == (1.0, None)
 
 
 @virtual

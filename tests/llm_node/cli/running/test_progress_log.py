@@ -66,6 +66,18 @@ async def test_only_the_first_exchange_gets_a_line_and_the_others_are_counted(ru
     )
 
 
+@pytest.mark.expects_warning("waiting_for_data")
+@virtual
+async def test_a_peer_without_data_says_that_it_waits_and_shows_neither_speed_nor_time_left(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.data.work_unit_choice.WorkUnitChoice._prepared", lambda *_: range(0))
+    log = await log_of(swarm_of(run, tmp_path, total_rounds=2, sync__round_s=PROGRESS_INTERVAL_S), "ann")
+    line = next(line for line in log.splitlines() if "% done" in line)
+    assert "waiting for a node that has the next data" in line
+    assert not re.search("left|tokens/s", line)
+
+
 @virtual
 async def test_repeated_problems_get_one_line_and_messages_do_not_wait() -> None:
     console = plain()
