@@ -40,7 +40,10 @@ class HeldoutSource(NamedTuple):
 
 
 class HeldoutPart(NamedTuple):
-    """The held-out part of one source. `public` and `private` divide the stored tokens of `pieces` between them."""
+    """The held-out part of one source. `public` and `private` divide the stored tokens of `pieces` between them.
+
+    They have only the beginning of a very long conversation, so that measuring the loss stays fast.
+    """
 
     pieces: list[Piece]
     public: bytes = b""
@@ -127,8 +130,10 @@ class HeldoutChooser:
 
     def _divided(self, pieces: list[Piece], public_tokens: int) -> HeldoutPart:
         """An empty part if no loss can be measured on the public tokens."""
-        data = b"".join(map(self.file.read, pieces))
-        end = split_position(pieces, public_tokens) * token_dtype(self.draft.model.vocab_size).itemsize
+        most = max(public_tokens, HELDOUT_TOKENS)
+        measured = [self.file.first_samples(piece, most) if piece.is_conversation else piece for piece in pieces]
+        data = b"".join(map(self.file.read, measured))
+        end = split_position(measured, public_tokens) * token_dtype(self.draft.model.vocab_size).itemsize
         return HeldoutPart(pieces, data[:end], data[end:]) if has_sequence(data[:end], self.draft) else HeldoutPart([])
 
     def _padded(self, parts: list[HeldoutPart]) -> list[HeldoutPart]:

@@ -40,7 +40,7 @@ def training_sample(file: TokenFile, draft: Manifest, *, train_tokens: int) -> b
     for piece in file.shuffled_pieces():
         if missing <= 0:
             break
-        part = piece if piece.is_conversation else piece.first(window_tokens)
+        part = file.first_samples(piece, missing) if piece.is_conversation else piece.first(window_tokens)
         parts.append(file.read(part))
         missing -= part.num_tokens
     return _extended(b"".join(parts), draft, text_tokens=0)

@@ -115,15 +115,17 @@ def make_shards(file: TokenFile, *, num_tokens: int, shard_tokens: int) -> Itera
 
     Args:
         num_tokens: number of tokens in all pieces.
-        shard_tokens: most tokens per shard. A shard is longer by the rest of its last conversation.
+        shard_tokens: most tokens per shard. A shard is longer by the rest of its last conversation. Only one
+            of more than a quarter of a shard is divided, between two samples.
     """
     shard_tokens = math.ceil(num_tokens / math.ceil(num_tokens / shard_tokens))
+    whole_tokens = shard_tokens // 4
     parts: list[bytes] = []
     missing = shard_tokens
     for piece in file.shuffled_pieces():
         rest = piece
         while rest.num_tokens:
-            part = rest if rest.is_conversation else rest.first(missing)
+            part = file.first_samples(rest, max(missing, whole_tokens)) if rest.is_conversation else rest.first(missing)
             parts.append(file.read(part))
             rest = rest.after(part.num_tokens)
             missing -= part.num_tokens

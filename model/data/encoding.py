@@ -1,7 +1,7 @@
 """Turns documents into tokens, stored as shards.py describes, and marks which tokens of a conversation are trained.
 
 A conversation becomes one document, even if it has several samples (samples.py), so it is held out or trained as a whole.
-An answer is dropped if it does not fit into a sequence together with its prompt.
+An answer is dropped if it does not fit into a sequence even with the shortest window of its prompt.
 
 The next batch of documents is read while the tokenizer works on all cores, which hides the time for reading.
 """
@@ -34,8 +34,6 @@ BATCH_CHARS_PER_CORE = 1 << 19
 """Text that is tokenised at once. The tokenizer needs about 100 bytes of memory for each character."""
 _MAX_CORES = 32
 """With more cores, a batch does not grow any further."""
-_MAX_CHARS_PER_TOKEN = 32
-"""Real text has about 4. A prompt with more than this for each token of a sequence is too long without being tokenised."""
 
 
 class Question(NamedTuple):
@@ -57,12 +55,14 @@ class Encoded(NamedTuple):
         digest: SHA-256 of its text.
         num_bytes: size of its text in UTF-8.
         num_samples: of a conversation. Each has a boundary before and after it.
+        is_windowed: whether it was divided into windows, because it is longer than a sequence.
     """
 
     tokens: Tokens
     digest: bytes
     num_bytes: int
     num_samples: int = 0
+    is_windowed: bool = False
     question: Question = Question()
     hashes: TurnHashes = TurnHashes()
     system_prompt: str | None = None
@@ -134,11 +134,7 @@ class Encoder:
         self, documents: Iterable[Document], template: ChatTemplate, report: ReadReport
     ) -> Iterator[str | Rendered]:
         writer = SampleWriter(
-            template,
-            end_tokens=self.tokenizer.end_tokens,
-            end_of_turn=self.tokenizer.end_of_turn,
-            only_answers=self.only_answers,
-            max_chars=_MAX_CHARS_PER_TOKEN * self.sequence_tokens,
+            template, tokenizer=self.tokenizer, only_answers=self.only_answers, max_tokens=self._max_tokens
         )
         for document in documents:
             report.losses.count_tokenised(document)
@@ -167,9 +163,10 @@ class Encoder:
         """The samples as far as they fit into a sequence; None if no answer does."""
         place = rendered.conversation.place
         parts = []
-        data = b""
+        data = bytearray()
+        is_windowed = False
         question = Question()
-        num_dropped = rendered.num_unrendered
+        num_dropped = rendered.num_too_long
         for sample in rendered.samples:
             ids, offsets = next(tokenised)
             if sample is rendered.samples[0]:
@@ -178,6 +175,7 @@ class Encoder:
             num_dropped += len(sample.spans) - len(kept.spans)
             if kept.spans:
                 parts.append(tokens)
+                is_windowed |= sample.is_window
                 data += kept.text.encode()
                 self._report_untrained(kept, place, report)
         if not parts:
@@ -193,6 +191,7 @@ class Encoder:
             digest,
             len(data),
             len(parts),
+            is_windowed,
             question,
             turn_hashes(rendered.conversation),
             rendered.conversation.system_prompt,
@@ -202,24 +201,27 @@ class Encoder:
         self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]
     ) -> tuple[Tokens, TrainingSample]:
         """The stored tokens of a sample up to the last answer that fits into a sequence, and that part of the sample."""
-        max_tokens = self.sequence_tokens + 1  # the last token is only predicted
         is_trained = np.zeros(len(ids), bool)
         spans = []
         num_needed = 0
         for span in sample.spans:
             end = bisect_left(offsets, span.end, key=lambda offset: offset[0])
-            if end <= max_tokens:
+            if end <= self._max_tokens:
                 is_trained[bisect_right(offsets, span.start, key=lambda offset: offset[1]) : end] = True
                 spans.append(span)
                 num_needed = end
         text = sample.text
-        if len(ids) > max_tokens:
+        if len(ids) > self._max_tokens:
             ids = ids[:num_needed]
             text = text[: spans[-1].end] if spans else ""
         dtype = token_dtype(self.vocab_size)
         tokens = np.array([boundary(dtype), *ids, boundary(dtype)], dtype)
         np.invert(tokens[1:-1], out=tokens[1:-1], where=~is_trained[: len(ids)])
         return tokens, TrainingSample(text, spans)
+
+    @property
+    def _max_tokens(self) -> float:
+        return self.sequence_tokens + 1  # the last token is only predicted
 
     @property
     def _too_long(self) -> str:

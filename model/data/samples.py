@@ -4,12 +4,17 @@ Many chat templates write an answer differently once it is history: Qwen 3 drops
 token. So each answer is rendered as the last message. If the next prompt begins with that text, both answers share a
 sample. Otherwise the next answer begins a new sample, in which the earlier turns are read but not trained.
 
+A conversation that is longer than a sequence is divided into overlapping windows. When an answer does not fit, the older
+half of the window's turns is dropped. The system prompt and the tools stay, and so does the turn before the answer's own:
+without it, the model would learn to invent what a question refers to. Only the window is rendered, so the time is linear.
+
 The place of an answer is found by rendering a placeholder instead of it, and comparing the two texts.
 """
 
+import itertools
 import re
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -17,7 +22,12 @@ from typing import Any, NamedTuple
 from model.data.chat_template import ChatTemplate, Message
 from model.data.documents import REASONING_KEYS, Conversation
 from model.data.reading.report import UnusableRecordError
+from model.data.tokenizer import Tokenizer
 
+_MAX_CHARS_PER_TOKEN = 32
+"""Real text has about 4. A text with more than this for each token of a sequence is too long without being tokenised."""
+_SEAM_TOKENS = 4
+"""Two texts can need more tokens when they are joined."""
 _PLACEHOLDER = {"role": "assistant", "content": "\0"}
 """Readers remove NUL from all text, so no real answer begins or ends like this one."""
 _INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
@@ -43,10 +53,11 @@ class Span(NamedTuple):
 
 
 class TrainingSample(NamedTuple):
-    """A text that is trained in one sequence."""
+    """A text that is trained in one sequence. With `is_window`, it lacks the earliest turns of its conversation."""
 
     text: str
     spans: list[Span]
+    is_window: bool = False
 
 
 @dataclass(slots=True)
@@ -55,39 +66,90 @@ class Rendered:
 
     Attributes:
         changes: a reason for each answer that is not trained as it was given.
-        num_unrendered: answers at the end that were not rendered, because their prompts are far too long.
+        num_too_long: answers that are in no sample, because their prompts are far too long.
     """
 
     conversation: Conversation
     samples: list[TrainingSample] = field(default_factory=list)
     changes: list[str] = field(default_factory=list)
-    num_unrendered: int = 0
+    num_too_long: int = 0
+
+
+class _RenderedTurn(NamedTuple):
+    """The text of some messages, and the place of the last one. See `Rendered` for `changes`."""
+
+    messages: Sequence[Message]
+    text: str
+    span: Span
+    changes: list[str]
+
+
+class _Turns:
+    """The turns of a conversation. A turn is an answer with the questions before it and the tool results after it."""
+
+    def __init__(self, messages: list[Message]) -> None:
+        self._messages = messages
+        self._system = list(itertools.takewhile(lambda message: message["role"] == "system", messages))
+        self._starts = [len(self._system)]
+        self._tasks: list[list[Message]] = [[]]
+        """For a turn without a question, as in a chain of tool calls, the last question before it."""
+        question: list[Message] = []
+        for number in range(len(self._system) + 1, len(messages)):
+            role = messages[number]["role"]
+            if messages[number - 1]["role"] not in ("assistant", "tool"):
+                question = messages[self._starts[-1] : number] if role == "assistant" else question
+            elif role != "tool":
+                self._starts.append(number)
+                self._tasks.append(question if role == "assistant" else [])
+
+    def turn_of(self, message: int) -> int:
+        return bisect_right(self._starts, message) - 1
+
+    def window(self, first_turn: int, last_message: int) -> list[Message]:
+        return self._system + self._tasks[first_turn] + self._messages[self._starts[first_turn] : last_message + 1]
+
+
+class _LengthCheck:
+    """Checks whether a growing text fits. It tokenises only what was added, until the text is near the limit."""
+
+    def __init__(self, tokenizer: Tokenizer, max_tokens: float) -> None:
+        self._tokenizer = tokenizer
+        self._max_tokens = max_tokens
+        self._text = ""
+        self._num_tokens = 0
+        """An upper bound for `_text`."""
+
+    def fits(self, text: str) -> bool:
+        if len(text.encode()) + _SEAM_TOKENS <= self._max_tokens:
+            return True
+        if len(text) > _MAX_CHARS_PER_TOKEN * self._max_tokens:
+            return False
+        self._num_tokens += self._count(text[_common_length(text, self._text) :]) + _SEAM_TOKENS
+        self._text = text
+        if self._num_tokens > self._max_tokens:
+            self._num_tokens = self._count(text)
+        return self._num_tokens <= self._max_tokens
+
+    def _count(self, text: str) -> int:
+        ((ids, _),) = self._tokenizer.encode_conversations([text])
+        return len(ids)
 
 
 class SampleWriter:
     """Writes conversations with one chat template.
 
     Args:
-        end_tokens: the names of all tokens at which generation stops.
-        end_of_turn: is added to an answer that the template does not end with one of them.
+        tokenizer: its `end_of_turn` is added to an answer that the template does not end with an end token.
         only_answers: if false, the messages between the answers are trained too.
-        max_chars: no prompt that is longer than this can fit into a sequence.
+        max_tokens: the size of a window. A sample is longer only if no turn can be dropped from it.
     """
 
-    def __init__(
-        self,
-        template: ChatTemplate,
-        *,
-        end_tokens: Iterable[str],
-        end_of_turn: str,
-        only_answers: bool,
-        max_chars: float,
-    ) -> None:
+    def __init__(self, template: ChatTemplate, *, tokenizer: Tokenizer, only_answers: bool, max_tokens: float) -> None:
         self._template = template
-        self._end_token = re.compile("|".join(map(re.escape, end_tokens)))
-        self._end_of_turn = end_of_turn
+        self._tokenizer = tokenizer
+        self._end_token = re.compile("|".join(map(re.escape, tokenizer.end_tokens)))
         self._only_answers = only_answers
-        self._max_chars = max_chars
+        self._max_tokens = max_tokens
 
     def write(self, conversation: Conversation) -> Rendered:
         """The samples of a conversation.
@@ -103,14 +165,30 @@ class SampleWriter:
         if not numbers:
             raise UnusableRecordError(_NO_ANSWER)
         rendered = Rendered(conversation)
-        for index, number in enumerate(numbers):
-            text, span = self._turn(messages[: number + 1], rendered)
-            if span.start > self._max_chars:
-                rendered.num_unrendered = len(numbers) - index
-                break
-            self._add(rendered.samples, text, span, messages[: number + 1])
-        self._check_nothing_is_missing(messages[: number + 1], conversation.tools, text)
+        answers = self._in_windows(_Turns(messages), numbers, conversation.tools)
+        for first_turn, window in itertools.groupby(answers, key=lambda each: each[0]):
+            samples: list[TrainingSample] = []
+            for _, turn in window:
+                if turn.span.start > _MAX_CHARS_PER_TOKEN * self._max_tokens:
+                    rendered.num_too_long += 1
+                else:
+                    self._add(samples, turn.text, turn.span, turn.messages)
+                    rendered.changes += turn.changes
+            self._check_nothing_is_missing(turn.messages, conversation.tools, turn.text)
+            rendered.samples += [sample._replace(is_window=first_turn > 0) for sample in samples]
         return rendered
+
+    def _in_windows(self, turns: _Turns, numbers: list[int], tools: object) -> Iterator[tuple[int, _RenderedTurn]]:
+        """For each of these messages, the first turn of its window, and that window up to the message."""
+        length = _LengthCheck(self._tokenizer, self._max_tokens)
+        first = 0
+        for number in numbers:
+            own = turns.turn_of(number)
+            turn = self._turn(turns.window(first, number), tools)
+            while first < own - 1 and not length.fits(turn.text[: turn.span.end]):
+                first = min((first + own + 1) // 2, own - 1)
+                turn = self._turn(turns.window(first, number), tools)
+            yield first, turn
 
     @cached_property
     def _reasoning_key(self) -> str:
@@ -127,15 +205,16 @@ class SampleWriter:
             return message
         return {**message, "content": content, self._reasoning_key: reasoning}
 
-    def _turn(self, messages: Sequence[Message], rendered: Rendered) -> tuple[str, Span]:
+    def _turn(self, messages: Sequence[Message], tools: object) -> _RenderedTurn:
         """The prompt for the last message followed by that message, and its place."""
         *history, answer = messages
         reasoning, content = _parts(answer)
-        options: dict[str, Any] = {"tools": rendered.conversation.tools, "is_thinking": bool(reasoning)}
+        options: dict[str, Any] = {"tools": tools, "is_thinking": bool(reasoning)}
         if (text := self._template.render(messages, **options)) is None:
             raise UnusableRecordError(_REFUSED)
         if answer["role"] != "assistant":
-            return text, Span(min(len(text), self._start_of_questions(messages, text)), len(text))
+            start = min(len(text), self._start_of_questions(messages, text))
+            return _RenderedTurn(messages, text, Span(start, len(text)), [])
         start, end = _difference(text, self._template.render([*history, _PLACEHOLDER], **options) or "")
         if start == end:
             raise UnusableRecordError(_missing("tools" if answer.get("tool_calls") else "an answer"))
@@ -145,12 +224,13 @@ class SampleWriter:
             joined = _after_prompt(prompt, text, start, reasoning)
             end += len(joined) - len(text)
             text = joined
+        changes = []
         for part, reason in ((reasoning, _LOST_REASONING), (content, _LOST_TEXT)):
             if not _contains(text[len(prompt) : end], part):
-                rendered.changes.append(reason)
-        if reasoning and prompt != (self._template.render(history, tools=options["tools"], is_prompt=True) or prompt):
-            rendered.changes.append(_THINKING_MODE)
-        return text, Span(len(prompt), end)
+                changes.append(reason)
+        if reasoning and prompt != (self._template.render(history, tools=tools, is_prompt=True) or prompt):
+            changes.append(_THINKING_MODE)
+        return _RenderedTurn(messages, text, Span(len(prompt), end), changes)
 
     def _with_end_token(
         self, text: str, answer: Span, messages: Sequence[Message], options: dict[str, Any]
@@ -164,7 +244,7 @@ class SampleWriter:
         if messages[-1].get("tool_calls"):  # GLM ends a call with the marker that begins its result
             longer = self._template.render([*messages, {"role": "tool", "content": "R"}], **options) or ""
             marker = _MARKER.match(longer, len(text)) if longer.startswith(text) else None
-        text += marker[0] if marker else self._end_of_turn
+        text += marker[0] if marker else self._tokenizer.end_of_turn
         return text, len(text)
 
     def _add(self, samples: list[TrainingSample], text: str, span: Span, messages: Sequence[Message]) -> None:

@@ -70,10 +70,14 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
     return Survey(
         num_chars=num_chars,
         num_tokens=round(sample_tokens * num_chars / max(sample_chars, 1)),
-        conversation_tokens=[
-            len(part) for each in encoded + added if each.is_conversation for part in between_boundaries(each.tokens)
-        ],
+        conversation_tokens=[length for each in encoded + added if each.is_conversation for length in _lengths(each)],
     )
+
+
+def _lengths(conversation: Encoded) -> list[int]:
+    """Windows count once. Otherwise a single long conversation would decide the sequence length."""
+    lengths = [*map(len, between_boundaries(conversation.tokens))]
+    return [max(lengths)] if conversation.is_windowed else lengths
 
 
 def _pieces(documents: Iterable[Document]) -> Iterator[Document]:

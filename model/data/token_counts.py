@@ -14,6 +14,7 @@ class TokenCounts:
     Attributes:
         num_trained: tokens that count in the loss.
         num_samples: the samples of all conversations (samples.py).
+        num_windowed: conversations that were divided into windows.
     """
 
     num_tokens: int = 0
@@ -24,6 +25,7 @@ class TokenCounts:
     num_documents: int = 0
     num_conversations: int = 0
     num_samples: int = 0
+    num_windowed: int = 0
 
     @property
     def is_chat(self) -> bool:
@@ -50,6 +52,7 @@ class TokenCounts:
         if document.is_conversation:
             self.num_conversations += sign
             self.num_samples += sign * document.num_samples
+            self.num_windowed += sign * document.is_windowed
 
     def lines(self, *, is_trained: bool = True) -> list[str]:
         """The counts in words."""
@@ -62,7 +65,12 @@ class TokenCounts:
                 "Records that a longer one continues are dropped, so that their answers are trained only once: "
                 f"{self.num_prefixes:,}"
             )
-        if self.num_samples > self.num_conversations:
+        if self.num_windowed:
+            lines.append(
+                "Conversations that are longer than a sequence are trained in windows with the system prompt and the "
+                f"recent turns: {self.num_windowed:,}"
+            )
+        elif self.num_samples > self.num_conversations:
             lines.append(
                 f"{self.num_conversations:,} conversations give {self.num_samples:,} samples, because the chat template "
                 "writes earlier turns differently from the last one"

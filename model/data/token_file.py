@@ -17,6 +17,7 @@ import numpy as np
 
 from model.data.documents import Document
 from model.data.encoding import Encoded, Question
+from model.data.shards import boundary
 from model.data.turns import GREETING_CONVERSATIONS, HASH_BYTES, group_of
 from protocol.errors import DataError
 
@@ -52,7 +53,7 @@ class TokenFile:
             "CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source, question, question_start) "
             "WITHOUT ROWID"
         )
-        index.execute("CREATE TABLE conversations (digest, whole, turns, num_bytes, num_samples)")
+        index.execute("CREATE TABLE conversations (digest, whole, turns, num_bytes, num_samples, is_windowed)")
         index.execute("CREATE TABLE prefixes (whole PRIMARY KEY) WITHOUT ROWID")
         index.execute("CREATE TABLE earlier_turns (turn, last, PRIMARY KEY (turn, last)) WITHOUT ROWID")
         index.execute("CREATE TABLE members (digest PRIMARY KEY, source, group_hash) WITHOUT ROWID")
@@ -75,9 +76,9 @@ class TokenFile:
         self._file.write(document.tokens.data)
         self._num_tokens += len(document.tokens)
         if (hashes := document.hashes).turns:
-            sizes = document.num_bytes, document.num_samples
+            sizes = document.num_bytes, document.num_samples, document.is_windowed
             conversation = document.digest, hashes.whole, b"".join(hashes.turns), *sizes
-            self._index.execute("INSERT INTO conversations VALUES (?, ?, ?, ?, ?)", conversation)
+            self._index.execute("INSERT INTO conversations VALUES (?, ?, ?, ?, ?, ?)", conversation)
             self._index.executemany("INSERT OR IGNORE INTO prefixes VALUES (?)", zip(hashes.prefixes))
             earlier = [(turn, hashes.turns[-1]) for turn in hashes.turns[:-1]]
             self._index.executemany("INSERT OR IGNORE INTO earlier_turns VALUES (?, ?)", earlier)
@@ -91,8 +92,8 @@ class TokenFile:
         """
         index = self._index
         query = (
-            "SELECT digest, start, size, num_bytes, num_samples FROM conversations JOIN documents USING (digest) "
-            "WHERE whole IN prefixes"
+            "SELECT digest, start, size, num_bytes, num_samples, is_windowed FROM conversations "
+            "JOIN documents USING (digest) WHERE whole IN prefixes"
         )
         for digest, start, size, *sizes in index.execute(query):
             tokens = np.frombuffer(self.read(Piece(digest, start, size, True)), f"<i{self._token_bytes}")
@@ -123,6 +124,14 @@ class TokenFile:
             "members AS own JOIN members AS other USING (source, group_hash) WHERE own.digest = ?) ORDER BY digest"
         )
         return [*map(Piece._make, self._index.execute(query, (document.digest,)))] or [document]
+
+    def first_samples(self, conversation: Piece, num_tokens: int) -> Piece:
+        """The first `num_tokens` tokens of a conversation, and the rest of the sample in which they end."""
+        if conversation.num_tokens <= num_tokens:
+            return conversation
+        tokens = np.frombuffer(self.read(conversation), f"<i{self._token_bytes}")
+        ends = np.flatnonzero(tokens == boundary(tokens.dtype))[1::2] + 1
+        return conversation.first(int(ends[np.searchsorted(ends, num_tokens)]))
 
     def documents(self, source: int) -> Iterator[Piece]:
         """The documents of a source in the order of their hashes."""

@@ -146,7 +146,13 @@ class ShardSupply:
         shard = self._shards[number % len(self._shards)]
         return self._replacements.get(shard, shard)
 
-    async def choose(self, number: int, *, num_tokens: int = 0, take_other: Callable[[Container[BlobId]], BlobId | None] = lambda stored: None) -> BlobId:
+    async def choose(
+        self,
+        number: int,
+        *,
+        num_tokens: int = 0,
+        take_other: Callable[[Container[BlobId]], BlobId | None] = lambda stored: None,
+    ) -> BlobId:
         """The blob of this shard, or that of a stored one if it does not arrive in time.
 
         Args:

@@ -1,6 +1,7 @@
 """The held-out size and the sequence length follow the data."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -8,6 +9,7 @@ from bootstrap.creation.data_defaults import choose_heldout_size, choose_sequenc
 from bootstrap.creation.run_length import RunLength
 from protocol.errors import UserError
 from tests.bootstrap.creation.prepared import SHAPE, pairs, prepare, write_records
+from tests.model.data.chats import conversation
 
 
 @pytest.mark.parametrize("num_tokens", [10**power * factor for power in range(3, 10) for factor in (1, 2, 5)])
@@ -66,6 +68,28 @@ def test_a_long_conversation_is_kept_unless_it_is_one_in_a_hundred(tmp_path: Pat
     assert ("398 399" in made.trained) == is_kept
     assert (made.manifest.inner.sequence_tokens > 1024) == is_kept
     assert ("longer than a sequence" in made.report) != is_kept
+
+
+def many_turns(name: str) -> dict[str, Any]:
+    return {"messages": conversation(*(text for n in range(150) for text in (f"{name}{n}?", f"Reply {n}."))).messages}
+
+
+def test_one_conversation_of_many_turns_is_kept_without_raising_the_sequence_length(tmp_path: Path) -> None:
+    made = prepare(tmp_path, write_records(tmp_path / "chats.jsonl", [*pairs(120), many_turns("a")]))
+    assert made.manifest.inner.sequence_tokens <= 512
+    assert "Reply 149." in made.trained
+    assert "in windows with the system prompt and the recent turns: 1" in made.report
+
+
+def test_long_conversations_enlarge_neither_shards_nor_the_held_out_set(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.run_data.SHARD_TOKENS", 2000)
+    monkeypatch.setattr("bootstrap.creation.heldout_set.HELDOUT_TOKENS", 1000)
+    path = write_records(tmp_path / "chats.jsonl", [*map(many_turns, "xy")])
+    data = prepare(tmp_path, path, overrides=SHAPE | {"inner.sequence_tokens": 256}).manifest.data
+    assert 1000 <= data.heldout_tokens < 1260
+    assert data.num_shards >= data.train_tokens / 2000 > 3
 
 
 def test_the_organiser_can_set_both_sizes(tmp_path: Path) -> None:

@@ -1,12 +1,15 @@
 """Which tokens of a conversation are trained, with chat templates of the kinds that published models have."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
+from model.data.chat_template import ChatTemplate
 from model.data.documents import Conversation, SourcePlace
 from model.data.encoding import Encoder
 from model.data.packing import pack
@@ -113,6 +116,45 @@ def test_an_answer_is_dropped_and_counted_if_its_beginning_does_not_fit(num_word
     assert "--set inner.sequence_tokens" in omitted
     with pytest.raises(DataError, match="longer than a sequence of 64 tokens"):
         encoder.check(chats[:1], ReadReport(), name="chats")
+
+
+def long_chat(num_turns: int) -> Conversation:
+    turns = conversation(*(text for n in range(num_turns) for text in (f"Q{n}?", f"A{n}." + " é" * (n % 7))))
+    return conversation(WITH_SYSTEM.messages[0], *turns.messages)
+
+
+@pytest.mark.parametrize("only_answers", [True, False])
+@pytest.mark.parametrize("template", [CHAT_ML, "{{ messages | length // 2 }}" + CHAT_ML], ids=["usual", "changing"])
+def test_each_answer_of_a_long_conversation_is_trained_once_after_the_system_prompt_and_the_recent_turns(
+    template: str, only_answers: bool
+) -> None:
+    encoder = replace(encoder_for(template), sequence_tokens=256, only_answers=only_answers)
+    report = ReadReport()
+    (document,) = encoder.encode([long_chat(50)], report, name="chats")
+    assert not report.skipped_lines()
+    assert re.findall(r"A(\d+)", "".join(trained_parts(encoder, long_chat(50)))) == [*map(str, range(50))]
+    for sample in samples(encoder, document)[1:]:
+        assert re.search(r"Be brief.<\|im_end\|>\n<\|im_start\|>user\nQ.*A\d", sample.split("[[")[0], re.DOTALL)
+        numbers = [*map(int, re.findall(r"Q(\d+)", sample))]
+        assert numbers == [*range(numbers[0], numbers[-1] + 1)]
+
+
+def test_the_work_for_a_conversation_is_linear_in_its_length() -> None:
+    def num_rendered(num_turns: int) -> int:
+        with patch.object(ChatTemplate, "render", autospec=True, side_effect=ChatTemplate.render) as render:
+            trained_parts(replace(encoder_for(CHAT_ML), sequence_tokens=256), long_chat(num_turns))
+        return sum(len(call.args[1]) for call in render.call_args_list)
+
+    assert num_rendered(80) < 2.3 * num_rendered(40)
+
+
+def test_each_window_of_a_chain_of_tool_calls_has_the_tools_and_the_question() -> None:
+    encoder = replace(encoder_for(SIMPLE), sequence_tokens=512)
+    chat = conversation("Add", *TOOL_USE.messages[1:3] * 20, tools=TOOLS)
+    (document,) = encoder.encode([chat], ReadReport(), name="chats")
+    beginning = f"### Tools:\n{json.dumps(TOOLS)}\n\n### User:\nAdd\n\n### Assistant:"
+    assert all(sample.startswith(beginning) for sample in samples(encoder, document))
+    assert len(trained_parts(encoder, chat)) == 20
 
 
 def test_a_conversation_that_just_fits_is_one_sequence() -> None:
