@@ -62,6 +62,7 @@ def choose_sequence_tokens(
     *,
     context_tokens: int,
     is_from_scratch: bool = False,
+    earlier_tokens: int = 0,
     conversation_tokens: Sequence[Sequence[int]] = (),
 ) -> int:
     """The sequence length of a run.
@@ -69,6 +70,7 @@ def choose_sequence_tokens(
     Args:
         num_tokens: the tokens of the data, or those of the run if they are fewer.
         context_tokens: the longest sequence that the model allows.
+        earlier_tokens: the length of the run that this one continues. It stays if the conversations fit.
         conversation_tokens: for each source, the lengths of its conversations, or of a fair sample of them.
     """
     most = min(context_tokens, MAX_CHOSEN_SEQUENCE_TOKENS)
@@ -76,6 +78,8 @@ def choose_sequence_tokens(
     intended = 1 << round(math.log2(min(max(num_tokens / NUM_SEQUENCES, least), USUAL_SEQUENCE_TOKENS)))
     # A sequence holds one token more than its length, because the last token is only predicted.
     lengths = [each for source in conversation_tokens for each in _without_outliers(source) if each <= most + 1]
+    if earlier_tokens and max(lengths, default=0) <= earlier_tokens + 1:
+        return earlier_tokens
     least = max(least, _MULTIPLE * math.ceil((max(lengths, default=0) - 1) / _MULTIPLE))
     intended = min(max(intended, least), most)
     if padding_share(lengths, intended) <= _HARMLESS_PADDING:

@@ -146,16 +146,20 @@ def make_run(
             encoder = replace(encoder, sequence_tokens=longest)
         data.check(encoder)
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
-            draft = _with_published_weights(draft, request.model, store, private)
+            weights = _model_folder(request.model, with_weights=True)
+            draft = _with_published_weights(draft, weights, store)
         elif draft.transformers:
             draft = _with_files(draft, random_files(draft.transformers, request.seed), store)
         if draft.inner.lora_rank and (head := read_head(_model_folder(request.model, with_weights=True))) is not None:
             encoder, data.notes = for_frozen_head(encoder, head)
             del head
         if longest:
-            length = data.sequence_tokens(encoder, is_from_scratch=weights is None)
+            earlier = draft.inner.sequence_tokens if weights and is_own_model(weights) else 0
+            length = data.sequence_tokens(encoder, is_from_scratch=weights is None, earlier_tokens=earlier)
             draft = _with_sequence_tokens(draft, length, request=request, config=config, weights=weights)
             encoder = replace(encoder, sequence_tokens=length)
+        if weights:  # only now, because the context may have grown
+            draft = _with_published_files(draft, model=request.model, folder=weights, store=store, private=private)
         stored = data.store(draft, encoder, store, private=private)
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
@@ -243,13 +247,16 @@ def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> Tokenizer
     )
 
 
-def _with_published_weights(draft: Manifest, model: str, store: BlobStore, private: Path | None) -> Manifest:
-    folder = _model_folder(model, with_weights=True)
+def _with_published_weights(draft: Manifest, folder: Path, store: BlobStore) -> Manifest:
     in_16_bits = draft.inner.lora_rank > 0  # enough for frozen weights
     if draft.transformers:
-        draft = _with_files(draft, published_files(folder, draft.transformers, in_16_bits=in_16_bits), store)
-    else:
-        draft = _with_files(draft, read_weights(folder, draft.decoder, in_16_bits=in_16_bits), store)
+        return _with_files(draft, published_files(folder, draft.transformers, in_16_bits=in_16_bits), store)
+    return _with_files(draft, read_weights(folder, draft.decoder, in_16_bits=in_16_bits), store)
+
+
+def _with_published_files(
+    draft: Manifest, *, model: str, folder: Path, store: BlobStore, private: Path | None
+) -> Manifest:
     context_tokens = 0 if draft.transformers else draft.model.max_sequence_tokens
     state = with_description(
         draft.initial_state, model=model, folder=folder, context_tokens=context_tokens, store=store, private=private
@@ -337,8 +344,11 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
 def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None) -> int:
     """0 if the sequence length does not follow the data. The local data of volunteers is not known."""
     overrides = request.overrides or {}
-    if "inner.sequence_tokens" in overrides or "local" in request.data or (weights and is_own_model(weights)):
+    if "inner.sequence_tokens" in overrides or "local" in request.data:
         return 0
+    if weights and is_own_model(weights) and isinstance(config, ModelSpec):  # its context grows with the length
+        is_fixed = "model.max_sequence_tokens" in overrides or config.max_sequence_tokens >= MAX_CHOSEN_SEQUENCE_TOKENS
+        return 0 if is_fixed else MAX_CHOSEN_SEQUENCE_TOKENS
     return min(int(overrides.get("model.max_sequence_tokens", config.max_sequence_tokens)), MAX_CHOSEN_SEQUENCE_TOKENS)
 
 

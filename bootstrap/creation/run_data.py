@@ -104,12 +104,13 @@ class RunData:
             sample += reader.texts(math.ceil(TOKENIZER_SAMPLE_CHARS * weight / sum(weights)))
         return sample
 
-    def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool) -> int:
+    def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool, earlier_tokens: int) -> int:
         """The sequence length that suits the data. It is at most that of the encoder."""
         return choose_sequence_tokens(
             min(sum(reader.survey(encoder).num_tokens for reader in self._trained), self._run_tokens),
             context_tokens=int(encoder.sequence_tokens),
             is_from_scratch=is_from_scratch,
+            earlier_tokens=earlier_tokens,
             conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers],
         )
 

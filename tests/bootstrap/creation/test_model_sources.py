@@ -10,8 +10,11 @@ import pytest
 from bootstrap.creation.new_run import make_run, planned_run
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
+from model.formats.published_files import PublishedFiles
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
+from protocol.identity import BlobId
+from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.bootstrap.creation.requests import request
 from tests.llm_node.results.exports import started
 from tests.model.formats.fake_hub import NAME, fake_hub
@@ -89,6 +92,19 @@ def test_the_context_of_an_own_export_can_be_raised(export: Path, setting: str) 
     wrong: dict[str, Any] = {setting: "long"}
     with pytest.raises(UserError, match=setting):
         planned_run(str(export), overrides=wrong)
+
+
+def test_the_context_of_an_own_export_grows_only_if_conversations_need_it(
+    export: Path, corpus: Path, tmp_path: Path
+) -> None:
+    chats = write_records(tmp_path / "chats.jsonl", pairs(30, "Long answer " * 20))
+    made = prepare(tmp_path, chats, model=str(export), overrides={})
+    assert made.data.num_trained_examples + made.data.num_heldout_examples == 30
+    published = made.manifest.initial_state.published
+    assert published
+    files = PublishedFiles.unpack(BlobStore(tmp_path / "blobs").read(BlobId(published.blob)))
+    assert files.settings("config.json")["max_position_embeddings"] == made.manifest.inner.sequence_tokens > 256
+    assert prepare(tmp_path, corpus, model=str(export), overrides={}).manifest.inner.sequence_tokens == 32
 
 
 def test_the_next_export_has_the_raised_context_and_can_be_trained_on_again(export: Path, tmp_path: Path) -> None:
