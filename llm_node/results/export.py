@@ -200,4 +200,4 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
         precision=options.quantize or _dtype(manifest, options),
         texts={"general.name": manifest.name, "tokenizer.chat_template": template},
     )
-    return warnings
+    return warnings + tokenizer.ollama_warnings

@@ -12,6 +12,8 @@ text become these tokens, as in `transformers`, because conversations contain ma
 """
 
 import copy
+import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Any, Self
@@ -35,6 +37,16 @@ QWEN_WORDS = (
 )
 """Qwen's rule for splitting a text into words. Our tokenizers use it too: the presets are Qwen 3 models, and Ollama 0.24 applies
 this rule to them whatever the GGUF file says."""
+WORDS_WITH_MARKS = (
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"
+    r"|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+"""The rule of Qwen 3.5, which keeps combining marks inside words, such as the vowel signs of Hindi and Thai. Ollama does not
+apply it to our models, so it is used only for text that needs it."""
+_MIN_MARK_FRACTION = 0.001
+"""With fewer marks per character, splitting words at them adds under about 1 % of tokens."""
+_EMOJI_SELECTOR = "\ufe0f"
+"""Unicode lists it as a mark, but it is not part of words."""
 _NUM_BASE_TOKENS = 257
 """The end-of-text token and one token for each byte."""
 _MIN_VOCAB = _NUM_BASE_TOKENS + 1
@@ -58,7 +70,8 @@ def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
         raise DataError(f"vocab_size {vocab_size} is too small; a byte-level tokenizer needs at least {_MIN_VOCAB}")
     tokenizer = tokenizers.Tokenizer(models.BPE())
     to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-    words = [pre_tokenizers.Split(tokenizers.Regex(QWEN_WORDS), "isolated"), to_bytes]
+    texts = list(texts)
+    words = [pre_tokenizers.Split(tokenizers.Regex(_word_rule(texts)), "isolated"), to_bytes]
     # The trainer reads a word again for each merge in it, so a megabyte without spaces would take minutes. Encoding is
     # fast for long words too, so they are split for training only.
     short_words = pre_tokenizers.Split(tokenizers.Regex(f".{{1,{_MAX_TRAINED_WORD_BYTES}}}"), "isolated")
@@ -76,6 +89,13 @@ def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
         raise DataError("the text is too short for training a tokenizer; add more text")
     data: str = tokenizer.to_str()
     return data.encode()
+
+
+def _word_rule(texts: Sequence[str]) -> str:
+    counts = Counter("".join(text for text in texts if not text.isascii()))
+    del counts[_EMOJI_SELECTOR]
+    num_marks = sum(count for char, count in counts.items() if unicodedata.category(char).startswith("M"))
+    return WORDS_WITH_MARKS if num_marks > _MIN_MARK_FRACTION * sum(map(len, texts)) else QWEN_WORDS
 
 
 class Tokenizer:

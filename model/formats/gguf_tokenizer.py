@@ -14,7 +14,7 @@ from typing import Any
 
 from gguf import GGUFWriter, TokenType
 
-from model.data.tokenizer import END_TOKENS, QWEN_WORDS, Tokenizer
+from model.data.tokenizer import END_TOKENS, QWEN_WORDS, WORDS_WITH_MARKS, Tokenizer
 from protocol.errors import NoGgufError
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
@@ -29,6 +29,7 @@ _SPLITTING_NAMES = {
     ((_LLAMA3, "bytes"), True): "llama-bpe",
     ((_LLAMA3, "bytes"), False): "smaug-bpe",
     ((QWEN_WORDS, "bytes"), False): "qwen2",
+    ((WORDS_WITH_MARKS, "bytes"), False): "qwen35",
     ((_TEKKEN, "bytes"), True): "tekken",
 }
 """llama.cpp's name for the steps of a pre-tokenizer, and for whether a word in the vocabulary skips the merges."""
@@ -72,6 +73,15 @@ class GgufTokenizer:
         self.adds_begin = bool(around) and example[:1] == around[:1]
         self._adds_end = bool(around) and example[-1:] == around[-1:]
         self.begin_id = around[0] if self.adds_begin else loaded.eot_id if begin_id is None else begin_id
+
+    @property
+    def ollama_warnings(self) -> list[str]:
+        """A warning if Ollama would give the model other tokens than those of training."""
+        warning = (
+            "Ollama 0.24 splits words at combining marks, such as the vowel signs of Hindi, but this model was trained on "
+            "whole words, so its answers will be worse there; use llama.cpp or transformers"
+        )
+        return [warning] if self._splitting == "qwen35" else []
 
     def add_to(self, writer: GGUFWriter) -> None:
         """Add the keys `tokenizer.ggml.*` to a file."""

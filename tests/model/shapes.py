@@ -71,3 +71,6 @@ def run_path(stages: Sequence[Stage], tokens: Tensor) -> Tensor:
 
 def random_tokens(*shape: int, seed: int = 0, vocab_size: int = 300) -> torch.Tensor:
     return torch.randint(0, vocab_size, shape, generator=torch.Generator().manual_seed(seed))
+
+
+HINDI = "किसान रविवार को बाज़ार में सब्ज़ियाँ ख़रीदते हैं"

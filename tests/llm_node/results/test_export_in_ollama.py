@@ -16,9 +16,11 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.data.chat_template import ChatTemplate
 from model.data.system_prompt import with_default_prompt
+from model.data.tokenizer import Tokenizer, train_tokenizer
 from tests.llm_node.results.exports import started, with_template
 from tests.model.data.chats import CHAT_ML, SIMPLE, conversation
 from tests.model.formats.ollama import OllamaClient, needs_ollama, ollama_server
+from tests.model.shapes import HINDI
 
 pytestmark = [needs_ollama, pytest.mark.slow]
 ODD = 'a<b & "c", {d}: [] é漢🙂 \\u003c\n\\'
@@ -122,3 +124,15 @@ def test_a_trained_answer_arrives_as_reasoning_text_and_tool_calls(
     assert (reply["message"]["thinking"], reply["message"]["content"]) == ("Hm.", "Wait.")
     functions = [call["function"] for call in reply["message"]["tool_calls"]]
     assert [(each["name"], each["arguments"]) for each in functions] == [("now", {}), ("rain", {"x": 1})]
+
+
+@pytest.mark.parametrize("text", [HINDI, "We ❤️ naïve words"], ids=["marks", "no marks"])
+def test_the_export_warns_if_ollama_splits_words_differently(
+    ollama: OllamaClient, preset: TrainedModel, tmp_path: Path, text: str
+) -> None:
+    data = train_tokenizer([text], 512)
+    warnings = create(ollama, replace(preset, tokenizer_json=data), SIMPLE, tmp_path)
+    messages = [{"role": "user", "content": text}]
+    theirs = ollama.chat(messages, options={"num_thread": 1, "num_predict": 1})["prompt_eval_count"]
+    differs = theirs != len(Tokenizer(data).encode(ollama.prompt(messages)))
+    assert any("combining marks" in line for line in warnings) == differs == (text == HINDI)

@@ -14,7 +14,7 @@ from model.data.reading.sources import iter_stdlib
 from model.data.reading.text import sample_texts
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from protocol.errors import DataError
-from tests.model.shapes import TEXTS
+from tests.model.shapes import HINDI, TEXTS
 
 DATA = train_tokenizer(TEXTS, 400)
 TOKENIZER = Tokenizer(DATA)
@@ -34,6 +34,11 @@ def test_the_vocabulary_has_the_requested_size_and_shortens_text() -> None:
 @settings(max_examples=100)
 def test_any_text_can_be_encoded_and_decoded(text: str) -> None:
     assert TOKENIZER.decode(TOKENIZER.encode(text)) == text
+
+
+@pytest.mark.parametrize("text", [HINDI, "தமிழ் மொழி", "น้ำ ที่นี่", "re\u0301sume\u0301"])
+def test_combining_marks_do_not_split_words(text: str) -> None:
+    assert len(Tokenizer(train_tokenizer([text], 400)).encode(text)) == len(text.split())
 
 
 def test_the_name_of_the_end_of_text_token_is_encoded_as_ordinary_text() -> None:

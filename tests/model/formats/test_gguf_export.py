@@ -15,14 +15,14 @@ from tokenizers.processors import TemplateProcessing
 
 from model.architectures.lora import MergedWeights, add_adapters
 from model.architectures.transformer import Transformer
-from model.data.tokenizer import END_OF_TEXT, Tokenizer
+from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface_export import model_settings
 from protocol.errors import DataError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, our_choices, their_tokens
 from tests.model.formats.reference_models import DATA, TOKENS
-from tests.model.shapes import TEXTS, small_config, small_model
+from tests.model.shapes import HINDI, TEXTS, small_config, small_model
 
 CODE = inspect.getsource(textwrap).strip()
 SHAPES: dict[str, dict[str, Any]] = {
@@ -156,6 +156,14 @@ def test_every_kind_of_tokenizer_gives_the_same_ids_in_llama_cpp(tmp_path: Path,
             assert their_tokens(request, text) == Tokenizer(data).encode(text)
         assert "x    y" in request("/detokenize", tokens=Tokenizer(data).encode("x    y"))["content"]
         assert "▁" not in request("/detokenize", tokens=list(range(Tokenizer(data).vocab_size)))["content"]
+
+
+@needs_llama_cpp
+def test_words_with_combining_marks_give_the_same_ids_in_llama_cpp(tmp_path: Path) -> None:
+    texts = HINDI, f"({HINDI})। १२ น้ำที่ ❤️! e\u0301", *SAMPLES
+    data = train_tokenizer(texts, 600)
+    with llama_server(written(tmp_path, random_model(), data=data)) as request:
+        assert [their_tokens(request, text) for text in texts] == Tokenizer(data).encode_many(texts)
 
 
 @pytest.mark.parametrize("precision", ["q8_0", "q4_0"])
