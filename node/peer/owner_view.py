@@ -34,7 +34,6 @@ class OwnerView:
         monitor = self._monitor
         own = self._announcement()
         standing = self._standing()
-        is_training = own.state == "training" and own.progress.data_shortage != "waiting"
         return OwnNodeStatus(
             peer=own.peer,
             name=display_name(printable(own.name), own.peer),
@@ -42,7 +41,7 @@ class OwnerView:
             why_paused="" if monitor.pause is None else monitor.pause.sentence,
             can_resume=own_pause.paused_until_s(monitor.home.pause) > time.time(),
             tokens=own.progress.tokens,
-            tokens_per_s=own.progress.tokens_per_s if is_training else 0.0,
+            tokens_per_s=own.progress.current_tokens_per_s if own.state == "training" else 0.0,
             exchanges_ok=own.progress.exchanges_ok,
             month_bytes=monitor.month_bytes,
             limits=monitor.limits.lines(),

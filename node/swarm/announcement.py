@@ -117,7 +117,7 @@ class Announcement:
             step=progress.step,
             run_started_at_s=self.run_started_at_s(),
             tokens=progress.tokens,
-            tokens_per_s=round(progress.tokens_per_s, 1),
+            tokens_per_s=round(progress.current_tokens_per_s, 1),
             payload_s=min(progress.payload_s, MAX_SECONDS),
             useful_round_s=min(progress.useful_round_s, MAX_SECONDS),
             ledger=self.ledger(),

@@ -168,6 +168,11 @@ class Progress:
         return sum(seconds for seconds, _ in self._steps) / max(len(self._steps), 1)
 
     @property
+    def current_tokens_per_s(self) -> float:
+        """Like `tokens_per_s`, but 0 while the peer waits for data."""
+        return 0.0 if self.data_shortage == "waiting" else self.tokens_per_s
+
+    @property
     def tokens_per_s(self) -> float:
         """Training speed in the last steps, without the time between them."""
         seconds = sum(s for s, _ in self._steps)
