@@ -86,14 +86,15 @@ class InvitationLink:
                 int(expiry_s),
                 bytes(signature),
                 list(places),
-                list(relays),
-                *_,
+                *appended,
             ]:
-                pass  # a later version may append values
+                relays = appended[0] if appended else []  # a later version may append more values
             case _:
                 raise ValueError("wrong fields")
-        if len(run) != hashlib.sha256().digest_size or len(places) > MAX_ADDRESSES or len(relays) > MAX_RELAYS:
+        if len(run) != hashlib.sha256().digest_size or len(places) > MAX_ADDRESSES:
             raise ValueError("wrong lengths")
+        if not isinstance(relays, list) or len(relays) > MAX_RELAYS:
+            raise ValueError("wrong relays")
         invitation = Invitation(
             key=Identity.generate(secret).peer_id,
             name=name,

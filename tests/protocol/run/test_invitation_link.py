@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import string
+from dataclasses import replace
 
 import base58
 import pytest
@@ -13,6 +14,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import RunId
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.invitations import Kind
+from protocol.wire.messages import pack, unpack
 from tests.protocol.samples import ORGANISER, RUN, damaged, fuzz, ticket
 
 
@@ -65,3 +67,11 @@ def test_any_other_text_is_refused(text: str) -> None:
 def test_any_content_with_the_right_checksum_gives_a_link_or_a_protocol_error(content: bytes) -> None:
     with contextlib.suppress(ProtocolError):
         InvitationLink.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode())
+
+
+def test_a_link_may_end_before_its_relays() -> None:
+    values = unpack(CONTENT)
+    assert isinstance(values, list)
+    content = pack(values[:-1])
+    text = PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode()
+    assert InvitationLink.decode(text) == replace(LINK, relays=())
