@@ -56,18 +56,25 @@ def _is_key(match: re.Match[str]) -> bool:
 
 
 def _is_assigned_secret(match: re.Match[str]) -> bool:
+    """The less clearly the name means a secret, the more the value must look like one."""
+    if not _is_real(match):
+        return False
     value = match["secret"]
     name = match["name"].lower()
     before = match.string[max(match.start() - 12, 0) : match.start()].lower()
-    if not _is_real(match) or (name == "pass" and not re.search(r"(_|db)$" + r"|\W$" * bool(match["quote"]), before)):
+    is_generated = _looks_random(value) and bool(re.fullmatch(r"[\w+/=.:~-]{16,}", value))
+    if name == "pass" and not re.search(r"(_|db|\W)$" if match["quote"] else "(_|db)$", before):  # "compass"
         return False
     if name == "key" and not re.search(r"(api|secret|access|private|account|auth|signing|crypt\w*)[-_ ]?$", before):
-        return False
-    if _looks_random(value) and re.fullmatch(r"[\w+/=.:~-]{16,}", value):
-        return True
+        return is_generated and match["name"].isupper() and before.endswith("_")  # MAILER_KEY
     if name == "token" and not re.search("(api|secret|access|auth|refresh)[-_]?$", before):  # parsers have tokens too
-        return False
-    return _is_literal(match)
+        return is_generated
+    if match["suffix"]:  # PASSWORD_PROD is a secret, but PASSWORD_FIELD is not
+        return is_generated or (_looks_random(value) and _is_literal(match))
+    is_in_sentence = name == "secret" and match["operator"] == ": " and re.search("[a-z] $", before)
+    if is_in_sentence and not re.search(r"\d", value):
+        return is_generated
+    return is_generated or _is_literal(match)
 
 
 def _is_literal(match: re.Match[str]) -> bool:
@@ -75,15 +82,18 @@ def _is_literal(match: re.Match[str]) -> bool:
     value = match["secret"]
     is_constant = match["name"].isupper() and "=" in match["operator"]
     if match["quote"]:
+        if "=" in match["operator"]:
+            return is_constant or " " not in value or (value.islower() and match["name"].lower().startswith("pass"))
         is_word = value.isalpha() and (value.istitle() or not value.isascii())
-        is_label = " " in value or (is_word and "=" not in match["operator"])
-        return is_constant or not is_label  # translations have "password": "Kennwort"
-    if _EXPRESSION.fullmatch(value):
-        is_in_shell = is_constant and match["operator"] == "=" and "(" not in value
-        is_in_yaml = match["operator"] == ": " and match.string.startswith("\n", match.end())
-        is_password = re.fullmatch(r"(?=.*\d)[A-Za-z0-9]{7,}[!?.]?" + "|[a-z]{8,}" * is_in_yaml, value)
-        return is_in_shell or bool(is_password)
-    return value.isascii() and value[0].isalnum() and len(value) >= 6
+        return not (is_word or " " in value)  # translations have "password": "Kennwort"
+    if not _EXPRESSION.fullmatch(value):
+        return value.isascii() and value[0].isalnum() and len(value) >= 6
+    if is_constant and match["operator"] == "=" and "(" not in value:  # a shell script
+        return True
+    is_setting = match["operator"] in (": ", "=") and match.string.startswith(("\n", "\r"), match.end())
+    if is_setting and re.fullmatch(r"[a-z]{8,}|(?=.*\d)\w{7,}", value):  # YAML or .properties
+        return True
+    return bool(re.fullmatch(r"(?=.*\d)[A-Za-z0-9]{7,}[!?.]?", value))
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,14 +124,18 @@ _SERVICE_PREFIXES = (
     "glpat-", "xox", "pypi-", "age-secret", "sk-", "hooks.slack", "eyj", "llmnode",
 )  # fmt: skip
 _ASSIGNMENT = r"""
-    (?P<name>(?i:pass(word|wd|phrase)?|pwd|secret|token|key))
+    (?P<name>(?i:pass(word|wd|phrase)?|pwd|secret|token|key)) (?P<suffix>(_[A-Z0-9]{1,20}+){0,2})
     (?P<operator>
         (\\?["']\]?)? [ \t]{0,40}+ (:\ ?(?i:str|string)\ ?=|=>|:=|=(?!=)|:(?!:)) [ \t]{0,40}+
         | (?<=[A-Z])["'],\ ?(?=["'][^A-Z]|["'][A-Z][^A-Z])  # getenv("PASSWORD", "default")
         | (?P<tag>>)
     )
     ([br]?(?P<quote>\\?["']))?
-    (?P<secret>(?(quote) (?![\s,;]|\)[\s.,;)]) ((?!(?P=quote))[^\n]){4,4000}+ | ((?!&\w+=)[^\s"'`,;<\\]){4,4000}+))
+    (?P<secret>(?(quote)
+        (?![\s,;]|\)[\s.,;)]) ((?!(?P=quote))[^\n]){4,4000}+
+        # After 100 characters, a value ends at an operator. Otherwise "key=key=…" would be read again for each name.
+        | ((?!&\w+=)[^\s"'`,;<\\]){4,100}+ [\w+/.~%-]{0,4000}+ ={0,2}+
+    ))
     (?(quote) (?P=quote) | (?(tag)</))"""
 _FLAGS = re.VERBOSE | re.DOTALL | re.ASCII
 _RULES = (
@@ -133,7 +147,11 @@ _RULES = (
         re.compile(r"\w+ (?P<secret>[\w+/=.~-]{16,8000})", re.ASCII),
         _is_token,
     ),
-    _Rule("a password in a URL", ("://",), re.compile(r"""://[^\s:/"']{0,100}+:(?P<secret>[^\s/"']{3,200})@[\w\[]""")),
+    _Rule(
+        "a password in a URL",
+        ("://",),
+        re.compile(r"""://[^\s:/"']{0,100}+:(?!\d+[?,])(?P<secret>[^\s/"']{3,200})@[\w\[]"""),
+    ),
     _Rule(
         "a password or key",
         ("pass", "pwd", "secret", "token", "key"),
