@@ -1,7 +1,7 @@
 """Decides which files of a folder are not meant as data: ignored files, dependencies, generated files and credentials.
 
-Only the names and ignore files below the folder count. Data folders are often ignored by git, so the folder itself is always
-read. A symbolic link is left out if its target is.
+Data folders are often ignored by git, so the folder itself is always read. The ignore files above it are checked separately,
+because they often list data files too. A symbolic link is left out if its target is.
 """
 
 import os
@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 
 from pathspec import GitIgnoreSpec, RegexPattern
@@ -69,6 +69,27 @@ class Exclusions:
         self._root = Path(os.path.realpath(folder))
         self._rules = lru_cache(maxsize=128)(self._read_rules)
 
+    def is_ignored_by_repository(self, path: Path) -> bool:
+        """Whether the git repository around the folder ignores this file, but not the whole folder. Raises as `reason` does."""
+        return self._repository is not None and self._repository._ignores(Path(os.path.realpath(path)))
+
+    @cached_property
+    def _repository(self) -> "Exclusions | None":
+        top = next((each for each in (self._root, *self._root.parents) if os.path.exists(each / ".git")), self._root)
+        repository = Exclusions(top)
+        # A made-up name is ignored by both "data/" and "data/*".
+        return None if top == self._root or repository._ignores(self._root / "any file") else repository
+
+    def _ignores(self, path: Path) -> bool:
+        return any(self._is_listed(each) for each in (path, *path.parents) if self._root in each.parents)
+
+    def _is_listed(self, path: Path) -> bool:
+        is_folder = os.path.isdir(path)
+        for rule in reversed(self._rules(path.parent)):
+            if rule.matches(str(path), is_folder=is_folder):
+                return bool(rule.pattern.include)
+        return False
+
     def reason(self, path: Path) -> str:
         """Why a file or subfolder is left out; empty if it is read. Its parents must have been checked already.
 
@@ -84,8 +105,7 @@ class Exclusions:
         is_folder = os.path.isdir(path)
         if is_folder and self._has_dependencies(path):
             return "dependencies"
-        matching = (rule for rule in reversed(self._rules(path.parent)) if rule.matches(str(path), is_folder=is_folder))
-        if (last := next(matching, None)) and last.pattern.include:
+        if self._is_listed(path):
             return IGNORED
         if is_folder:
             return ""

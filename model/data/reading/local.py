@@ -31,6 +31,9 @@ _DESCRIPTION = re.compile(
 _LISTED_SUFFIXES = frozenset({*DOCUMENT_SUFFIXES, *OTHER_FORMATS, ".txt", ".csv", ".tsv", ".xlsx"})
 """The user probably meant to train on such files, so the report lists those that are skipped."""
 _DATA_SUFFIXES = _LISTED_SUFFIXES | {*RECORD_SUFFIXES, ".md", ".arrow", ".zip", ".tar"}
+_READ_ALTHOUGH_IGNORED = (
+    "ignored by git, but read because it looks like data; to leave it out, list it in the folder's .ignore"
+)
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 _FEW_DOCUMENTS_SHARE = 0.2
 
@@ -104,11 +107,18 @@ def data_paths(folder: Path, report: ReadReport) -> Iterator[Path]:
     exclusions = Exclusions(folder)
 
     def is_wanted(path: Path) -> bool:
-        if reason := exclusions.reason(path):
+        reason = exclusions.reason(path)
+        is_data_file = format_suffix(path.name) in _DATA_SUFFIXES
+        if not reason and path.is_file() and exclusions.is_ignored_by_repository(path):
+            if is_data_file:
+                report.note(_READ_ALTHOUGH_IGNORED, str(path.relative_to(folder)))
+            else:
+                reason = IGNORED
+        if reason:
             place = SourcePlace(str(path.relative_to(folder)) + "/" * path.is_dir())
             advice = f"{reason}; to train on it, name it with --data"
             report.skip(advice, place, is_listed=True)
-            if reason == IGNORED and format_suffix(path.name) in _DATA_SUFFIXES:
+            if reason == IGNORED and is_data_file:
                 report.losses.file_bytes.add(_size_bytes(path), lost_because=advice)
         return not reason
 

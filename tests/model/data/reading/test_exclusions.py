@@ -63,3 +63,19 @@ def test_a_notebook_gives_its_cells_without_outputs(tmp_path: Path) -> None:
     assert texts == read(path)[0] == ["# Title\n\na = 1\na\n"]
     assert "(a.ipynb): a notebook's outputs are left out" in summary
     assert "(b.ipynb): an empty, damaged" in summary
+
+
+def test_a_subfolder_of_a_repository_gives_no_ignored_files_except_data(tmp_path: Path) -> None:
+    fill(tmp_path, ".git/HEAD src/app.py src/local.py src/build/a.py src/book.txt")
+    written(tmp_path / ".gitignore", "/src/local.py\nbuild/\n*.txt")
+    texts, summary = read(tmp_path / "src")
+    assert texts == ["src/app.py", "src/book.txt"]
+    assert "local.py; also build/a.py): listed in an ignore file" in summary
+    assert "(book.txt): ignored by git, but read" in summary
+
+
+@pytest.mark.parametrize("rule", ["data/", "data/*", "data/code/*", "data/**"])
+def test_a_named_folder_is_read_although_its_repository_ignores_it(tmp_path: Path, rule: str) -> None:
+    fill(tmp_path, ".git/HEAD data/code/a.py")
+    written(tmp_path / ".gitignore", rule)
+    assert read(tmp_path / "data/code")[0] == ["data/code/a.py"]
