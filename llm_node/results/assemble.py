@@ -37,7 +37,8 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
         UserError: there is neither.
     """
     inside_train = peer_home(folder).root / "runs" / folder.name
-    loaded = load_newest(inside_train / "checkpoints") or load_newest(folder / "checkpoints")
+    saved = filter(None, (load_newest(each / "checkpoints") for each in (inside_train, folder)))
+    loaded = max(saved, key=lambda each: (each.meta["num_rollbacks"], ledger_in(each).num_steps), default=None)
     kept = current(read_approved(folder))
     if loaded is None:
         if kept is None and swarm_has_diverged(manifest, folder):
