@@ -353,8 +353,6 @@ class Approval:
         text = f"Approved the model of round {round}"
         if loss is not None:
             text += f"; loss {loss:.3f} on the organiser's text"
-        elif self._manifest.custom is None:  # this node never computes the loss of a custom model
-            text += "; there is too little memory to measure its loss"
         self._node.events.info("approved", text, round=round, loss=loss)
 
     def _with_own_quantized_copy(self, ref: SnapshotRef) -> SnapshotRef:

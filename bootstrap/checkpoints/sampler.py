@@ -26,9 +26,8 @@ from model.data.shards import decode_tokens
 from model.data.system_prompt import without_default_prompt
 from model.data.tokenizer import Tokenizer
 from model.generate import generate
-from model.hardware.memory import free_memory_bytes
 from node.runtime.compute import Compute
-from node.runtime.device_choice import copy_to, run_inference
+from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
 from node.status.document import MAX_PROMPTS, MAX_SAMPLE_CHARS, MAX_SAMPLE_SETS, Sample, SampleSet, SampleSets
 from node.status.status_node import StatusNode
 from protocol.blobs.store import BlobStore
@@ -49,8 +48,6 @@ PROMPT_S = 6.0
 """A text ends after this time, because the next checkpoint cannot be checked meanwhile."""
 CODE_PROMPTS = ("def __init__(self,", "class Error(", "import os\n")
 QUESTIONS = ("Hello! What can you do?", "Why is the sky blue?", "Tell me a short story.")
-_BYTES_PER_PARAMETER = 5
-"""The weights in 32 bits, and some room for converting and using them."""
 _PARAMETERS_PER_THREAD = 25_000_000
 """One token of a small model is so little work that further threads mostly wait for each other, above all on a busy machine."""
 _FIRST_WORD = re.compile(r"(?:^|[.!?] )([^\W\d_]{2,12})\b", re.MULTILINE)
@@ -124,7 +121,7 @@ def _checkpoint_id(approved: Approved) -> str:
 
 
 def write_samples(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> list[Sample]:
-    """One sample for each prompt; none if the model does not fit into memory.
+    """One sample for each prompt.
 
     The prompts and the random seed stay the same during a run, so the texts differ only by what the model has learnt. The status
     page is public. So no prompt contains more than one common word of the run's data, and none comes from the private text.
@@ -132,10 +129,8 @@ def write_samples(manifest: Manifest, store: BlobStore, parts: Sequence[Snapshot
     Raises:
         LlmNodeError: a snapshot cannot be read, or the chat template exceeds its limits.
     """
-    if _BYTES_PER_PARAMETER * manifest.model.num_parameters > free_memory_bytes():
-        return []
     tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
-    model = full_model(manifest, store, parts).float().eval()
+    model = full_model(manifest, store, parts).eval()
     prompts = _prompts(manifest, store, tokenizer)
 
     def write(device: torch.device) -> list[Sample]:
@@ -146,7 +141,7 @@ def write_samples(manifest: Manifest, store: BlobStore, parts: Sequence[Snapshot
         ]
 
     with _at_most_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
-        return run_inference(write, weight_bytes=4 * manifest.model.num_parameters)
+        return run_inference(write, weight_bytes=least_gpu_bytes(model))
 
 
 @contextlib.contextmanager

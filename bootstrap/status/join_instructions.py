@@ -6,15 +6,13 @@ The link has the open invitation, which every node gives to strangers anyway. No
 import contextlib
 
 from bootstrap.controls import Controls
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_estimate import MEMORY_MARGIN, PROGRAM_BYTES, MemoryEstimate
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.status.document import JoinInstructions
 from node.status.status_node import StatusNode
 from protocol.errors import UserError
 
-PROGRAM_BYTES = 500_000_000
-"""About the memory of a peer without its model: Python, torch and the network daemon."""
 _CUSTOM_BYTES = 22
 """Bytes per value of a custom model that its peer needs, besides the script's own memory."""
 
@@ -26,10 +24,11 @@ class JoinInstructionsKeeper:
         self._node = node
         self._controls = controls
         manifest = controls.manifest
-        least_bytes = (
-            _CUSTOM_BYTES * manifest.num_trained if manifest.custom else MemoryEstimate(manifest).least_bytes()
-        )
-        self._model_bytes = MEMORY_MARGIN * least_bytes
+        if manifest.custom:
+            self._memory_bytes = PROGRAM_BYTES + MEMORY_MARGIN * _CUSTOM_BYTES * manifest.num_trained
+        else:
+            estimate = MemoryEstimate(manifest)
+            self._memory_bytes = estimate.program_bytes + MEMORY_MARGIN * estimate.least_bytes()
 
     async def poll(self) -> None:
         """Put the current instructions into the status document."""
@@ -41,7 +40,7 @@ class JoinInstructionsKeeper:
         with contextlib.suppress(UserError):  # no address is stored yet
             self._node.join_instructions = JoinInstructions(
                 link=self._controls.link(ticket),
-                memory_bytes=round(PROGRAM_BYTES + self._model_bytes),
+                memory_bytes=round(self._memory_bytes),
                 disk_bytes=round(max_disk_bytes(manifest)),
                 download_bytes=round(first_download_bytes(manifest)),
                 daily_bytes=round(daily_traffic(manifest, control=control).total_bytes),

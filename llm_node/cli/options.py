@@ -303,7 +303,8 @@ MemoryOption = Annotated[
         metavar="GIB",
         min=0.0,
         max=1e6,
-        help="GiB of main memory that training may use; 0 means all free memory.",
+        help="GiB of main memory that this command may use, with all its processes; 0 means all free memory. The "
+        "page cache does not count, because the system gives it to any program that needs it.",
     ),
 ]
 TrainingDeviceOption = Annotated[

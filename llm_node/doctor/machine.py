@@ -93,7 +93,7 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
     if sum(map(has_own_memory, devices)) > 1 and manifest.pipeline.stages == 1:
         num_gpus = len(all_devices(torch.device(estimates[0].device).type))
         if num_gpus > 1:
-            estimates.insert(0, ClusterEstimate(**vars(estimates[0]), num_ranks=num_gpus, num_local_ranks=num_gpus))
+            estimates.insert(0, ClusterEstimate.of(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))
     estimate = next((each for each in estimates if each.problem() is None), estimates[-1])
     stages = range(manifest.pipeline.stages) if manifest.pipeline.stages > 1 else [None]
     needed_bytes = MEMORY_MARGIN * min(estimate.needed_bytes(stage) for stage in stages)

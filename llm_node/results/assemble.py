@@ -93,7 +93,7 @@ def assemble(
         round: of the checkpoint; None for the newest intact one.
 
     Returns:
-        The weights by name, and the approval with their round and loss.
+        The weights by name, which stay in their files and must not be changed, and the approval with their round and loss.
 
     Raises:
         UserError: there is no such checkpoint, or it is damaged.
@@ -107,34 +107,28 @@ def assemble(
                 f"this home has no approved model of {manifest.name}; use the home of the bootstrap node, once every "
                 "stage has published a snapshot"
             )
-        with contextlib.ExitStack() as files:
-            try:
-                readers = [files.enter_context(store.opened(BlobId(ref.root))) for ref in checkpoint.approved.parts]
-            except BlobDamagedError:
-                if read_approved(folder) == kept:
-                    raise UserError(
-                        f"the model of round {checkpoint.approved.round} is damaged or missing; "
-                        "`llm-node checkpoints` lists the others"
-                    ) from None
-                continue  # a running bootstrap node has just replaced this checkpoint
-            weights: dict[str, Tensor] = {}
-            for stage, read in enumerate(readers):
-                try:
-                    data = read()
-                    weights |= (
-                        decode_snapshot(manifest, store, data)
-                        if manifest.custom
-                        else decode_stage(manifest, stage, data)
-                    )
-                except BlobDamagedError:
-                    break  # the store has reported it, and no longer has it
-                except CheckpointError as error:
-                    raise UserError(
-                        f"stage {stage} of this model is damaged ({error}); choose another with --round"
-                    ) from None
-            else:
-                if round is None and checkpoint is not current(kept):
-                    logger.warning(
-                        "the newest model is damaged, so that of round %d is used", checkpoint.approved.round
-                    )
-                return weights, checkpoint.approved
+        is_here = checkpoint.is_in(store)
+        try:
+            files = [store.mapped(BlobId(ref.root)) for ref in checkpoint.approved.parts]
+        except BlobDamagedError:
+            # The store no longer has a file that it found damaged, and a running bootstrap node replaces checkpoints.
+            if is_here or read_approved(folder) != kept:
+                continue
+            raise UserError(
+                f"the model of round {checkpoint.approved.round} is damaged or missing; `llm-node checkpoints` lists the others"
+            ) from None
+        if round is None and checkpoint is not current(kept):
+            logger.warning("the newest model is damaged, so that of round %d is used", checkpoint.approved.round)
+        return _decoded(manifest, store, files), checkpoint.approved
+
+
+def _decoded(manifest: Manifest, store: BlobStore, files: list[memoryview]) -> dict[str, Tensor]:
+    weights: dict[str, Tensor] = {}
+    for stage, data in enumerate(files):
+        try:
+            weights |= (
+                decode_snapshot(manifest, store, data) if manifest.custom else decode_stage(manifest, stage, data)
+            )
+        except CheckpointError as error:
+            raise UserError(f"stage {stage} of this model is damaged ({error}); choose another with --round") from None
+    return weights

@@ -15,9 +15,8 @@ from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
-from model.hardware.memory import free_memory_bytes
-from model.training.initial_model import initial_model
-from node.runtime.device_choice import copy_to, run_inference
+from model.training.initial_model import unplaced_initial_model
+from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import BlobId
@@ -68,14 +67,12 @@ def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
     """The model before the first round.
 
     Raises:
-        UserError: this home lacks the published weights, or there is too little memory for them.
+        UserError: this home lacks the published weights.
     """
     manifest = trained.manifest
     if not all(store.has(BlobId(file)) for file in manifest.initial_state.files):
         raise UserError("this home lacks the weights that the run started from; use the --home of the bootstrap node")
-    if (2 if manifest.inner.lora_rank else 4) * manifest.model.num_parameters > free_memory_bytes():
-        raise UserError("there is too little memory for the starting model; close other programs")
-    return replace(trained, model=initial_model(manifest, None, store), round=0)
+    return replace(trained, model=unplaced_initial_model(manifest, None, store), round=0)
 
 
 def compare(start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Tokens]) -> list[Comparison]:
@@ -115,4 +112,4 @@ def _loss(trained: TrainedModel, batches: Sequence[Tensor]) -> LossSum:
         model = copy_to(trained.model, device)
         return LossSum.total(LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in batches)
 
-    return run_inference(measure, weight_bytes=trained.weight_bytes, wanted=trained.device)
+    return run_inference(measure, weight_bytes=least_gpu_bytes(trained.model), wanted=trained.device)

@@ -21,13 +21,11 @@ from model.architectures.transformer import Transformer, stage_layers
 from model.data.tokenizer import Tokenizer
 from model.formats.published_files import PublishedFiles
 from model.generate import generate
-from model.hardware.devices import is_cpu
-from model.hardware.memory import free_memory_bytes
 from model.training.flat_parameters import FlatParameters
-from model.training.initial_model import untrained_parts
-from model.training.wrapped_weights import other_parts
+from model.training.initial_model import model_shapes, untrained_parts
+from model.training.weight_files import other_parts
 from node.rounds.divergence import LossHistory
-from node.runtime.device_choice import copy_to, stream_inference, usable_device
+from node.runtime.device_choice import copy_to, least_gpu_bytes, stream_inference, usable_device
 from node.runtime.home import Home, base_path_file, blobs_of, load_run
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -69,12 +67,7 @@ class TrainedModel:
     has_diverged: bool = False
     """Whether training has diverged. An approved model is from before that."""
     device: str = "cpu"
-    """The name of the device that computes, or `auto`. `model` itself stays in main memory."""
-
-    @property
-    def weight_bytes(self) -> int:
-        """The size of all weights."""
-        return sum(each.nbytes for each in self.model.parameters())
+    """The name of the device that computes, or `auto`. `model` itself stays in its mapped files."""
 
     @property
     def end_ids(self) -> frozenset[int]:
@@ -102,14 +95,12 @@ class TrainedModel:
 
         def write(device: torch.device) -> Iterator[int]:
             """If the GPU runs out of memory, a second call continues the text on the CPU."""
-            if is_cpu(device) and 4 * self.manifest.model.num_parameters < free_memory_bytes():
-                self.model.float()  # frozen weights have 16 bits, and would be converted again for each token
             rest = replace(sampling, max_tokens=sampling.max_tokens - len(written))
             for token in generate(copy_to(self.model, device), [*tokens, *written], **asdict(rest)):
                 written.append(token)
                 yield token
 
-        return stream_inference(write, weight_bytes=self.weight_bytes, wanted=self.device)
+        return stream_inference(write, weight_bytes=least_gpu_bytes(self.model), wanted=self.device)
 
     def _text(self, prompt_tokens: Sequence[int], new_tokens: Iterable[int]) -> Iterator[str]:
         tokens = list(prompt_tokens)
@@ -142,18 +133,23 @@ class TrainedModel:
 
 
 class _Loaded(NamedTuple):
-    model: LanguageModel
+    weights: dict[str, Tensor]
     round: int
     approved_loss: float | None = None
     own_tokens: int = 0
     has_diverged: bool = False
 
 
-def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
+def load_trained(
+    home: Home, run: str | None, *, round: int | None = None, device: str = "cpu", only_trained: bool = False
+) -> TrainedModel:
     """The newest model of a run, or the approved one of `round`.
 
+    Args:
+        only_trained: read no frozen weight. The model then cannot compute.
+
     Raises:
-        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, there is too little memory, or
+        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or
             torch cannot use the device.
     """
     usable_device(device)  # before any output
@@ -164,12 +160,14 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
         loaded = _load_approved(manifest, folder, store, round)
     else:
         loaded = _load_checkpoint(manifest, folder, store)
+    model = model_shapes(manifest, None) if only_trained else untrained_parts(manifest, store)
+    model.load_state_dict(loaded.weights, strict=False, assign=True)
     tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
     state = manifest.initial_state
     return TrainedModel(
         manifest=manifest,
-        model=loaded.model.eval(),
+        model=model.eval(),
         tokenizer=tokenizer,
         tokenizer_json=tokenizer_json,
         round=loaded.round,
@@ -195,36 +193,15 @@ def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loa
     """The model in the newest checkpoint, or the approved one if that is newer."""
     if (loaded := newer_own_checkpoint(manifest, folder)) is None:
         return _load_approved(manifest, folder, store, None)
-    model = _empty_model(manifest, store)
-    model.load_state_dict(weights_in_checkpoint(manifest, loaded, FlatParameters(model)), strict=False, assign=True)
+    weights = weights_in_checkpoint(manifest, loaded, FlatParameters(model_shapes(manifest, None)))
     meta = loaded.meta
     has_diverged = LossHistory.of_checkpoint(meta).has_diverged
-    return _Loaded(model, int(meta["round"]), own_tokens=int(meta["tokens"]), has_diverged=has_diverged)
+    return _Loaded(weights, int(meta["round"]), own_tokens=int(meta["tokens"]), has_diverged=has_diverged)
 
 
 def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
     """A model that the bootstrap node has approved."""
-    if not manifest.inner.lora_rank:
-        _check_memory(manifest, 4 * manifest.model.num_parameters)
     weights, approved = assemble(manifest, folder, store, round=round)
-    model = _empty_model(manifest, store)
-    model.load_state_dict(weights, strict=False, assign=True)
     return _Loaded(
-        model, approved.round, approved_loss=approved.loss, has_diverged=swarm_has_diverged(manifest, folder)
+        weights, approved.round, approved_loss=approved.loss, has_diverged=swarm_has_diverged(manifest, folder)
     )
-
-
-def _empty_model(manifest: Manifest, store: BlobStore) -> LanguageModel:
-    """The run's model without memory for the weights that were trained."""
-    if manifest.inner.lora_rank:
-        _check_memory(manifest, 2 * manifest.model.num_parameters)
-    return untrained_parts(manifest, store)
-
-
-def _check_memory(manifest: Manifest, needed_bytes: int) -> None:
-    """Check that weights fit into memory. Those in a checkpoint need no check, because they stay on the disk."""
-    if needed_bytes > (free_bytes := free_memory_bytes()):
-        raise UserError(
-            f"the model of {manifest.name} needs {needed_bytes / 2**30:.1f} GiB of memory, and {free_bytes / 2**30:.1f} GiB "
-            "are free; close other programs, or copy this home to a larger machine"
-        )

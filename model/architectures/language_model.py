@@ -1,6 +1,7 @@
 """The two kinds of language models: our decoder, and one that `transformers` computes.
 
-Both have `config`, `compiler`, `layers`, `loss`, `passes` and `reader`. Only our decoder can be split into stages.
+Both have `config`, `compiler`, `device`, `embeddings`, `layers`, `loss`, `passes` and `reader`.
+Only our decoder can be split into stages.
 """
 
 from model.architectures.transformer import Stage, Transformer

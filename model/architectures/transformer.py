@@ -158,6 +158,16 @@ class Stage(nn.Module):
         return [*self.model.layers.values()]
 
     @property
+    def embeddings(self) -> list[nn.Module]:
+        """The embedding and the head, if this stage has them."""
+        return [each for each in self.modules() if type(each) in (nn.Embedding, nn.Linear)]
+
+    @property
+    def device(self) -> torch.device:
+        """Where the layers compute."""
+        return self.cos.device
+
+    @property
     def head_weight(self) -> Tensor:
         """The matrix [V, W] that turns hidden states into logits. Stage 0 only."""
         return self.model.embed_tokens.weight if self.config.tie_embeddings else self.lm_head.weight
@@ -211,7 +221,7 @@ class Transformer(Stage):
     def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
         """A function that reads the next tokens of one text, and returns the logits [V] of the token after them. The text
         may have `max_tokens` tokens."""
-        device = self.head_weight.device
+        device = self.device
         cache = KeyValueCache(self.config, max_tokens=max_tokens, device=device)
 
         @torch.no_grad()

@@ -1,18 +1,50 @@
 """Tensors that live in a file, for machines with too little main memory.
 
 The operating system keeps as much of such a file in memory as it has room for, and writes all changes to the disk.
+That page cache is shared by all processes, and is given to other programs when they need memory.
 """
 
 import mmap
 import tempfile
+import threading
+import weakref
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from protocol.errors import UserError
 
 _CHUNK_BYTES = 4 << 20
+_read_only_maps = weakref.WeakKeyDictionary[mmap.mmap, int]()
+"""With their addresses."""
+_maps_lock = threading.Lock()
+
+
+def map_file(path: Path) -> memoryview:
+    """The content of a file, which is read when it is used. Writing to it ends the process. Raises OSError."""
+    if not path.stat().st_size:  # it could not be mapped
+        return memoryview(b"")
+    with path.open("rb") as file:
+        mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    with _maps_lock:
+        _read_only_maps[mapping] = np.frombuffer(mapping, np.uint8).ctypes.data
+    return memoryview(mapping)
+
+
+def read_pages(tensor: Tensor) -> None:
+    """Wait until a contiguous tensor in a mapped file has been read from the disk. Other threads go on meanwhile."""
+    tensor.view(-1).view(torch.uint8).numpy()[:: mmap.PAGESIZE].sum()
+
+
+def release_pages(tensor: Tensor) -> None:
+    """If a tensor is in a file of `map_file`, let the system reclaim its memory before any other. It stays usable."""
+    start = tensor.data_ptr() if tensor.is_cpu else 0
+    with _maps_lock:
+        for mapping, address in _read_only_maps.items():
+            if 0 <= (offset := start - address) < len(mapping):
+                mapping.madvise(mmap.MADV_DONTNEED, offset - offset % mmap.PAGESIZE, tensor.nbytes)
 
 
 def zeros_on_disk(num_values: int, dtype: torch.dtype, *, folder: Path) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from collections.abc import Mapping
 
@@ -77,3 +78,13 @@ class FlatParameters(FlatWeights):
         for name, view in self.views(vector).items():
             self._parameters[name].grad = view
         return vector
+
+
+def writable_span(module: nn.Module, span: slice) -> Tensor:
+    """θ[span] of `FlatParameters`, but only the parameters with values in it are copied. The others may stay in a file."""
+    parameters = [each for each in module.parameters() if each.requires_grad]
+    starts = [0, *itertools.accumulate(each.numel() for each in parameters)]
+    begin, end, _ = span.indices(starts[-1])
+    first = bisect.bisect(starts, begin) - 1
+    flat = FlatParameters(nn.ParameterList(parameters[first : bisect.bisect_left(starts, end)]))
+    return flat.theta[begin - starts[first] : end - starts[first]]

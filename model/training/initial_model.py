@@ -11,14 +11,13 @@ import torch
 from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.lora import add_adapters
+from model.architectures.streaming import place
 from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing
 from model.architectures.wrapped.wrapped_model import WrappedModel
-from model.formats.weights import decode_weights, file_number
 from model.training.recipe import PLAIN_RECIPE, Recipe
-from model.training.wrapped_weights import load_buffers, load_parameters
+from model.training.weight_files import WeightFiles, load_buffers
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
-from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 
 
@@ -51,14 +50,29 @@ def _new_decoder(manifest: Manifest, stage: int | None) -> Stage:
     return Transformer(config) if stage is None else Stage(config, stage, manifest.pipeline.stages)
 
 
-def untrained_parts(manifest: Manifest, store: BlobStore) -> LanguageModel:
-    """The full model with its frozen weights and its buffers. Load the trained weights into it with `assign=True`."""
-    if manifest.inner.lora_rank:
-        return initial_model(manifest, None, store)
-    model = model_shapes(manifest, None)
+@overload
+def untrained_parts(manifest: Manifest, store: BlobStore) -> LanguageModel: ...
+
+
+@overload
+def untrained_parts(manifest: Manifest, store: BlobStore, stage: int) -> Stage: ...
+
+
+def untrained_parts(manifest: Manifest, store: BlobStore, stage: int | None = None) -> ModelPart:
+    """A model for inference and export, whose frozen weights stay on the disk. Load the trained weights into it with
+    `assign=True`. Raises like `initial_model`."""
+    model = model_shapes(manifest, stage)
     if isinstance(model, WrappedModel):
         load_buffers(model, manifest, store)
+    if manifest.inner.lora_rank:
+        WeightFiles(model, manifest, store).load()
     return model
+
+
+def weight_files(model: ModelPart, manifest: Manifest, store: BlobStore, recipe: Recipe) -> WeightFiles:
+    """The files with the bits that this machine trains with."""
+    bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
+    return WeightFiles(model, manifest, store, bits=bits, device=recipe.device)
 
 
 @overload
@@ -80,57 +94,52 @@ def initial_model(
 
     Args:
         store: has the files that node/data/initial_files.py downloads; not needed for random weights.
-        recipe: gives the device, the bits of the weights, and whether to use activation checkpointing.
+        recipe: gives the device, the precision and the savings.
 
     Raises:
         UserError: random weights differ from those of the organiser, or a file is damaged.
         CheckpointError: a file does not fit the model.
     """
+    model = unplaced_initial_model(manifest, stage, store, recipe=recipe)
+    if recipe.savings.checkpointing:
+        enable_activation_checkpointing(model)
+    if recipe.savings.small_weights and not manifest.inner.lora_rank:
+        for parameter in model.parameters():
+            parameter.data = parameter.data.bfloat16()
+    place(model, recipe.device, num_streamed=recipe.savings.num_streamed_layers, frozen_dtype=recipe.frozen_dtype)
+    return model
+
+
+@overload
+def unplaced_initial_model(manifest: Manifest, stage: None, store: BlobStore | None) -> LanguageModel: ...
+
+
+@overload
+def unplaced_initial_model(
+    manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe
+) -> ModelPart: ...
+
+
+def unplaced_initial_model(
+    manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
+) -> ModelPart:
+    """Like `initial_model`, but the trained weights are in main memory, and the frozen ones stay on the disk."""
     state = manifest.initial_state
-    rank = manifest.inner.lora_rank
     if state.files:
         assert store is not None
-        model = on_meta_device(manifest, stage).requires_grad_(not rank)  # only the weights that are read get memory
+        model = model_shapes(manifest, stage)
         if isinstance(model, WrappedModel):
             load_buffers(model, manifest, store)
-            load_parameters(model, manifest, store, recipe)
-        else:
-            _read_weights(model, manifest, store, recipe)
+        weight_files(model, manifest, store, recipe).load()
+        adapters = {name: torch.empty(each.shape) for name, each in model.named_parameters() if each.is_meta}
+        model.load_state_dict(adapters, strict=False, assign=True)
     else:
         model = _new_decoder(manifest, stage)
-    if rank or not state.files:
+    if manifest.inner.lora_rank or not state.files:
         initialise(model, state.seed)
     if stage is None and state.sha256 and weights_sha256(dict(model.named_parameters())) != state.sha256:
         raise UserError(
             "the initial weights made on this machine do not fit initial_state.sha256 in the manifest; "
             "the organiser must run llm-node init again after changing the model"
         )
-    if recipe.savings.checkpointing:
-        enable_activation_checkpointing(model)
-    if recipe.savings.small_weights and not rank:
-        for parameter in model.parameters():
-            parameter.data = parameter.data.bfloat16()
-    return model.to(recipe.device)
-
-
-def _read_weights(model: Stage, manifest: Manifest, store: BlobStore, recipe: Recipe) -> None:
-    """Read the weights of a published model file by file, and add adapters if the run trains only these.
-
-    Frozen weights go to the device at once, because they are compressed there. Others stay in main memory, since they
-    may not fit on the device before they have 16 bits.
-    """
-    frozen_bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
-    rank = manifest.inner.lora_rank
-    device = recipe.device if rank else torch.device("cpu")
-    all_shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
-    for number in sorted({file_number(name) for name in all_shapes}):
-        shapes = {name: shape for name, shape in all_shapes.items() if file_number(name) == number}
-        data = store.read(BlobId(manifest.initial_state.files[number]))
-        weights = decode_weights(data, shapes, keep_16_bits=True)
-        for name, tensor in weights.items():  # copied, because they share the memory of the file
-            keeps_16_bits = rank and tensor.ndim == 2
-            dtype = recipe.frozen_dtype(tensor.dtype) if keeps_16_bits else torch.float32
-            weights[name] = tensor.to(device, dtype, copy=True)
-        model.load_state_dict(weights, strict=False, assign=True)
-        if rank and number:
-            add_adapters(model.get_submodule(f"model.layers.{number - 1}"), rank, frozen_bits=frozen_bits)
+    return model

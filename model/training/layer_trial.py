@@ -31,6 +31,8 @@ from protocol.run.manifest import ModelSpec, TransformersSpec
 
 _LARGEST = PRESETS["1b"]
 """Larger layers would show nothing new."""
+_LARGEST_ON_CPU = PRESETS["100m"]
+"""A trial must not need more memory than streaming does."""
 _VOCABULARY = 256
 _MIN_SEQUENCE_TOKENS, _MAX_SEQUENCE_TOKENS = 64, 512
 _GPU_SEQUENCES = 8
@@ -79,7 +81,8 @@ class LayerTrial:
         if isinstance(shape, TransformersSpec):  # the kernels are the same, so one of our layers is tried instead
             width = shape.hidden_size
             shape = min(PRESETS.values(), key=lambda preset: abs(preset.hidden_size - width))
-        shape = shape if shape.hidden_size <= _LARGEST.hidden_size else _LARGEST
+        largest = _LARGEST_ON_CPU if is_cpu(device) else _LARGEST
+        shape = shape if shape.hidden_size <= largest.hidden_size else largest
         self.shape = shape.model_copy(
             update={"num_layers": 1, "vocab_size": _VOCABULARY, "max_sequence_tokens": length}
         )

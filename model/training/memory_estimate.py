@@ -1,8 +1,11 @@
 """How much memory training needs on this machine, and which settings fit into the memory that is free."""
 
 import bisect
+import functools
+import math
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import torch
 
@@ -14,8 +17,10 @@ from model.architectures.activation_memory import (
     repeated_key_bytes,
 )
 from model.architectures.language_model import LanguageModel, ModelPart
+from model.architectures.layers import frozen_matrix
 from model.architectures.layers.precision import FP32, Precision
-from model.architectures.lora import FROZEN_WEIGHT_BYTES, AdaptedLinear
+from model.architectures.lora import adapters_of
+from model.architectures.streaming import buffer_groups, frozen_matrices, streamed_tensors
 from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
@@ -38,10 +43,15 @@ GPU_MICRO_BATCH_TOKENS = 32_768
 """A GPU is not expected to be faster with more, so its memory is left to the owner."""
 BUSY_GPU_TOKENS = 4096
 """With fewer tokens in a micro-batch, a GPU spends much of its time on reading the weights and on waiting for work."""
-_BITSANDBYTES_BYTES = 150 << 20
-"""The main memory that this library needs once it is loaded."""
-_COMPRESSION_BYTES = 150 << 20
-"""The memory for compressing a matrix to 4 bits."""
+CHECKED_BATCH_TOKENS = 256
+"""The bootstrap node measures a loss in batches of this size, or of one sequence."""
+PROGRAM_BYTES = 360 << 20
+"""The memory of a node without its model: Python, torch and the network daemon."""
+_TOKENIZER_BYTES_PER_TOKEN = 700
+_BITSANDBYTES_BYTES, _TRANSFORMERS_BYTES = 150 << 20, 150 << 20
+"""The main memory that these libraries need once they are loaded."""
+_GPU_LIBRARIES_BYTES = 1 << 30
+"""A guess for the driver, its libraries and the compiler. It has not been measured with a real GPU."""
 _OPTIMIZER_BYTES = 20
 """Bytes per value of the batch or piece that the optimizer is working on."""
 AVERAGING_STATE_BYTES = 4 + 2
@@ -81,6 +91,7 @@ class MemoryEstimate:
         num_threads: the threads for training on a CPU.
         has_noise: whether noise protects the text, which needs a second gradient (model/training/privacy.py).
         usable_share: the share of the device's free memory with which steps are planned (node/peer/memory_budget.py).
+        has_bootstrap_node: whether the same command also runs the bootstrap node.
     """
 
     manifest: Manifest
@@ -92,6 +103,36 @@ class MemoryEstimate:
     num_threads: int = 1
     has_noise: bool = False
     usable_share: float = 1.0
+    has_bootstrap_node: bool = False
+
+    @property
+    def program_bytes(self) -> int:
+        """The main memory that the command needs besides that for training. All figures that people see include it."""
+        if not self.has_bootstrap_node:
+            return self._node_bytes
+        return 2 * self._node_bytes + self._loss_check_bytes
+
+    @property
+    def _node_bytes(self) -> int:
+        libraries = _TRANSFORMERS_BYTES * bool(self.manifest.transformers) + _GPU_LIBRARIES_BYTES * (
+            not is_cpu(self.device)
+        )
+        return PROGRAM_BYTES + libraries + _TOKENIZER_BYTES_PER_TOKEN * self.manifest.model.vocab_size
+
+    @property
+    def _loss_check_bytes(self) -> int:
+        """The bootstrap node's weights stay in their files, so it needs only the activations of a layer, and the logits."""
+        layer, _ = replace(self, device="cpu", precision=FP32)._saved_bytes(self._shapes(None))
+        num_sequences = max(1, CHECKED_BATCH_TOKENS // self.manifest.inner.sequence_tokens)
+        return int(num_sequences * layer + 2 * 4 * CHECKED_BATCH_TOKENS * self.manifest.model.vocab_size)
+
+    def within(self, limit_bytes: int) -> Self:
+        """With at most the memory that the owner's limit for the whole command leaves; 0 is no limit. That may be negative."""
+        return replace(self, free_bytes=min(self.free_bytes, limit_bytes - self.program_bytes)) if limit_bytes else self
+
+    @functools.cached_property
+    def _shapes(self) -> Callable[[int | None], ModelPart]:
+        return functools.cache(functools.partial(model_shapes, self.manifest))
 
     def needed_bytes(
         self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS
@@ -100,7 +141,7 @@ class MemoryEstimate:
         inner = self.manifest.inner
         spec = self.manifest.pipeline
         config = self.manifest.model
-        part = model_shapes(self.manifest, stage)
+        part = self._shapes(stage)
         num_trained = _num_trained(part)
         on_gpu = has_own_memory(self.device)
         total = self._model_bytes(part, savings)
@@ -125,8 +166,25 @@ class MemoryEstimate:
         weight_bytes = 2 if savings.small_weights and not inner.lora_rank else 4
         total: float = _num_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
         total += state_bytes(part, inner.optimizer, bits=savings.state_bits)
-        total += frozen_bytes(part, bits=savings.frozen_bits(int8=self.precision.int8), is_cpu=is_cpu(self.device))
-        return total + (_COMPRESSION_BYTES if inner.lora_rank and savings.small_weights else 0)
+        on_device = set[torch.Tensor](part.parameters()) - streamed_tensors(part, savings.num_streamed_layers)
+        if not is_cpu(self.device):
+            on_device |= {group[0] for group in buffer_groups(part, savings.num_streamed_layers)}
+        return total + frozen_bytes(part, on_device, bits=self._frozen_bits(savings))
+
+    def _frozen_bits(self, savings: Savings) -> int:
+        return 4 if self.manifest.has_4_bit_base else savings.frozen_bits(int8=self.precision.int8)
+
+    def streamed_bytes(self, savings: Savings) -> float:
+        """The size of the weights that a forward pass streams. The backward pass reads them again."""
+        model = self._shapes(None)
+        return frozen_bytes(
+            model, streamed_tensors(model, savings.num_streamed_layers), bits=self._frozen_bits(savings)
+        )
+
+    def offloaded_bytes(self, savings: Savings, *, micro_batch_size: int = 1) -> int:
+        """The size of the streamed layers' inputs, which a GPU keeps in main memory."""
+        num_values = micro_batch_size * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
+        return 4 * num_values * savings.num_streamed_layers * has_own_memory(self.device)
 
     def _step_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
@@ -145,6 +203,7 @@ class MemoryEstimate:
         layer, all_layers = self._saved_bytes(part)
         hidden = 4 * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
         kept = 3 * hidden + (layer + len(part.layers) * hidden if savings.checkpointing else all_layers)
+        kept -= self.offloaded_bytes(savings)
         if on_cpu:
             return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else _CPU_PEAK)
         return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
@@ -175,23 +234,30 @@ class MemoryEstimate:
     def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
         """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
         num_in_layers = sum(map(_num_trained, part.layers))
+        largest = max(parameter.numel() for layer in part.layers for parameter in layer.parameters())
+        converted = 0
+        if self.manifest.inner.lora_rank:  # a frozen matrix is converted for its product
+            largest = max((each.weight.numel() for each in adapters_of(part).values()), default=0)
+            largest = min(largest, 2 * frozen_matrix.PIECE_VALUES) if is_cpu(self.device) else largest
+            converted = self.precision.dtype.itemsize * largest
         if savings.checkpointing:  # the gradient of a whole layer is computed before it is added
-            return (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.layers)
+            return converted + (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.layers)
         per_weight = 2 * self._converts_weights(savings)
         if self.precision.int8:
             per_weight = 0 if is_cpu(self.device) else 1  # compiled layers keep their rounded weights
-        largest = max(parameter.numel() for layer in part.layers for parameter in layer.parameters())
         return 4 * largest + per_weight * num_in_layers
 
     def _head_bytes(self, num_tokens: int, savings: Savings) -> float:
         config = self.manifest.model
         value_bytes = self.precision.dtype.itemsize
         positions = min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device)))
-        per_weight = 2 * self._converts_weights(savings)
-        if not self.manifest.inner.lora_rank:  # the gradient, and on a GPU that of a chunk
-            per_weight += 4 + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
+        per_weight = 0
+        if not self.manifest.inner.lora_rank:  # a copy in 16 bits, the gradient, and on a GPU that of a chunk
+            per_weight = (
+                2 * self._converts_weights(savings) + 4 + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
+            )
         per_logit = _LOGIT_BYTES[value_bytes]
-        if self.manifest.inner.lora_rank and value_bytes == 4 and not is_cpu(self.device):
+        if self.manifest.inner.lora_rank and value_bytes == 4:
             per_logit *= 2  # a frozen head is converted in pieces, whose logits are then joined
         return config.vocab_size * (per_logit * positions + per_weight * config.hidden_size)
 
@@ -223,13 +289,13 @@ class MemoryEstimate:
 
     def bytes_beside_gpu(self, stage: int | None) -> float:
         """The main memory that is needed if a GPU trains, and the averaging state is not on the disk."""
-        return _num_trained(model_shapes(self.manifest, stage)) * (AVERAGING_STATE_BYTES + self._short_lived_bytes)
+        return _num_trained(self._shapes(stage)) * (AVERAGING_STATE_BYTES + self._short_lived_bytes)
 
     def least_bytes_beside_gpu(self, stage: int | None) -> float:
         """Like `bytes_beside_gpu`, but a full model has its averaging state on the disk."""
         if stage is not None:
             return self.bytes_beside_gpu(stage)
-        return _num_trained(model_shapes(self.manifest, None)) * max(self._short_lived_bytes, _COPY_BYTES)
+        return _num_trained(self._shapes(None)) * max(self._short_lived_bytes, _COPY_BYTES)
 
     @property
     def _short_lived_bytes(self) -> float:
@@ -243,16 +309,34 @@ class MemoryEstimate:
         return max(0.0, MEMORY_MARGIN * self.bytes_beside_gpu(None) - self.free_bytes)
 
     def possible_savings(self, stage: int | None) -> list[Savings]:
-        """All combinations, the cheapest first. Only a full model in bf16 can have 16-bit weights, and only on a GPU.
-        In main memory that would save nothing, because averaging needs 32 bits."""
+        """All combinations, the cheapest first. Those with streaming stream all layers.
+
+        Only a full model in bf16 can have 16-bit weights, and only on a GPU. In main memory that would save nothing, because
+        averaging needs 32 bits.
+        """
+        has_adapters = self.manifest.inner.lora_rank > 0
         is_bf16_gpu = has_own_memory(self.device) and self.precision.dtype == torch.bfloat16
-        can_shrink = bool(self.manifest.inner.lora_rank) or (is_bf16_gpu and stage is None)
-        possible = (each for each in CHEAPEST_FIRST if can_shrink or not each.small_weights)
+        can_shrink = has_adapters or (is_bf16_gpu and stage is None)
+        possible = [each for each in CHEAPEST_FIRST if can_shrink or not each.small_weights]
+        if has_adapters and stage is None:
+            num_layers = len(self._shapes(None).layers)
+            streaming = [replace(each, num_streamed_layers=num_layers) for each in possible if each.checkpointing]
+            if is_cpu(
+                self.device
+            ):  # it computes much more slowly than a disk reads, so 4 bits cost more than streaming
+                possible = sorted([*possible, *streaming], key=lambda each: each.small_weights)
+            else:
+                possible += [each for each in streaming if each.small_weights]
+        if self.manifest.has_4_bit_base:
+            possible = [*dict.fromkeys(replace(each, small_weights=True) for each in possible)]
         return [each for each in possible if self.has_bitsandbytes or not each.quantized_state]
 
     def most_savings(self, stage: int | None) -> Savings:
-        """The combination that needs the least memory."""
-        return min(self.possible_savings(stage), key=lambda savings: self.needed_bytes(stage, savings=savings))
+        """The combination that needs the least memory. Small weights come first if they fit, since streaming them also needs
+        less of the page cache."""
+        possible = self.possible_savings(stage)
+        small = [each for each in possible if each.small_weights and self.fits(stage, savings=each)]
+        return min(small or possible, key=lambda savings: self.needed_bytes(stage, savings=savings))
 
     def least_bytes(self, stage: int | None = None) -> float:
         """`needed_bytes` with the `most_savings`."""
@@ -269,17 +353,32 @@ class MemoryEstimate:
             size = self.micro_batch_size(savings)
             smaller = replace(savings, quantized_state=True)
             if size * self.manifest.inner.sequence_tokens < BUSY_GPU_TOKENS and self.micro_batch_size(smaller) > size:
-                return smaller
-        return savings
+                savings = smaller
+        # A CPU streams all layers or none, because the page cache keeps as many as fit.
+        return (
+            self._with_resident_layers(savings) if savings.num_streamed_layers and not is_cpu(self.device) else savings
+        )
+
+    def _with_resident_layers(self, savings: Savings) -> Savings:
+        """Stream only the layers that do not fit beside a micro-batch that keeps the GPU busy."""
+        size = min(self.micro_batch_size(savings), math.ceil(BUSY_GPU_TOKENS / self.manifest.inner.sequence_tokens))
+        choices = [replace(savings, num_streamed_layers=number) for number in range(1, savings.num_streamed_layers + 1)]
+        first = bisect.bisect(choices, False, key=lambda each: self.fits(micro_batch_size=size, savings=each))
+        return choices[min(first, len(choices) - 1)]
 
     def shortage(self, stage: int | None) -> Shortage | None:
         """What prevents this machine from training; None if it can."""
         least = MEMORY_MARGIN * self.least_bytes(stage)
-        kinds = [Shortage(least, self.free_bytes, "memory")]
+        kinds = [Shortage(self.program_bytes + least, self.program_bytes + self.free_bytes, "memory")]
         if has_own_memory(self.device):
+            beside_gpu = self.least_bytes_beside_gpu(stage)
+            if self.manifest.inner.lora_rank:
+                beside_gpu += self.offloaded_bytes(self.cheapest_savings(stage))
             kinds = [
                 Shortage(least, free_on(self.device, self.free_bytes), "memory on the GPU"),
-                Shortage(MEMORY_MARGIN * self.least_bytes_beside_gpu(stage), self.free_bytes, "main memory"),
+                Shortage(
+                    self.program_bytes + MEMORY_MARGIN * beside_gpu, self.program_bytes + self.free_bytes, "main memory"
+                ),
             ]
         return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
 
@@ -302,7 +401,7 @@ class MemoryEstimate:
         if self.manifest.has_end or self.manifest.pipeline.stages > 1:
             return 0
         needed = self.bytes_beside_gpu(None) if has_own_memory(self.device) else self.needed_bytes()
-        own_bytes = 4 * _num_trained(model_shapes(self.manifest, None))
+        own_bytes = 4 * _num_trained(self._shapes(None))
         return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
 
     def bytes_for_steps(self) -> int:
@@ -331,20 +430,19 @@ class MemoryEstimate:
             most = min(most, max(1, MICRO_BATCH_TOKENS // inner.sequence_tokens) * self._num_threads)
         if not has_own_memory(self.device):
             free_bytes = (free_bytes + needed(1)) / 2
+        if offloaded := self.offloaded_bytes(savings):
+            most = min(
+                most,
+                int((self.free_bytes / MEMORY_MARGIN - self.bytes_beside_gpu(None) - self.ema_bytes()) / offloaded),
+            )
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
 
 
-def frozen_bytes(part: ModelPart, *, bits: int, is_cpu: bool) -> float:
-    """The size of the weights that are not trained, if those of the linear layers have this many bits."""
-    adapted = {module.weight for module in part.modules() if isinstance(module, AdaptedLinear)}
-    total = 0.0
-    for name, parameter in part.named_parameters():
-        if parameter in adapted:
-            total += FROZEN_WEIGHT_BYTES[bits] * parameter.numel()
-        elif not parameter.requires_grad:
-            has_16_bits = not isinstance(part, WrappedModel) or part.keeps_16_bits(name, is_cpu=is_cpu)
-            total += (2 if has_16_bits else 4) * parameter.numel()
-    return total
+def frozen_bytes(part: ModelPart, tensors: Iterable[torch.Tensor], *, bits: int) -> float:
+    """The size of those of these tensors that are not trained, if the weights of linear layers have this many bits."""
+    value_bytes = dict.fromkeys(frozen_matrices(part), 2.0)
+    value_bytes |= {layer.weight: frozen_matrix.FROZEN_WEIGHT_BYTES[bits] for layer in adapters_of(part).values()}
+    return sum(value_bytes.get(each, 4.0) * each.numel() for each in tensors if not each.requires_grad)
 
 
 def _num_trained(module: torch.nn.Module) -> int:

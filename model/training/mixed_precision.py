@@ -38,7 +38,7 @@ class MixedPrecision:
 
     def __init__(self, model: ModelPart, precision: Precision, *, compiles: bool = False) -> None:
         self._model = model
-        self._device = next(model.parameters()).device
+        self._device = model.device
         self.precision = precision
         self.loss_scale = FIRST_SCALE if precision.dtype == torch.float16 else 1.0
         self._num_good = 0

@@ -14,11 +14,14 @@ class Savings:
         checkpointing: activation checkpointing. A step takes a third longer.
         small_weights: if only adapters are trained, the frozen weights have 4 bits. Otherwise weights and gradients are
             in bf16. Both change the results a little.
+        num_streamed_layers: the frozen weights of this many layers are not kept on the device, but read in each pass
+            (model/architectures/streaming.py). The results do not change.
     """
 
     quantized_state: bool = False
     checkpointing: bool = False
     small_weights: bool = False
+    num_streamed_layers: int = 0
 
     @property
     def state_bits(self) -> int:
@@ -35,6 +38,7 @@ class Savings:
             "8-bit optimizer state": self.quantized_state,
             "activation checkpointing": self.checkpointing,
             "4-bit frozen weights" if has_adapters else "16-bit weights": self.small_weights,
+            "layer streaming": self.num_streamed_layers > 0,
         }
         return [name for name, is_used in ways.items() if is_used]
 

@@ -1,7 +1,9 @@
-"""The event that tells the owner how a language model or a stage is trained."""
+"""The events that tell the owner how a language model or a stage is trained."""
 
+from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from node.events import EventLog
+from node.units import gibibytes, size
 from protocol.run.manifest import InnerSpec
 
 
@@ -24,4 +26,19 @@ def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devic
         micro_batch_size=recipe.micro_batch_size,
         savings=savings,
         compiles=recipe.compiles_layers,
+    )
+
+
+def report_streaming(events: EventLog, estimate: MemoryEstimate, recipe: Recipe) -> None:
+    """Say what layer streaming costs."""
+    num_streamed = recipe.savings.num_streamed_layers
+    streamed_bytes = round(estimate.streamed_bytes(recipe.savings))
+    num_tokens = (recipe.micro_batch_size or 1) * estimate.manifest.inner.sequence_tokens
+    events.info(
+        "streaming",
+        f"Streaming {num_streamed} of {estimate.manifest.model.num_layers} layers saves {gibibytes(streamed_bytes)}. A "
+        f"micro-batch of up to {num_tokens:,} tokens reads {size(2 * streamed_bytes)} while it computes: from free main "
+        "memory if there is some, and else from the disk",
+        num_layers=num_streamed,
+        streamed_bytes=streamed_bytes,
     )

@@ -47,6 +47,7 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, *, stage: int 
     savings = _choose_savings(options, estimate, stage)
     if savings.small_weights and manifest.inner.lora_rank:  # frozen weights of 4 bits
         precision = replace(precision, int8=False)
+        estimate = replace(estimate, precision=precision)
     return Recipe(
         device=device,
         precision=precision,
@@ -65,7 +66,7 @@ def _choose_savings(options: PeerOptions, estimate: MemoryEstimate, stage: int |
     if savings.quantized_state and not has_bitsandbytes(torch.device(estimate.device)):
         logger.warning("bitsandbytes does not work on %s, so the optimizer's state keeps 32 bits", estimate.device)
         return _choose_savings(options, replace(estimate, has_bitsandbytes=False), stage)
-    if savings != NO_SAVINGS and not options.saves_memory:
+    if savings != estimate.possible_savings(stage)[0] and not options.saves_memory:
         names = " and ".join(savings.names(has_adapters=estimate.manifest.inner.lora_rank > 0))
         logger.warning("there is little free memory, so this peer uses %s", names)
     return savings

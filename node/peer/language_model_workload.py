@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
+from dataclasses import replace
 
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
@@ -12,7 +13,7 @@ from model.hardware.devices import is_cpu
 from model.hardware.mapped_memory import zeros_on_disk
 from model.training.backend import Backend
 from model.training.device_backend import DeviceBackend
-from model.training.initial_model import initial_model
+from model.training.initial_model import initial_model, model_shapes, weight_files
 from model.training.privacy import PrivacyAccount, epsilon
 from model.training.recipe import Recipe
 from model.training.savings import NO_SAVINGS
@@ -31,6 +32,7 @@ from node.learners.pipeline.balance import Balance
 from node.learners.pipeline.stage_learner import StageLearner
 from node.learners.pipeline.stage_rounds import StageRounds
 from node.learners.pipeline.stage_trainer import StageTrainer
+from node.learners.training_started import report_streaming
 from node.limits.monitor import Pause
 from node.peer.choose_recipe import choose_recipe
 from node.peer.lifecycle import Lifecycle, Trigger
@@ -106,8 +108,22 @@ class LanguageModelWorkload(Workload):
                 device=options.device,
             )
         recipe = await session.compute.run(choose_recipe, options, self._memory.estimate, stage=stage)
+        await self._prepare_weights(recipe)
         self._learner = await session.compute.run(self._build, recipe)
         return self._learner
+
+    async def _prepare_weights(self, recipe: Recipe) -> None:
+        """Quantizing can take minutes, so the owner can stop it after each file."""
+        session = self._session
+        manifest = session.manifest
+        if not manifest.inner.lora_rank or self._options.cluster is not None:
+            return
+        shapes = await session.compute.run(model_shapes, manifest, self._assignment.stage)
+        fractions = weight_files(shapes, manifest, session.node.store, recipe).prepare()
+        while await session.compute.run(fractions.__next__) < 1.0:
+            pass
+        if recipe.savings.num_streamed_layers:
+            report_streaming(session.events, replace(self._memory.estimate, precision=recipe.precision), recipe)
 
     def _build(self, recipe: Recipe) -> FullModelLearner | StageLearner:
         assert self._data is not None

@@ -31,7 +31,7 @@ class PeerOptions:
         max_rounds: leave after this many rounds; 0 stays until the run ends.
         device: torch device.
         cluster: the ranks that train together; None if this process trains alone.
-        memory_bytes: memory that training may use; 0 for all that is free.
+        memory_bytes: main memory that the command may use, with all its processes; 0 for all that is free.
         precision: of the matrix products: fp32, bf16, fp16, int8, or auto for the fastest one.
         micro_batch_size: see `Recipe`; 0 to choose by free memory.
         saves_memory: need as little memory as possible (see `Savings`), even if more is free.
@@ -74,14 +74,16 @@ class PeerOptions:
         precision = likely_precision(device, self.precision)
         alone = MemoryEstimate(
             manifest,
-            memory_for_training(self.memory_bytes),
+            memory_for_training(),
             device,
             precision=precision,
             has_fused_attention=has_fused_attention(device, precision.dtype),
             num_threads=self.threads or num_cores(),
             has_noise=self.noise > 0,
+            has_bootstrap_node=self.is_organisers_own,
         )
         if self.cluster is None:
-            return alone
+            return alone.within(self.memory_bytes)
         place = self.cluster.place
-        return ClusterEstimate(**vars(alone), num_ranks=place.num_ranks, num_local_ranks=place.num_local_ranks)
+        together = ClusterEstimate.of(alone, num_ranks=place.num_ranks, num_local_ranks=place.num_local_ranks)
+        return together.within(self.memory_bytes)

@@ -4,16 +4,18 @@ Inference copies the model to the GPU for each piece of work, and gives the memo
 memory stays as it is, so the CPU can take over at any time.
 """
 
+import bisect
 import contextlib
-import copy
 import functools
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 import torch
-from torch import nn
 
+from model.architectures.language_model import ModelPart
+from model.architectures.lora import adapters_of
+from model.architectures.streaming import gpu_bytes, placed_copy
 from model.hardware.devices import all_devices, best_device, is_cpu, select_device
 from model.hardware.memory import free_memory_bytes, free_on
 from node.runtime.compute import release_freed_memory
@@ -22,7 +24,7 @@ from protocol.errors import OutOfMemoryError, UserError, is_out_of_memory, one_l
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-M = TypeVar("M", bound=nn.Module)
+M = TypeVar("M", bound=ModelPart)
 
 _INFERENCE_MARGIN = 1.25
 """The memory for inference, relative to the weights. If the activations need more, the CPU takes over."""
@@ -108,9 +110,19 @@ def _releasing_gpu() -> Iterator[None]:
         release_freed_memory()
 
 
-def copy_to(module: M, device: torch.device) -> M:
-    """A copy of the module on a GPU, made without a further copy in main memory. For the CPU, the module itself."""
+def least_gpu_bytes(model: ModelPart) -> int:
+    """The `weight_bytes` for work that calls `copy_to`."""
+    return gpu_bytes(model, _num_streamable(model))
+
+
+def copy_to(model: M, device: torch.device) -> M:
+    """A copy of the model on a GPU, which streams the frozen layers that do not fit. For the CPU, the model itself."""
     if is_cpu(device):
-        return module
-    moved = {id(each): nn.Parameter(each.detach().to(device), requires_grad=False) for each in module.parameters()}
-    return copy.deepcopy(module, moved).to(device)
+        return model
+    numbers = range(_num_streamable(model))
+    num_streamed = bisect.bisect(numbers, False, key=lambda number: _has_room(device, gpu_bytes(model, number)))
+    return placed_copy(model, device, num_streamed=num_streamed)
+
+
+def _num_streamable(model: ModelPart) -> int:
+    return len(model.layers) if adapters_of(model) else 0

@@ -25,7 +25,7 @@ import secrets
 import shutil
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -283,8 +283,11 @@ class BlobStore:
             BlobDamagedError: the blob is missing or damaged. A damaged blob becomes a partial blob, so that only its
                 damaged leaves are fetched again.
         """
-        with self.opened(blob) as read:
-            return read()
+        with self._reading(blob) as file:
+            data = file.read()
+        if LeafList.of_leaves(_slices(data)).blob != blob:
+            raise self._damaged(blob)
+        return data
 
     def mapped(self, blob: BlobId) -> memoryview:
         """Like `read`, for a blob that may not fit into memory. The system reads its parts when they are used."""
@@ -293,23 +296,6 @@ class BlobStore:
             if leaves.blob != blob:
                 raise self._damaged(blob)
             return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if leaves.size_bytes else b"")
-
-    @contextmanager
-    def opened(self, blob: BlobId) -> Iterator[Callable[[], bytes]]:
-        """Open a blob and yield a function that reads it, even if another process has removed the blob meanwhile.
-
-        Raises:
-            BlobDamagedError: as for `read`.
-        """
-        with self._reading(blob) as file:
-
-            def read() -> bytes:
-                data = file.read()
-                if LeafList.of_leaves(_slices(data)).blob != blob:
-                    raise self._damaged(blob)
-                return data
-
-            yield read
 
     def leaves(self, blob: BlobId) -> LeafList:
         """The leaf list of a complete blob. If no valid list is stored, it is computed from the blob.

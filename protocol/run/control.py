@@ -47,7 +47,7 @@ class Approved(Message):
     parts: Annotated[list[SnapshotRef], Field(min_length=1, max_length=64)]
     """One snapshot for each stage; a single one if the model is not split."""
     loss: Loss | None
-    """On the bootstrap node's private text, in nats per token; None if its machine has too little memory to measure it."""
+    """On the bootstrap node's private text, in nats per token; None for a custom model."""
 
     @property
     def ledger(self) -> LedgerState:

@@ -345,6 +345,8 @@ class PublishedSpec(Section):
     """For a model from a folder, the model on the Hub that its card names as its base; empty if there is none."""
     dtype: Dtype
     """Precision of its weights."""
+    is_4_bit: bool = False
+    """Whether its linear layers were published in 4 bits. Then dtype is that of the other weights, and of exports."""
     licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")
     """The licence that its model card names; empty if that is unknown."""
     blob: Hash
@@ -453,6 +455,11 @@ class Manifest(Section):
     def is_fine_tuning(self) -> bool:
         """Whether the run continues from given weights. A wrapped model has files even if it starts from scratch."""
         return bool(self.initial_state.published if self.transformers else self.initial_state.files)
+
+    @property
+    def has_4_bit_base(self) -> bool:
+        """Whether the frozen weights were published in 4 bits, so that all peers use them in that form."""
+        return self.initial_state.published is not None and self.initial_state.published.is_4_bit
 
     @property
     def unit(self) -> str:

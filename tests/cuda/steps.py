@@ -7,7 +7,7 @@ of precision and bitsandbytes compare values, so they cannot pass here, and each
 import contextlib
 import gc
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,16 +18,18 @@ import torch
 from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
+from model.architectures.layers.frozen_matrix import NF4_BLOCK
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.data.batch_format import START
 from model.hardware.devices import has_fused_attention, select_device
-from model.training import initial_model, wrapped_weights
+from model.training import initial_model
 from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
+from model.training.weight_files import SCALES_SUFFIX, WeightFiles
 from protocol.run.manifest import InitialStateSpec, Manifest
 from tests.model.architectures.wrapped.families import trials_in_this_process
 
@@ -184,17 +186,20 @@ def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
 def _without_weights(manifest: Manifest) -> Iterator[None]:
     """Inside the block, the files of the weights seem to exist. No main memory is used for what they contain."""
 
-    def decode_weights(data: object, shapes: Mapping[str, tuple[int, ...]], **options: object) -> dict[str, Tensor]:
-        dtype = torch.bfloat16 if manifest.inner.lora_rank else torch.float32
-        return {name: torch.zeros((), dtype=dtype).expand(shape) for name, shape in shapes.items()}
+    def constant(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+        return torch.zeros((), dtype=dtype).expand(*shape)
 
-    names = [name for name, _ in initial_model.on_meta_device(manifest, None).named_parameters()]
-    with (
-        mock.patch.multiple(initial_model, decode_weights=decode_weights, load_buffers=mock.DEFAULT),
-        mock.patch.multiple(
-            wrapped_weights, decode_weights=decode_weights, decode_tensors=lambda data: names, _read=mock.DEFAULT
-        ),
-    ):
+    def tensors(files: WeightFiles, file: str) -> dict[str, Tensor]:
+        del files._files[1:]  # the first one has all tensors
+        found = {name: constant(each.shape, torch.bfloat16) for name, each in files._parameters.items()}
+        for name in files._adapted if files._bits < 16 else ():
+            rows, width = found[name].shape
+            is_nf4 = files._bits == 4
+            found[name] = constant((rows, width // 2), torch.uint8) if is_nf4 else constant((rows, width), torch.int8)
+            found[name + SCALES_SUFFIX] = constant([rows * width // NF4_BLOCK if is_nf4 else rows], torch.float32)
+        return found
+
+    with mock.patch.object(initial_model, "load_buffers"), mock.patch.object(WeightFiles, "_tensors", tensors):
         yield
 
 

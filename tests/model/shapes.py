@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from model.architectures.initial_weights import initialise
+from model.architectures.lora import adapters_of
 from model.architectures.transformer import Stage, Transformer
 from protocol.run.manifest import ModelSpec
 
@@ -74,3 +75,9 @@ def random_tokens(*shape: int, seed: int = 0, vocab_size: int = 300) -> torch.Te
 
 
 HINDI = "किसान रविवार को बाज़ार में सब्ज़ियाँ ख़रीदते हैं"
+
+
+def quantize_frozen(model: torch.nn.Module, bits: int) -> None:
+    """Give the frozen weights of the linear layers this many bits."""
+    for layer in adapters_of(model).values():
+        layer.frozen = layer.frozen.quantized(bits)

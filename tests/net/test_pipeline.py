@@ -100,7 +100,8 @@ def test_peers_train_a_model_that_is_too_large_for_each_of_them(tmp_path: Path) 
         ]
         assert needed[0] > 1.1 * max(needed[1:])
         bootstrap = swarm.bootstrap()
-        options = (f"--peer={bootstrap.link}", f"--memory={1.05 * max(needed[1:]):.4f}")
+        program = PeerOptions().estimate_memory(manifest).program_bytes / 2**30
+        options = (f"--peer={bootstrap.link}", f"--memory={program + 1.05 * max(needed[1:]):.4f}")
         peers = [swarm.join(f"peer-{number}", *options) for number in range(3)]
         assert {peer.wait_for("stage")["stage"] for peer in peers} == {0, 1}
         bootstrap.wait_for("approved", lambda event: event["round"] == ROUNDS)

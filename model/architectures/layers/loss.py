@@ -23,7 +23,7 @@ from model.architectures.layers.precision import product_dtype
 
 _CHUNK_ROWS = 1024
 """Rows of a 16-bit weight or gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
-_GENERATION_ROWS = 8192
+_GENERATION_ROWS, _CPU_GENERATION_ROWS = 8192, 256
 _FP16_SHRINK = 256.0
 """The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
 
@@ -31,7 +31,9 @@ _FP16_SHRINK = 256.0
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
     """The logits [V] of one position's `hidden` [W], in fp32 and in main memory. See `head_loss` for the arguments."""
     # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
-    logits = torch.cat([torch.mv(rows.float(), hidden.float()) for rows in torch.split(weight, _GENERATION_ROWS)]).cpu()
+    hidden = hidden.to(weight.device, torch.float32)
+    pieces = torch.split(weight, _CPU_GENERATION_ROWS if weight.is_cpu else _GENERATION_ROWS)
+    logits = torch.cat([torch.mv(rows.float(), hidden) for rows in pieces]).cpu()
     return cap * torch.tanh(logits / cap) if cap else logits
 
 
@@ -42,7 +44,7 @@ def head_loss(
 
     Args:
         hidden: [N, W].
-        weight: [V, W], fp32 or 16 bits.
+        weight: [V, W], fp32 or 16 bits. A frozen one may be in main memory, and is then copied to the GPU in pieces.
         targets: int64 [N]. Negative ones do not count, and at least one must not be negative.
         cap: if it is not 0, each logit x becomes cap · tanh(x / cap), as in Gemma.
 
@@ -70,9 +72,12 @@ class _ChunkedLoss(torch.autograd.Function):
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
         dtype = product_dtype(hidden)
-        factor = weight if dtype == torch.float32 else weight.to(dtype)
         size = chunk_positions(len(weight), is_cpu=hidden.is_cpu)
-        pieces = torch.split(factor, len(factor) if factor.dtype == dtype else _CHUNK_ROWS if hidden.is_cpu else size)
+        # The weight is converted as a whole only if it is in fp32. A frozen one may not fit into memory.
+        is_here = weight.device == hidden.device
+        factor = weight.to(dtype) if is_here and weight.dtype == torch.float32 else weight
+        is_ready = is_here and factor.dtype == dtype
+        pieces = torch.split(factor, len(factor) if is_ready else _CHUNK_ROWS if hidden.is_cpu else size)
         with torch.autocast(hidden.device.type, enabled=False):  # it would convert the weight again for every chunk
             for start in range(0, len(hidden), size):
                 chunk = slice(start, start + size)
@@ -102,8 +107,8 @@ class _ChunkedLoss(torch.autograd.Function):
 def _times_pieces(grad_logits: Tensor, pieces: Sequence[Tensor]) -> Tensor:
     """[N, V] times the head's weight [V, W], whose consecutive rows are `pieces`."""
     parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
-    products = (part @ piece.to(part.dtype) for part, piece in zip(parts, pieces, strict=True))
-    return functools.reduce(Tensor.add_, products)
+    products = (part @ piece.to(part) for part, piece in zip(parts, pieces, strict=True))
+    return functools.reduce(lambda total, product: total.float().add_(product), products)
 
 
 def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
@@ -120,7 +125,7 @@ def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
 
 def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
     """Logits [N, V] of hidden states [N, W], in their dtype. `pieces` are consecutive rows of the head's weight."""
-    products = [F.linear(rows, piece.to(rows.dtype)) for piece in pieces]
+    products = [F.linear(rows, piece.to(rows)) for piece in pieces]
     return products[0] if len(products) == 1 else torch.cat(products, dim=1)
 
 

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from model.architectures.compiling import LayerCompiler
-from model.architectures.layers.linear import Linear
 from model.architectures.layers.loss import head_logits, head_loss
+from model.architectures.wrapped.experts import forward_of_experts, has_experts
 from model.architectures.wrapped.network import (
     Head,
     Network,
@@ -59,6 +59,8 @@ class WrappedModel(nn.Module):
         compiler = self.compiler if self.findings.keeps_apart else LayerCompiler()
         for layer in self.layers:
             vars(layer).update(checkpointing=False, forward=functools.partial(_forward_of_layer, layer, compiler))
+        for experts in filter(has_experts, self.modules()):
+            vars(experts).update(forward=functools.partial(forward_of_experts, experts))
 
     def _tie(self, *unused: object) -> None:
         for name, first in self._ties.items():
@@ -80,14 +82,15 @@ class WrappedModel(nn.Module):
         assert isinstance(head, Head)
         return head
 
-    def keeps_16_bits(self, name: str, *, is_cpu: bool) -> bool:
-        """Whether a frozen parameter can stay in 16 bits. The code of most modules needs the dtype of their input."""
-        owner = self.get_submodule(name.rpartition(".")[0])
-        num_dimensions = self.get_parameter(name).ndim
-        # Only experts have this attribute. They compute in the dtype of their weights, and most CPUs are slow in 16 bits.
-        if hasattr(owner, "has_gate"):
-            return num_dimensions == 3 and not is_cpu
-        return num_dimensions == 2 and isinstance(owner, Linear | nn.Embedding | Head)
+    @property
+    def embeddings(self) -> list[nn.Module]:
+        """The embeddings and the head."""
+        return [each for each in self.modules() if isinstance(each, nn.Embedding | Head)]
+
+    @property
+    def device(self) -> torch.device:
+        """Where the layers compute."""
+        return next(self.layers[0].parameters()).device
 
     def passes(self, tokens: Tensor) -> list[Tensor]:
         """The batches that `loss` computes for `tokens`, each in one forward pass."""
@@ -144,11 +147,12 @@ class WrappedModel(nn.Module):
         """See `Transformer.reader`. If the model has no cache, the whole text is computed in each call."""
         text: list[int] = []
         cache: dict[str, Any] = {}
+        device = self.device
 
         @torch.no_grad()
         def read(tokens: list[int]) -> Tensor:
             text.extend(tokens)
-            ids = torch.tensor([tokens if cache else text], device=self._head.weight.device)
+            ids = torch.tensor([tokens if cache else text], device=device)
             hidden, output = self._run(ids, use_cache=self.findings.has_cache, **cache)
             cache.update(cache_in(output) if self.findings.has_cache else {})
             last, weight = self._without_bias(hidden[0, -1:])

@@ -15,13 +15,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from model.architectures.layers.frozen_matrix import FrozenMatrix
+from model.architectures.lora import adapters_of
 from model.data.batches import num_targets
 from model.evaluate import LossSum
 from model.training.batch_size import largest_batch_size
 from model.training.flat_parameters import FlatParameters
-from model.training.initial_model import initial_model
+from model.training.initial_model import unplaced_initial_model
 from model.training.optimizer import Group, InnerOptimizer, optimizer_for_run
 from model.training.recipe import Recipe
+from model.training.weight_files import SCALES_SUFFIX
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel, RankPlan
 from node.rounds.training_state import ALL_WEIGHTS
@@ -34,7 +37,7 @@ logger = logging.getLogger(__name__)
 class ClusterBackend:
     """The run's initial model on all ranks of `cluster`. The other arguments are those of `DeviceBackend`.
 
-    It has no noise, and no smaller weights (see `Savings`).
+    It has no noise, no streaming, and no smaller weights (see `Savings`).
     All methods may raise the errors of `Cluster.run`.
     """
 
@@ -46,26 +49,28 @@ class ClusterBackend:
         self._cluster = cluster
         self._stale: set[str] = set()
         """The parameters of which the ranks have newer values than θ."""
-        model = self.model = initial_model(manifest, None, store)
+        model = self.model = unplaced_initial_model(manifest, None, store)
         weights = dict(model.named_parameters())
-        all_frozen = [weight for weight in weights.values() if not weight.requires_grad]
-        for frozen in all_frozen:
-            frozen.data = frozen.data.to(recipe.frozen_dtype(frozen.dtype))
+        dtypes = {name: each.dtype if each.is_floating_point() else torch.bfloat16 for name, each in weights.items()}
+        matrices = {f"{name}.weight": layer.frozen for name, layer in adapters_of(model).items()}
         plan = RankPlan(
             manifest=manifest,
             device_type=recipe.device.type,
             num_threads=torch.get_num_threads(),
             precision=recipe.precision,
-            stored_dtypes={name: weight.dtype for name, weight in weights.items()},
-            buffers=dict(model.named_buffers()),
+            stored_dtypes={
+                name: recipe.frozen_dtype(each) if weights[name].ndim == 2 else each for name, each in dtypes.items()
+            },
+            buffers={
+                name: each for name, each in model.named_buffers() if not name.endswith(f".weight{SCALES_SUFFIX}")
+            },
             savings=recipe.savings,
             is_sharded=recipe.is_sharded,
             compiles_layers=recipe.compiles_layers,
         )
         cluster.load(plan)
-        self._scatter(weights)
-        for frozen in all_frozen:
-            frozen.data = frozen.new_empty(0)  # only the ranks need it
+        for name, weight in weights.items():  # one at a time, because a converted copy of all may not fit into memory
+            self._scatter({name: matrices.get(name, FrozenMatrix(weight)).restored(plan.stored_dtypes[name])})
         self.flat = FlatParameters(model)
         if (num_sequences := largest_batch_size(manifest)) < cluster.place.num_ranks:
             logger.warning("a batch has only %d sequences, so further ranks do not make training faster", num_sequences)

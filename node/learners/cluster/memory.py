@@ -1,7 +1,8 @@
 """How much memory a cluster needs. It assumes that all ranks have as much free memory as rank 0."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from typing import Self
 
 from model.architectures.language_model import ModelPart
 from model.hardware.devices import has_own_memory
@@ -9,7 +10,7 @@ from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MemoryEstimate, frozen_bytes
 from model.training.optimizer import state_bytes
-from model.training.savings import NO_SAVINGS, Savings
+from model.training.savings import CHEAPEST_FIRST, NO_SAVINGS, Savings
 
 _GATHERED_LAYERS = 2
 """FSDP2 gathers the next layer while it computes one."""
@@ -28,6 +29,16 @@ class ClusterEstimate(MemoryEstimate):
     num_local_ranks: int = 1
     is_sharded: bool = True
 
+    @classmethod
+    def of(cls, alone: MemoryEstimate, *, num_ranks: int, num_local_ranks: int) -> Self:
+        """For a cluster of devices like that of `alone`."""
+        values = {each.name: getattr(alone, each.name) for each in fields(alone)}
+        return cls(**values, num_ranks=num_ranks, num_local_ranks=num_local_ranks)
+
+    @property
+    def program_bytes(self) -> int:
+        return super().program_bytes + (self.num_local_ranks - 1) * self._node_bytes
+
     def needed_bytes(
         self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS
     ) -> float:
@@ -43,16 +54,17 @@ class ClusterEstimate(MemoryEstimate):
 
     def bytes_beside_gpu(self, stage: int | None) -> float:
         """The main memory of rank 0. It has a copy of the weights. It holds the whole optimizer state while it saves a
-        checkpoint, and all frozen weights while it loads the model."""
+        checkpoint."""
         model = model_shapes(self.manifest, None)
         state = state_bytes(model, self.manifest.inner.optimizer)
-        return super().bytes_beside_gpu(None) + 4 * self.manifest.num_trained + state + self._frozen_bytes(model)
+        return super().bytes_beside_gpu(None) + 4 * self.manifest.num_trained + state
 
     def least_bytes_beside_gpu(self, stage: int | None) -> float:
         return self.bytes_beside_gpu(None)
 
     def possible_savings(self, stage: int | None) -> list[Savings]:
-        return [each for each in super().possible_savings(stage) if not each.small_weights]
+        possible = (each for each in CHEAPEST_FIRST if not each.small_weights)
+        return [each for each in possible if self.has_bitsandbytes or not each.quantized_state]
 
     def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
         most = math.ceil(largest_batch_size(self.manifest) / self.num_ranks)
@@ -69,4 +81,4 @@ class ClusterEstimate(MemoryEstimate):
         return (2 * self.precision.dtype.itemsize + 4) * num_gathered
 
     def _frozen_bytes(self, model: ModelPart) -> float:
-        return frozen_bytes(model, bits=16, is_cpu=True)  # rank 0 loads them into main memory
+        return frozen_bytes(model, model.parameters(), bits=16)

@@ -152,11 +152,7 @@ def test_public_samples_are_written_without_the_system_prompt_of_the_data(run: R
     assert samples_of(changed(run, tokenizer__chat_template=secret), tmp_path) == expected
 
 
-def test_a_slow_model_writes_less_and_a_large_one_nothing(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_slow_model_writes_less(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full = samples_of(run, tmp_path)[0].text
     monkeypatch.setattr("bootstrap.checkpoints.sampler.PROMPT_S", 0.0)
     assert len(samples_of(run, tmp_path)[0].text) < len(full) / 4
-    monkeypatch.setattr("bootstrap.checkpoints.sampler.free_memory_bytes", lambda: 1000)
-    assert samples_of(run, tmp_path) == []

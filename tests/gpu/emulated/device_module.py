@@ -37,8 +37,27 @@ class DeviceProperties:
     is_integrated: bool
 
 
+@dataclass
+class EmulatedStream:
+    """Its work is done at once. An event is the number of launches before it.
+
+    Attributes:
+        num_awaited: on a real GPU, only this many launches would surely be done before the stream's next work.
+    """
+
+    meter: Meter
+    num_awaited: int = 0
+
+    def record_event(self) -> int:
+        return self.meter.num_launches
+
+    def wait_event(self, event: int) -> None:
+        self.num_awaited = max(self.num_awaited, event)
+
+
 class _Current(threading.local):
     number = 0
+    stream: EmulatedStream | None = None
 
 
 class DeviceModule:
@@ -78,6 +97,21 @@ class DeviceModule:
             yield
         finally:
             self.set_device(before)
+
+    def Stream(self, device: Device = None) -> EmulatedStream:
+        return EmulatedStream(self._recorder.meter)
+
+    def current_stream(self, device: Device = None) -> EmulatedStream:
+        """The default stream does its work after all launches so far."""
+        return self._current.stream or EmulatedStream(self._recorder.meter, self._recorder.meter.num_launches)
+
+    @contextlib.contextmanager
+    def stream(self, stream: EmulatedStream) -> Iterator[None]:
+        self._current.stream = stream
+        try:
+            yield
+        finally:
+            self._current.stream = None
 
     def get_device_properties(self, device: Device = None) -> DeviceProperties:
         spec = self._specs[self._number(device)]

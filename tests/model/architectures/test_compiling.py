@@ -21,7 +21,7 @@ from model.architectures.transformer import Transformer, enable_activation_check
 from model.training.initial_model import initial_model
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
-from tests.model.shapes import random_tokens, small_model
+from tests.model.shapes import quantize_frozen, random_tokens, small_model
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,8 @@ def _nothing_compiled() -> Iterator[None]:
 def model_in(kind: str, *, num_layers: int = 3) -> Transformer:
     model = small_model(PRESETS["1m"].model_copy(update={"num_layers": num_layers}))
     if "adapters" in kind:
-        add_adapters(model, 4, frozen_bits=8 if "int8" in kind else 4 if "4-bit" in kind else 16)
+        add_adapters(model, 4)
+        quantize_frozen(model, 8 if "int8" in kind else 4 if "4-bit" in kind else 16)
         initialise(model, 1)
     set_int8(model, enabled="int8" in kind)
     return model

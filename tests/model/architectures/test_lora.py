@@ -12,6 +12,7 @@ from model.architectures.transformer import Transformer
 from model.formats.huggingface import read_config
 from model.formats.huggingface_export import export_adapters
 from tests.model.formats.reference_models import TOKENS, difference, loaded, published
+from tests.model.shapes import quantize_frozen
 
 
 def is_adapted(name: str) -> bool:
@@ -54,7 +55,8 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
     model, reference = Transformer(config), Transformer(config)
     weights = {name: weight.bfloat16() if is_adapted(name) else weight for name, weight in original.items()}
     model.load_state_dict(weights, assign=True)
-    add_adapters(model, rank=4, frozen_bits=bits)
+    add_adapters(model, rank=4)
+    quantize_frozen(model, bits)
     found = MergedWeights(model)
     for name in filter(is_adapted, original):
         assert float((found[name] - original[name]).norm() / original[name].norm()) < error

@@ -3,6 +3,8 @@
 import pytest
 import torch
 
+from model.architectures.presets import PRESETS
+from model.architectures.transformer import Transformer
 from node.runtime.device_choice import copy_to, run_inference, usable_device
 from protocol.errors import OutOfMemoryError, UserError
 from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in, refuse_tensors
@@ -50,9 +52,9 @@ def test_the_cpu_takes_over_unless_the_gpu_was_named(monkeypatch: pytest.MonkeyP
 
 
 def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_main_memory() -> None:
-    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
-    model[1].weight = model[0].weight
+    model = Transformer(PRESETS["1m"])
+    model.lm_head.weight = model.get_parameter("model.embed_tokens.weight")
     copied = copy_to(model, torch.device("meta"))
-    assert copied[1].weight is copied[0].weight
+    assert copied.lm_head.weight is copied.model.embed_tokens.weight
     assert all(each.is_meta for each in copied.state_dict().values())
     assert all(each.is_cpu for each in model.state_dict().values())

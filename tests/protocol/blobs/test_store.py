@@ -167,11 +167,11 @@ def test_a_blob_can_be_written_and_read_while_other_processes_use_the_store(
 
     monkeypatch.setattr(os, "fsync", open_store_first)
     blob = store.put(b"snapshot")
-    with store.opened(blob) as read:
-        BlobStore(store.root).remove(blob)
-        assert read() == b"snapshot"
-    with pytest.raises(BlobDamagedError, match="fetch it first"), store.opened(blob):
-        pass
+    mapped = store.mapped(blob)
+    BlobStore(store.root).remove(blob)
+    assert bytes(mapped) == b"snapshot"
+    with pytest.raises(BlobDamagedError, match="fetch it first"):
+        store.mapped(blob)
 
 
 def test_a_partial_blob_keeps_only_correct_leaves_and_finds_them_again(store: BlobStore) -> None:

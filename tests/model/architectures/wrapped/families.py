@@ -63,7 +63,12 @@ _WHOLE_GEMMA4 = {
     },
     "audio_config": _GEMMA4_PART | {"output_proj_dims": 16, "subsampling_conv_channels": [8, 4]},
 }  # fmt: skip
-_SPECIAL_CASES: dict[str, dict[str, Any]] = {"rwkv": RWKV, "ministral": _COMMON | _WINDOWS, "gemma4": _WHOLE_GEMMA4}
+_SPECIAL_CASES: dict[str, dict[str, Any]] = {
+    "rwkv": RWKV,
+    "ministral": _COMMON | _WINDOWS,
+    "gemma4": _WHOLE_GEMMA4,
+    "gpt_oss": _COMMON | _WINDOWS | {"num_local_experts": 4, "num_experts_per_tok": 2},
+}
 """Only single tests use these families."""
 SETTINGS = {name: value for name, value in TINY.items() if not name.startswith("model.")}
 

@@ -20,7 +20,7 @@ from model.data.tokenizer import Tokenizer
 from model.formats.published_files import PublishedFiles
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
-from model.training.wrapped_weights import other_parts
+from model.training.weight_files import other_parts
 from protocol.errors import CheckpointError, DataError, UserError
 from protocol.identity import BlobId
 from tests.model.architectures.wrapped.families import change_config, load, publish, run_of
@@ -111,13 +111,15 @@ def test_files_that_are_too_large_are_not_read_into_memory(tmp_path: Path, monke
     large = store.put(encode_weights({"filler": torch.zeros(1 << 20)}))
     read = store.read
     monkeypatch.setattr(store, "read", lambda blob: pytest.fail("it was read") if blob == large else read(blob))
-    monkeypatch.setattr("model.training.wrapped_weights.free_memory_bytes", lambda: 1 << 20)
     state = signed.manifest.initial_state
     for number in range(3):
         files = [str(large) if each == number else file for each, file in enumerate(state.files)]
         manifest = signed.manifest.model_copy(update={"initial_state": state.model_copy(update={"files": files})})
-        with pytest.raises(CheckpointError, match="do not fit"):
-            other_parts(manifest, store) if number == 2 else initial_model(manifest, None, store)
+        if number == 2:
+            assert [*other_parts(manifest, store)] == ["filler"]
+        else:
+            with pytest.raises(CheckpointError, match="do not fit"):
+                initial_model(manifest, None, store)
 
 
 @pytest.mark.parametrize(

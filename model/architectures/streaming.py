@@ -1,0 +1,242 @@
+"""Layer streaming: a model with adapters computes on a device that has no room for its frozen weights.
+
+The frozen matrices begin as views of mapped files (model/training/weight_files.py). `place` copies them to the device, except
+for those of the streamed layers. While one of these layers computes, a thread prefetches the next one, in the forward and in
+the backward pass. The system's page cache decides whether it comes from main memory or from the disk.
+
+- A CPU computes directly on the mapped files, so it needs no buffers, and its threads can be in different layers.
+- A GPU has two buffers, which the streamed layers use in turn. A layer's parameters always point to its buffer, so autograd
+  and the compiler notice nothing. The layers' inputs wait for the backward pass in main memory. So a micro-batch can have
+  enough tokens to hide the copying.
+
+The embeddings and the head stay in their files as soon as any layer is streamed.
+"""
+
+import contextlib
+import copy
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from model.architectures.language_model import ModelPart
+from model.architectures.lora import AdaptedLinear
+from model.architectures.wrapped.experts import has_experts
+from model.hardware.devices import has_own_memory, is_cpu
+from model.hardware.mapped_memory import read_pages, release_pages
+
+M = TypeVar("M", bound=ModelPart)
+_NUM_BUFFERS = 2
+
+
+def frozen_matrices(model: ModelPart) -> set[Tensor]:
+    """The large frozen tensors, which are used as they are stored. The code of other parameters needs them in fp32."""
+    in_layers = [each for layer in model.layers for each in _layer_matrices(layer).values()]
+    embeddings = [each.get_parameter("weight") for each in model.embeddings]
+    return {*in_layers, *(each for each in embeddings if not each.requires_grad)}
+
+
+def _layer_matrices(layer: nn.Module) -> dict[str, Tensor]:
+    found: dict[str, Tensor | None] = {}
+    for name, module in layer.named_modules():
+        if isinstance(module, AdaptedLinear):
+            found |= {f"{name}.weight": module.weight, f"{name}.weight_scales": module.weight_scales}
+        elif has_experts(module):
+            found |= {own: each for own, each in module.named_parameters(name, recurse=False) if each.ndim == 3}
+    return {name: each for name, each in found.items() if each is not None and not each.requires_grad}
+
+
+def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
+    """They are spread evenly, so that the layers between them give more time for each copy."""
+    layers = model.layers
+    return [layers[number * len(layers) // num_streamed] for number in range(num_streamed)]
+
+
+def streamed_tensors(model: ModelPart, num_streamed: int) -> set[Tensor]:
+    """The tensors that stay in their files, if this many layers are streamed."""
+    in_layers = (each for layer in _streamed_layers(model, num_streamed) for each in _layer_matrices(layer).values())
+    outside = (each for module in model.embeddings for _, each in _own_tensors(module))
+    return {*in_layers, *outside} if num_streamed else set()
+
+
+def buffer_groups(model: ModelPart, num_streamed: int) -> list[list[Tensor]]:
+    """The groups of tensors that share their memory on a GPU."""
+    groups: dict[object, list[Tensor]] = {}
+    for number, layer in enumerate(_streamed_layers(model, num_streamed)):
+        for name, tensor in _layer_matrices(layer).items():
+            groups.setdefault((number % _NUM_BUFFERS, name, tensor.shape, tensor.dtype), []).append(tensor)
+    return [*groups.values()]
+
+
+def place(
+    model: ModelPart,
+    device: torch.device,
+    *,
+    num_streamed: int = 0,
+    frozen_dtype: Callable[[torch.dtype], torch.dtype] = lambda stored: stored,
+) -> None:
+    """Move a model from main memory and its mapped files to a device. Afterwards it cannot be moved or copied.
+
+    Args:
+        num_streamed: the number of layers to stream; 0 unless the model has adapters.
+        frozen_dtype: gives the dtype on the device for that of a frozen matrix.
+    """
+    frozen = frozen_matrices(model)
+    layers = _streamed_layers(model, num_streamed)
+    stored = [[*_layer_matrices(layer).values()] for layer in layers]
+
+    def dtype_of(tensor: Tensor) -> torch.dtype:
+        # Experts compute in the dtype of their weights, so in fp16 they could overflow even if the precision is fp32.
+        return frozen_dtype(tensor.dtype) if tensor in frozen and tensor.ndim == 2 else tensor.dtype
+
+    placed = {each: each for each in streamed_tensors(model, num_streamed)}
+    for group in [] if is_cpu(device) else buffer_groups(model, num_streamed):
+        buffer = torch.empty(group[0].shape, dtype=dtype_of(group[0]), device=device)
+        placed |= {each: _like(each, buffer.detach()) for each in group}
+    for module in model.modules():
+        for name, tensor in _own_tensors(module):
+            if tensor not in placed:
+                placed[tensor] = _like(tensor, tensor.detach().to(device, dtype_of(tensor), copy=tensor in frozen))
+                release_pages(tensor)
+            setattr(module, name, placed[tensor])
+    if not layers:
+        return
+    stream = _CpuLayerStream(stored) if is_cpu(device) else _GpuLayerStream(stored, placed, device)
+    for number, layer in enumerate(layers):
+        vars(layer)["forward"] = functools.partial(_streamed_forward, stream, number, layer.forward)
+    for module in model.embeddings:
+        if isinstance(module, nn.Embedding):
+            vars(module)["forward"] = functools.partial(_forward_on_cpu, module.forward, device)
+
+
+def placed_copy(model: M, device: torch.device, *, num_streamed: int) -> M:
+    """Like `place`, but `model` stays as it is. No further copy is made in main memory."""
+    copied = copy.deepcopy(model, {id(each): each for each in (*model.parameters(), *model.buffers())})
+    place(copied, device, num_streamed=num_streamed)
+    return copied
+
+
+def gpu_bytes(model: ModelPart, num_streamed: int) -> int:
+    """The memory that `place` takes on a GPU."""
+    resident = {*model.parameters(), *model.buffers()} - streamed_tensors(model, num_streamed)
+    return sum(each.nbytes for each in resident) + sum(group[0].nbytes for group in buffer_groups(model, num_streamed))
+
+
+def _own_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
+    options = {"recurse": False, "remove_duplicate": False}
+    return [*module.named_parameters("", **options), *module.named_buffers("", **options)]
+
+
+def _like(old: Tensor, values: Tensor) -> Tensor:
+    return nn.Parameter(values, old.requires_grad) if isinstance(old, nn.Parameter) else values
+
+
+class _CpuLayerStream:
+    """Reads the next layer into the page cache, and releases the previous one."""
+
+    keeps_inputs_on_device = True
+
+    def __init__(self, stored: Sequence[Sequence[Tensor]]) -> None:
+        self._stored = dict(enumerate(stored))
+        self._reader = ThreadPoolExecutor(1, thread_name_prefix="prefetch")
+
+    def prepare(self, number: int, direction: int) -> None:
+        """Call this before a layer computes. `direction` is 1 in the forward pass, and −1 in the backward pass."""
+        self._reader.submit(
+            self._move_on, self._stored.get(number - direction, ()), self._stored.get(number + direction, ())
+        )
+
+    @staticmethod
+    def _move_on(previous: Iterable[Tensor], following: Iterable[Tensor]) -> None:
+        for tensor in previous:
+            release_pages(tensor)
+        for tensor in following:
+            read_pages(tensor)
+
+
+class _GpuLayerStream:
+    """Copies the next layer into the buffer of the previous one. Only one pass may run at a time.
+
+    Args:
+        placed: for each stored tensor, its buffer.
+    """
+
+    def __init__(self, stored: Sequence[Sequence[Tensor]], placed: dict[Tensor, Tensor], device: torch.device) -> None:
+        self.keeps_inputs_on_device = not has_own_memory(device)
+        # Through `data`, a copy is no change for autograd. A layer is back in its buffer before its backward pass.
+        self._copies = [[(each, placed[each].data) for each in layer] for layer in stored]
+        self._device = device
+        self._gpu = torch.get_device_module(device)
+        self._copy_stream = self._gpu.Stream(device) if hasattr(self._gpu, "Stream") else None  # Apple's GPUs have none
+        self._reader = ThreadPoolExecutor(1, thread_name_prefix="prefetch")
+        self._layer_in_buffer: dict[int, int] = {}
+        self._copy_to_buffer: dict[int, Future[None]] = {}
+
+    def prepare(self, number: int, direction: int) -> None:
+        """Wait until a layer is on the GPU. See `_CpuLayerStream.prepare`."""
+        self._start_copy(number)
+        self._start_copy(number + direction)
+        if pending := self._copy_to_buffer.get(number % _NUM_BUFFERS):
+            pending.result()
+
+    def _start_copy(self, number: int) -> None:
+        buffer = number % _NUM_BUFFERS
+        if not 0 <= number < len(self._copies) or self._layer_in_buffer.get(buffer) == number:
+            return
+        if self._copy_stream is None:
+            self._copy(number)
+        else:
+            buffer_is_free = self._gpu.current_stream(self._device).record_event()
+            self._copy_to_buffer[buffer] = self._reader.submit(self._copy_after, buffer_is_free, number)
+        self._layer_in_buffer[buffer] = number
+
+    def _copy_after(self, event: Any, number: int) -> None:
+        assert self._copy_stream is not None
+        self._copy_stream.wait_event(event)
+        with self._gpu.stream(self._copy_stream):
+            self._copy(number)
+
+    def _copy(self, number: int) -> None:
+        for stored, buffer in self._copies[number]:
+            buffer.copy_(stored)  # this blocks only the calling thread, until the values are on the GPU
+            release_pages(stored)
+
+
+def _streamed_forward(
+    stream: _CpuLayerStream | _GpuLayerStream,
+    number: int,
+    forward: Callable[..., Any],
+    /,
+    *arguments: Any,
+    **options: Any,
+) -> Any:
+    stream.prepare(number, 1)
+    with contextlib.nullcontext() if stream.keeps_inputs_on_device else _saving_in_main_memory(arguments[:1]):
+        output = forward(*arguments, **options)
+    # Autograd runs operations in the reverse of their order, so all later layers are done when this hook is called.
+    for each in output if isinstance(output, tuple | list) else [output]:
+        if isinstance(each, Tensor) and each.requires_grad and not any(each is given for given in arguments):
+            each.register_hook(lambda _: stream.prepare(number, -1))  # type: ignore[no-untyped-call]
+    return output
+
+
+@contextlib.contextmanager
+def _saving_in_main_memory(inputs: Sequence[Tensor]) -> Iterator[None]:
+    """Inside the block, autograd keeps tensors with the shape of these in main memory."""
+    shapes = [each.shape for each in inputs]  # the hooks must not keep the tensors alive
+
+    def pack(tensor: Tensor) -> tuple[Tensor, torch.device]:
+        return tensor.detach().cpu() if tensor.shape in shapes else tensor.detach(), tensor.device
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, lambda packed: packed[0].to(packed[1])):
+        yield
+
+
+def _forward_on_cpu(forward: Callable[..., Tensor], device: torch.device, /, *arguments: Any, **options: Any) -> Tensor:
+    def on_cpu(value: object) -> object:
+        return value.cpu() if isinstance(value, Tensor) else value
+
+    return forward(*map(on_cpu, arguments), **{name: on_cpu(each) for name, each in options.items()}).to(device)

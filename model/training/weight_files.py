@@ -1,0 +1,197 @@
+"""Loads a model from the files of `initial_state.files`. Every command gets a published model's weights in this way.
+
+The files are mapped, and frozen matrices stay views of them. So they need no memory until `place` copies them
+(model/architectures/streaming.py), and the processes of a machine share what they read. All other weights are copied, in fp32.
+
+A file has the weight `NAME` of a linear layer in 16 or 32 bits, or quantized and with `NAME_scales` (see `FrozenMatrix`). A peer
+that uses fewer bits than the run's files quantizes each of them once, and keeps the result as `<blob>.<bits>bit-<SHA-256>`.
+"""
+
+import functools
+import hashlib
+import math
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from model.architectures.language_model import ModelPart
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, FrozenMatrix
+from model.architectures.lora import AdaptedLinear, adapters_of
+from model.architectures.streaming import frozen_matrices
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.formats.weights import decode_tensors, encode_chunks, file_number
+from model.hardware.mapped_memory import map_file, release_pages
+from protocol.blobs.store import BlobStore
+from protocol.errors import CheckpointError, UserError
+from protocol.helpers.atomic_files import HASH, write_atomically
+from protocol.helpers.state_files import report_damage
+from protocol.identity import BlobId
+from protocol.run.manifest import Manifest
+
+SCALES_SUFFIX = "_scales"
+_FLOATS = torch.float32, torch.float16, torch.bfloat16
+_WRONG_FILES = "the run's initial weights do not fit its model; ask the organiser to create the run again"
+_CPU = torch.device("cpu")
+
+
+class WeightFiles:
+    """The files of a full model or a stage.
+
+    The methods raise CheckpointError if the files do not fit the model, and UserError if one is damaged or the disk is full.
+
+    Args:
+        model: is on the meta device, and has its adapters.
+        bits: of the matrices that have adapters, unless the files have fewer.
+        device: quantizes them.
+    """
+
+    def __init__(
+        self, model: ModelPart, manifest: Manifest, store: BlobStore, *, bits: int = 16, device: torch.device = _CPU
+    ) -> None:
+        self._model = model
+        self._store = store
+        self._bits = bits
+        self._device = device
+        self._adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
+        self._parameters = {name: each for name, each in model.named_parameters() if ".lora_" not in name}
+        files = [*map(BlobId, manifest.initial_state.files)]
+        if isinstance(model, WrappedModel):
+            self._files = files[1:-1]
+        else:
+            self._files = [files[number] for number in sorted({*map(file_number, self._parameters)})]
+
+    def prepare(self) -> Iterator[float]:
+        """Do the slow part of `load` file by file: check and quantize. Yields the fraction that is done."""
+        for number, file in enumerate(self._files, start=1):
+            self._tensors(file)
+            yield number / len(self._files)
+
+    def load(self) -> None:
+        """Give the model all its parameters but the adapters."""
+        frozen = frozen_matrices(self._model)
+        missing = dict(self._parameters)
+        weights = {}
+        for file in self._files:
+            tensors = self._tensors(file)
+            for name in tensors.keys() & missing.keys():
+                empty = missing.pop(name)
+                if name in self._adapted:
+                    self._adapted[name].frozen = _take_matrix(tensors, name, self._adapted[name])
+                    continue
+                tensor = tensors.pop(name)
+                if tensor.shape != empty.shape or tensor.dtype not in _FLOATS:
+                    raise CheckpointError(_WRONG_FILES)
+                weights[name] = tensor if empty in frozen else tensor.to(torch.float32, copy=True)
+            if tensors:
+                raise CheckpointError(_WRONG_FILES)
+        if missing:
+            raise CheckpointError(_WRONG_FILES)
+        self._model.load_state_dict(weights, strict=False, assign=True)
+
+    def _tensors(self, file: BlobId) -> dict[str, Tensor]:
+        try:
+            return self._quantized_copy(file) or self._quantized(file)
+        except OSError as error:
+            raise UserError(
+                f"cannot keep the model's weights in {self._store.root}: {error.strerror}; free some space there, or "
+                "choose another --home"
+            ) from None
+
+    def _quantized_copy(self, file: BlobId) -> dict[str, Tensor] | None:
+        for path in self._store.root.glob(f"{file}.{self._bits}bit-*"):
+            if path.name.endswith(_sha256(path, _stamp(path))):
+                return decode_tensors(map_file(path))
+            path.unlink()
+            report_damage(path, "the weights are quantized again")
+        return None
+
+    def _quantized(self, file: BlobId) -> dict[str, Tensor]:
+        tensors = stored_tensors(self._store, file)
+        if name := _first_not_finite(self._store.path(file), _stamp(self._store.path(file))):
+            raise CheckpointError(f"the run's initial weight {name!a:.100} is not finite; tell the organiser")
+        others = dict(tensors)
+        matrices = {name: _take_matrix(others, name, self._adapted[name]) for name in tensors if name in self._adapted}
+        if not any(each.can_quantize(self._bits) for each in matrices.values()):
+            return tensors
+        for other_bits in self._store.root.glob(f"{file}.?bit-*"):
+            other_bits.unlink()
+        for name, matrix in matrices.items():
+            others |= named_tensors(name, matrix.quantized(self._bits, device=self._device))
+        path = self._store.root / f"{file}.{self._bits}bit-{HASH}"
+        return decode_tensors(
+            map_file(write_atomically(path, encode_chunks(others), temporary=path.with_suffix(".tmp")))
+        )
+
+
+def named_tensors(name: str, matrix: FrozenMatrix) -> Mapping[str, Tensor]:
+    """How a file holds the weight `name`."""
+    return {name: matrix.values} | ({} if matrix.scales is None else {name + SCALES_SUFFIX: matrix.scales})
+
+
+def _take_matrix(tensors: dict[str, Tensor], name: str, layer: AdaptedLinear) -> FrozenMatrix:
+    """Remove a layer's weight from `tensors`. Native kernels read it, so its sizes must be right."""
+    values, scales = tensors.pop(name), tensors.pop(name + SCALES_SUFFIX, None)
+    rows, width = layer.out_features, layer.in_features
+    layouts: dict[torch.dtype, object] = dict.fromkeys(_FLOATS, ((rows, width), None))
+    layouts[torch.int8] = (rows, width), (torch.float32, rows)
+    layouts[torch.uint8] = (rows, width / 2), (torch.float32, rows * width / NF4_BLOCK)
+    if layouts.get(values.dtype) != (tuple(values.shape), None if scales is None else (scales.dtype, *scales.shape)):
+        raise CheckpointError(_WRONG_FILES)
+    return FrozenMatrix(values, scales)
+
+
+def load_buffers(model: WrappedModel, manifest: Manifest, store: BlobStore) -> None:
+    """Load the values that are not learnt by gradients. Raises CheckpointError if they do not fit the model."""
+    buffers = dict(model.named_buffers())
+    for name, tensor in stored_tensors(store, manifest.initial_state.files[0]).items():
+        if name not in buffers or tensor.shape != buffers[name].shape:
+            raise CheckpointError(_WRONG_FILES)
+        buffers[name].copy_(tensor)
+
+
+def other_parts(manifest: Manifest, store: BlobStore) -> dict[str, Tensor]:
+    """The tensors outside the text part of a wrapped model, such as those of a vision part. See `stored_tensors`."""
+    return stored_tensors(store, manifest.initial_state.files[-1])
+
+
+def stored_tensors(store: BlobStore, file: str) -> dict[str, Tensor]:
+    """The tensors in a blob, as views of its file. They must not be changed.
+
+    Raises:
+        BlobDamagedError: the blob is missing or damaged.
+        CheckpointError: it is no safetensors file.
+    """
+    path = store.path(BlobId(file))
+    _check_blob(path, _stamp(path))
+    return decode_tensors(map_file(path))
+
+
+# A bootstrap node loads the model for every checkpoint, and reading 100 GB takes minutes. So a process checks a file again
+# only if its stamp has changed.
+
+
+def _stamp(path: Path) -> object:
+    status = path.stat() if path.exists() else None
+    return status and (status.st_ino, status.st_size, status.st_mtime_ns)
+
+
+@functools.cache
+def _check_blob(path: Path, stamp: object) -> None:
+    BlobStore(path.parent).mapped(BlobId(path.name))
+
+
+@functools.cache
+def _sha256(path: Path, stamp: object) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+@functools.cache
+def _first_not_finite(path: Path, stamp: object) -> str:
+    for name, tensor in decode_tensors(map_file(path)).items():
+        if tensor.numel() and not all(map(math.isfinite, torch.aminmax(tensor))):  # `isfinite` would need memory
+            return name
+        release_pages(tensor)
+    return ""

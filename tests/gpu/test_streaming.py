@@ -1,0 +1,111 @@
+"""Layer streaming on a GPU: equal gradients, and copies that overlap with computing but overwrite nothing that is in use."""
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+from torch import Tensor
+
+from model.architectures.streaming import gpu_bytes
+from model.training.initial_model import unplaced_initial_model
+from node.runtime.device_choice import copy_to
+from tests.gpu.emulated.memory import host_of, is_on_gpu
+from tests.gpu.emulated.meter import Activity
+from tests.gpu.emulated.spec import GpuSpec
+from tests.gpu.gpu import Gpu
+from tests.gpu.learners import recipe_for
+from tests.gpu.scenarios import in_own_process, on
+from tests.model.architectures.test_streaming import TOKENS, backend_of, gradient_of
+from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
+from tests.node.peer.test_published_models import run_from
+from tests.node.runs import Run
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def four_layers(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    return run_from(tmp_path_factory.mktemp("streaming"), inner__lora_rank=4)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_streaming_does_not_change_the_gradient(gpu: Gpu, four_layers: Run) -> None:
+    for precision in ("fp16", "bf16", "int8"):
+        recipe = recipe_for(gpu.device, precision, saves_memory=precision == "bf16")
+        resident, *others = (gradient_of(backend_of(four_layers, recipe, num_streamed=each)) for each in (0, 3, 4))
+        for streamed in others:
+            torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_streaming_does_not_change_the_gradient_of_wrapped_models(gpu: Gpu, tmp_path: Path) -> None:
+    """In Gemma 4, later layers use the keys of earlier ones."""
+    recipe = recipe_for(gpu.device, "bf16", saves_memory=True)
+    for family, num_layers in {"gemma4": 4, "qwen3_moe": 2, "qwen3_5": 2, "gpt2": 2, "phi": 2}.items():
+        with trials_in_this_process():
+            run = run_of(tmp_path / family, family, inner__lora_rank=4)
+        resident, streamed = (gradient_of(backend_of(run, recipe, num_streamed=each)) for each in (0, num_layers))
+        torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
+
+
+@on(GpuSpec(), real=False)
+@pytest.mark.parametrize("is_late", [False, True], ids=["copies at once", "copies when awaited"])
+@in_own_process
+def test_copies_overlap_with_computing_and_wait_for_the_last_use_of_their_buffer(
+    gpu: Gpu, four_layers: Run, is_late: bool
+) -> None:
+    def submit(function: Callable[..., None], *arguments: object) -> object:
+        once = functools.cache(lambda: function(*arguments))
+        if not is_late:
+            once()
+        return SimpleNamespace(result=once)
+
+    recipe = recipe_for(gpu.device, "bf16", saves_memory=False)
+    expected = gradient_of(backend_of(four_layers, recipe, num_streamed=0))
+    with mock.patch("model.architectures.streaming.ThreadPoolExecutor", return_value=SimpleNamespace(submit=submit)):
+        backend = backend_of(four_layers, recipe, num_streamed=4)
+    last_use = {address(layer.get_parameter("mlp.up_proj.weight")): 0 for layer in backend.model.layers}
+    nums_overlapping: list[int] = []
+    offloaded = []
+
+    def watch(activity: Activity) -> None:
+        now = gpu.recorder.meter.num_launches
+        if activity.kind == "launch":
+            last_use.update(dict.fromkeys(last_use.keys() & map(address, filter(is_on_gpu, activity.arguments)), now))
+        elif activity.kind == "to_host":
+            offloaded.append(activity.result.shape)
+        elif activity.kind == "to_device" and address(activity.result) in last_use:
+            num_awaited = torch.get_device_module(gpu.device).current_stream().num_awaited
+            assert num_awaited >= last_use[address(activity.result)]
+            nums_overlapping.append(now - num_awaited)
+
+    gpu.recorder.observers.append(watch)
+    assert torch.equal(gradient_of(backend), expected)
+    assert len(last_use) == 2
+    assert all(last_use.values())
+    assert len(nums_overlapping) == 2 + 2 * 2 * len(TOKENS), "each pass finds its first two layers in the buffers"
+    assert offloaded.count((1, 32, 32)) == 4 * len(TOKENS), "the layers' inputs"
+    if is_late:
+        assert min(nums_overlapping[1:]) > 20, "a layer has more launches"
+
+
+def address(tensor: Tensor) -> int:
+    return host_of(tensor).untyped_storage().data_ptr()
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_inference_streams_the_layers_that_do_not_fit(gpu: Gpu, four_layers: Run) -> None:
+    model = unplaced_initial_model(four_layers[0].manifest, None, four_layers[1])
+    with mock.patch("node.runtime.device_choice.free_on", return_value=1.26 * gpu_bytes(model, 3)):
+        copied = copy_to(model, gpu.device)
+    assert len({address(layer.get_parameter("mlp.up_proj.weight")) for layer in copied.layers}) == 3
+    on_gpu, on_cpu = copied.reader(4), model.reader(4)
+    for tokens in ([5, 6, 7], [8]):
+        torch.testing.assert_close(on_gpu(tokens), on_cpu(tokens))

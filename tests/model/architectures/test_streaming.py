@@ -1,0 +1,71 @@
+"""Layer streaming on a CPU changes no result. tests/gpu/test_streaming.py has the tests for GPUs."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+from torch import Tensor
+
+from model.architectures.layers.precision import Precision
+from model.architectures.streaming import frozen_matrices
+from model.training.device_backend import DeviceBackend
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
+from tests.node.peer.test_published_models import run_from
+from tests.node.runs import Run
+
+TOKENS = torch.randint(1, 300, (2, 33), generator=torch.Generator().manual_seed(0))
+
+
+def backend_of(run: Run, recipe: Recipe, *, num_streamed: int) -> DeviceBackend:
+    """With random adapters, because those of a new run get no gradient in their first matrix."""
+    savings = replace(recipe.savings, checkpointing=True, num_streamed_layers=num_streamed)
+    backend = DeviceBackend(run[0].manifest, store=run[1], recipe=replace(recipe, savings=savings, micro_batch_size=1))
+    backend.flat.theta.copy_(0.05 * torch.randn(len(backend.flat.theta), generator=torch.Generator().manual_seed(0)))
+    return backend
+
+
+def gradient_of(backend: DeviceBackend) -> Tensor:
+    backend.gradients.compute(TOKENS)
+    assert backend.gradients.vector.norm() > 0
+    return backend.gradients.vector.cpu()
+
+
+def are_in_files(tensors: set[Tensor], folder: Path) -> set[bool]:
+    maps = [each.addr.split("-") for each in psutil.Process().memory_maps(grouped=False) if str(folder) in each.path]
+    return {any(int(start, 16) <= each.data_ptr() < int(end, 16) for start, end in maps) for each in tensors}
+
+
+@pytest.mark.parametrize(
+    "recipe",
+    [Recipe(), Recipe(precision=Precision(int8=True)), Recipe(savings=Savings(small_weights=True))],
+    ids=["16 bits", "8 bits", "4 bits"],
+)
+def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_path: Path, recipe: Recipe) -> None:
+    run = run_from(tmp_path, inner__lora_rank=4)
+    resident, streamed = (backend_of(run, recipe, num_streamed=number) for number in (0, 4))
+    assert torch.equal(gradient_of(streamed), gradient_of(resident))
+    assert are_in_files(frozen_matrices(streamed.model), tmp_path) == {True}
+    assert are_in_files(frozen_matrices(resident.model), tmp_path) == {False}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [*FAMILIES, "gemma4", "gpt_oss"])
+def test_a_streamed_wrapped_model_has_the_same_gradient_and_the_loss_of_transformers(
+    tmp_path: Path, family: str
+) -> None:
+    with trials_in_this_process():
+        run = run_of(tmp_path, family, inner__lora_rank=4)
+    resident, streamed = (
+        backend_of(run, Recipe(), num_streamed=each) for each in (0, run[0].manifest.model.num_layers)
+    )
+    assert torch.equal(gradient_of(streamed), gradient_of(resident))
+    experts = {each for name, each in streamed.model.named_parameters() if name.endswith("experts.down_proj")}
+    assert are_in_files(frozen_matrices(streamed.model) | experts, tmp_path) == {True}
+    streamed.flat.theta.zero_()
+    logits = load(tmp_path / "model")(input_ids=TOKENS[:, :-1]).logits
+    expected = torch.nn.functional.cross_entropy(logits.flatten(0, 1), TOKENS[:, 1:].flatten())
+    assert streamed.loss([TOKENS]).mean == pytest.approx(expected.item(), abs=1e-4)
