@@ -26,7 +26,7 @@ SCAN_S = 3.0
 """How often the children of a process are listed. That takes much longer than reading their CPU times."""
 LEAVING_S = 60.0
 """The time that the other peers get to end after the first one."""
-_NETWORK = ("--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping")
+NETWORK = ("--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,10 +53,12 @@ class Plan:
 class Command:
     """A running `llm-node` command with the home `folder/name`. Its output goes to `folder/name.log`."""
 
-    def __init__(self, name: str, arguments: Sequence[str], *, folder: Path) -> None:
+    def __init__(self, name: str, arguments: Sequence[str], *, folder: Path, one_thread: bool = True) -> None:
         self.home = folder / name
         self._log = folder / f"{name}.log"
-        variables = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
+        variables = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"} | (
+            {"OMP_NUM_THREADS": "1"} if one_thread else {}
+        )
         with self._log.open("w") as log:
             self.process = subprocess.Popen(
                 command_line(*arguments, f"--home={self.home}"),
@@ -136,7 +138,7 @@ def train(plan: Plan, folder: Path, *, data: Path) -> Line:
     options += [f"--data={data / 'train'}", f"--heldout={data / 'heldout'}", "--http=127.0.0.1:0"]
     started_s = time.monotonic()
     with contextlib.ExitStack() as stack:
-        first = stack.enter_context(Command("organiser", ["train", *options, "--threads=1", *_NETWORK], folder=folder))
+        first = stack.enter_context(Command("organiser", ["train", *options, "--threads=1", *NETWORK], folder=folder))
         link = first.wait_for_link()
         peers = [first, *(stack.enter_context(_join(number, link, folder)) for number in range(1, plan.num_peers))]
         _watch(peers)
@@ -152,7 +154,7 @@ def train_on_local_data(plan: Plan, folder: Path, *, kinds: Mapping[str, Path]) 
     options = [*plan.model, f"--tokens={plan.tokens}", "--data=local", f"--heldout={public}"]
     with contextlib.ExitStack() as stack:
         stack.enter_context(Command("organiser", ["init", "run.toml", *options], folder=folder)).finish()
-        bootstrap = stack.enter_context(Command("organiser", ["bootstrap", "run.toml", *_NETWORK], folder=folder))
+        bootstrap = stack.enter_context(Command("organiser", ["bootstrap", "run.toml", *NETWORK], folder=folder))
         link = bootstrap.wait_for_link()
         peers = [
             stack.enter_context(_join(number, link, folder, f"--data={kinds[kind] / 'train'}"))
@@ -172,7 +174,7 @@ def train_on_local_data(plan: Plan, folder: Path, *, kinds: Mapping[str, Path]) 
 
 
 def _join(number: int, link: str, folder: Path, *options: str) -> Command:
-    arguments = ["join", f"--peer={link}", "--events", "--threads=1", *_NETWORK, *options]
+    arguments = ["join", f"--peer={link}", "--events", "--threads=1", *NETWORK, *options]
     return Command(f"peer-{number}", arguments, folder=folder)
 
 

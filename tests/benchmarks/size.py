@@ -1,0 +1,208 @@
+"""Can people fine-tune a model that is larger than their memory?
+
+    python -m tests.benchmarks.size [--json] [--rows real unlimited streaming mixed rival llama_8b]
+
+    real        `train` with SmolLM2-1.7B and `--memory 2` for one epoch of the `table` data, and then `chat`
+    unlimited   the same without `--memory`
+    rival       the same epoch with transformers, peft and bitsandbytes
+    streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
+                with all weights in memory. Both use activation checkpointing.
+    mixed       SmolLM2-360M with two peers; the figures are those of the friend, who streams 4-bit weights
+    llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two exports
+
+The last line is one JSON object. The rows have
+
+    peak_gb        anonymous memory of all processes of one machine together, so without the page cache
+    disk_gb        of the home; for `rival`, of the published model
+    seconds        of all commands, without downloading the model
+    tokens_per_s   while training
+    right          the fraction of new requests that the exported model classifies correctly in transformers
+"""
+
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import psutil
+import torch
+
+from model.architectures.streaming import _CpuLayerStream
+from model.formats.hub_download import download
+from model.hardware.devices import cpu_description
+from model.training.device_backend import DeviceBackend
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from node.runtime.compute import release_freed_memory, reuse_freed_memory
+from protocol.blobs.store import BlobStore
+from protocol.run.manifest import Manifest
+from tests.benchmarks.harness import Line, arguments_for, finish
+from tests.benchmarks.learning_runs.commands import NETWORK, Command
+from tests.benchmarks.outcome_runs.tasks import table_task
+from tests.benchmarks.outcomes import right_shares
+from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.net.process import ROOT
+
+LARGE, MEDIUM = "HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
+TABLE = Path(__file__).parent / "outcome_runs" / "requests.csv"
+_TASK = f"--data={TABLE}", "--prompt-column=request", "--answer-column=category", "--lora=16"
+_TRAIN = "train", *_TASK, "--output=model", "--http=127.0.0.1:0", *NETWORK
+_NUM_GRADIENTS = 3
+
+
+def model_folder(name: str) -> Path:
+    """Download a model, so that the commands find it in the cache."""
+    return download(name)
+
+
+def run(meter: MachineMeter, home: Path, *arguments: str) -> Command:
+    """Run a command to its end, and print its output."""
+    with Command(home.name, arguments, folder=home.parent, one_thread=False) as command:
+        meter.pids.append(command.process.pid)
+        print(f"$ llm-node {' '.join(arguments)}\n{command.finish()}", flush=True)
+    return command
+
+
+def training_figures(peer: Command) -> Line:
+    first, *later = peer.events("step")
+    settings = peer.events("training")[-1]
+    tokens_per_s = sum(step["tokens"] for step in later) / (later[-1]["t"] - first["t"])
+    return {"tokens_per_s": round(tokens_per_s, 1), "precision": settings["precision"], "savings": settings["savings"]}
+
+
+def right_answers(folder: Path) -> Line:
+    return {"right": round(right_shares(folder / "model", table_task().questions)[0], 3)}
+
+
+def alone(folder: Path, *, memory_gib: float) -> Line:
+    model_folder(LARGE)
+    home = folder / "organiser"
+    with MachineMeter() as meter:
+        peer = run(meter, home, *_TRAIN, f"--model={LARGE}", "--epochs=1", f"--memory={memory_gib}")
+        run(meter, home, "chat", next(iter(table_task().questions)))
+    return meter.figures(home) | training_figures(peer) | right_answers(folder)
+
+
+def rival(folder: Path) -> Line:
+    model = model_folder(LARGE)
+    command = [sys.executable, "-m", "tests.benchmarks.size_runs.rival", str(model), str(TABLE), str(folder / "model")]
+    variables = os.environ | {"HF_HUB_DISABLE_TELEMETRY": "1"}
+    with MachineMeter() as meter, subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
+        meter.pids.append(process.pid)
+        tokens_per_s = float(process.communicate()[0].split()[-1])
+    return meter.figures(model) | {"tokens_per_s": round(tokens_per_s, 1)}
+
+
+def mixed(folder: Path) -> Line:
+    model_folder(MEDIUM)
+    with Command("organiser", [*_TRAIN, f"--model={MEDIUM}", "--threads=1"], folder=folder) as organiser:
+        link = organiser.wait_for_link()
+        with MachineMeter() as meter:
+            friend = run(meter, folder / "friend", "join", f"--peer={link}", "--save-memory", "--threads=1", *NETWORK)
+        print(organiser.finish())
+    outcomes = Counter(event["outcome"] for peer in (organiser, friend) for event in peer.events("exchange"))
+    together = {"refused": outcomes["refused"], "exchanges": dict(outcomes), "organiser": training_figures(organiser)}
+    return meter.figures(friend.home) | training_figures(friend) | together | right_answers(folder)
+
+
+def streaming(folder: Path) -> Line:
+    model_folder(LARGE)
+    home = run(MachineMeter(), folder / "organiser", "init", "run.toml", f"--model={LARGE}", *_TASK).home
+    manifest, store = Manifest.from_toml((folder / "run.toml").read_text()), BlobStore(home / "prepared")
+    tokens = torch.randint(manifest.model.vocab_size, (1, 257), generator=torch.Generator().manual_seed(0))
+    reuse_freed_memory()  # as in a peer
+
+    def backend(num_streamed: int) -> DeviceBackend:
+        savings = Savings(checkpointing=True, num_streamed_layers=num_streamed)
+        return DeviceBackend(manifest, store=store, recipe=Recipe(savings=savings, micro_batch_size=1))
+
+    def seconds(backend: DeviceBackend) -> float:
+        empty_page_cache(store)
+        started_s = time.perf_counter()
+        backend.gradients.compute(tokens)
+        return time.perf_counter() - started_s
+
+    with mock.patch.object(
+        _CpuLayerStream, "_move_on", partial(move_on_without_cache, store, _CpuLayerStream._move_on)
+    ):
+        with MachineMeter() as meter:
+            meter.pids.append(os.getpid())
+            seconds(streamed := backend(manifest.model.num_layers))
+        resident = backend(0)
+        read_bytes = psutil.Process().io_counters().read_bytes
+        pairs = [(seconds(resident), seconds(streamed)) for _ in range(_NUM_GRADIENTS)]
+    resident_s, streamed_s = map(statistics.median, zip(*pairs, strict=True))
+    return meter.figures(home) | {
+        "seconds": round(streamed_s, 1),
+        "tokens_per_s": round(256 / streamed_s, 1),
+        "ratio": round(resident_s / streamed_s, 3),
+        "read_gb": round((psutil.Process().io_counters().read_bytes - read_bytes) / _NUM_GRADIENTS / 1e9, 1),
+        "equal_gradients": torch.equal(resident.gradients.vector, streamed.gradients.vector),
+    }
+
+
+def move_on_without_cache(store: BlobStore, move_on: Callable[..., None], previous: object, following: object) -> None:
+    move_on(previous, ())
+    empty_page_cache(store)
+    move_on((), following)
+
+
+def empty_page_cache(store: BlobStore) -> None:
+    """Only the pages that are in use stay."""
+    for blob in store.blobs():
+        with store.path(blob).open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def llama_8b(folder: Path) -> Line:
+    from tests.benchmarks.size_runs.random_llama import write_random_llama  # slow
+
+    model = write_random_llama(folder / "llama", tokenizer=model_folder(MEDIUM))
+    home = folder / "friend"
+    short = "--tokens=128", "--heldout-tokens=65", "--set=inner.sequence_tokens=64", "--set=inner.step_sequences=1"
+    with MachineMeter() as organisers, MachineMeter() as meter:
+        run(organisers, folder / "organiser", "init", "run.toml", f"--model={model}", *_TASK, *short)
+        with Command("organiser", ["bootstrap", "run.toml", *NETWORK], folder=folder) as bootstrap:
+            organisers.pids.append(bootstrap.process.pid)
+            friend = run(meter, home, "join", f"--peer={bootstrap.wait_for_link()}", "--memory=3.7", *NETWORK)
+            print(bootstrap.output())
+        for format in ("huggingface", "gguf"):
+            run(meter, home, "export", "model", f"--format={format}")
+            shutil.rmtree(folder / "model")
+    return meter.figures(home) | training_figures(friend) | {"organiser": organisers.figures(bootstrap.home)}
+
+
+ROWS: dict[str, Callable[[Path], Line]] = {
+    "streaming": streaming,  # first, because it measures the memory of this process
+    "real": partial(alone, memory_gib=2),
+    "unlimited": partial(alone, memory_gib=0),
+    "mixed": mixed,
+    "rival": rival,
+    "llama_8b": llama_8b,
+}
+
+
+def main() -> None:
+    """Run and print."""
+    parser = arguments_for(__doc__)
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=["streaming", "real", "unlimited", "mixed"])
+    arguments = parser.parse_args()
+    rows = {}
+    for row in arguments.rows:
+        with tempfile.TemporaryDirectory(prefix="size-") as folder:
+            rows[row] = ROWS[row](Path(folder))
+        print(f"{row}: {rows[row]}", flush=True)
+        release_freed_memory()
+    finish({**rows, "cpu": cpu_description()}, arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,66 @@
+"""Measures the memory and the disk space of the commands of one machine."""
+
+import contextlib
+import subprocess
+import threading
+import time
+from pathlib import Path
+from typing import Self
+
+import psutil
+
+from tests.benchmarks.harness import Line
+
+_POLL_S = 0.05
+_POLLS_PER_SCAN = 20
+
+
+class MachineMeter:
+    """Inside its block, it samples the anonymous memory of the processes in `pids` and of all their children."""
+
+    def __init__(self) -> None:
+        self.pids: list[int] = []
+        self._peak_bytes = 0
+        self._seconds = 0.0
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._watch)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._stop.set()
+        self._thread.join()
+
+    def figures(self, folder: Path) -> Line:
+        """Call this after the block. `disk_gb` is that of the folder, in which hard links count once."""
+        disk_bytes = 1024 * int(subprocess.check_output(["du", "-skL", folder]).split()[0])
+        return {
+            "peak_gb": round(self._peak_bytes / 1e9, 2),
+            "disk_gb": round(disk_bytes / 1e9, 2),
+            "seconds": round(self._seconds),
+        }
+
+    def _watch(self) -> None:
+        started_s = time.monotonic()
+        while not self._stop.is_set():
+            processes = self._processes()
+            for _ in range(_POLLS_PER_SCAN):
+                self._stop.wait(_POLL_S)
+                self._peak_bytes = max(self._peak_bytes, sum(map(_anonymous_bytes, processes)))
+        self._seconds = time.monotonic() - started_s
+
+    def _processes(self) -> list[psutil.Process]:
+        found = []
+        for pid in self.pids:
+            with contextlib.suppress(psutil.Error):  # it has ended
+                found += [root := psutil.Process(pid), *root.children(recursive=True)]
+        return found
+
+
+def _anonymous_bytes(process: psutil.Process) -> int:
+    with contextlib.suppress(psutil.Error):
+        memory = process.memory_info()
+        return int(memory.rss - memory.shared)
+    return 0
