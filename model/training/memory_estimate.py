@@ -257,7 +257,7 @@ class MemoryEstimate:
                 2 * self._converts_weights(savings) + 4 + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
             )
         per_logit = _LOGIT_BYTES[value_bytes]
-        if self.manifest.inner.lora_rank and value_bytes == 4:
+        if self.manifest.inner.lora_rank and value_bytes == 4 and not is_cpu(self.device):
             per_logit *= 2  # a frozen head is converted in pieces, whose logits are then joined
         return config.vocab_size * (per_logit * positions + per_weight * config.hidden_size)
 

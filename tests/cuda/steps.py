@@ -7,6 +7,9 @@ of precision and bitsandbytes compare values, so they cannot pass here, and each
 import contextlib
 import gc
 import json
+import math
+import mmap
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,11 +29,13 @@ from model.hardware.devices import has_fused_attention, select_device
 from model.training import initial_model
 from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
-from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_estimate import AVERAGING_STATE_BYTES, MemoryEstimate
 from model.training.recipe import Recipe
+from model.training.savings import Savings
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import SCALES_SUFFIX, WeightFiles
 from protocol.run.manifest import InitialStateSpec, Manifest
+from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.architectures.wrapped.families import trials_in_this_process
 
 WRAPPED: dict[str, dict[str, Any]] = {
@@ -41,7 +46,20 @@ WRAPPED: dict[str, dict[str, Any]] = {
     },
 }  # fmt: skip
 """The settings of models that `transformers` computes, with 3.8B and 340M parameters."""
-_MAIN_MEMORY_BYTES = 1 << 40
+LARGE: dict[str, dict[str, Any]] = {
+    "32b": {"model_type": "qwen3", "vocab_size": 151936, "hidden_size": 5120, "intermediate_size": 25600, "num_hidden_layers": 64},
+    "70b": {"model_type": "llama", "vocab_size": 128256, "hidden_size": 8192, "intermediate_size": 28672, "num_hidden_layers": 80},
+}  # fmt: skip
+"""The shapes of Qwen 3 32B and Llama 3 70B."""
+_OF_BOTH = {
+    "num_attention_heads": 64,
+    "num_key_value_heads": 8,
+    "head_dim": 128,
+    "max_position_embeddings": 8192,
+    "rms_norm_eps": 1e-5,
+}
+FREE_MAIN_MEMORY_BYTES = 13 << 30
+"""Of a machine with 16 GiB."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +67,7 @@ class Case:
     """A run, and how a peer computes it.
 
     Attributes:
-        model: a preset, or a key of WRAPPED.
+        model: a preset, or a key of WRAPPED or LARGE.
         dtype: a key of DTYPES.
         lora_bits: the bits of the frozen weights; 0 to train all weights.
         is_packed: whether the sequences have several conversations. `transformers` reads that from the GPU, and always
@@ -81,6 +99,7 @@ class Report:
         num_passes: how many there were.
         estimate_bytes: without the peer's margin.
         peak_bytes: the most memory that torch's allocator had handed out.
+        main_memory_bytes: the peak of this process during the steps, with the averaging state that a peer would add.
         num_out_of_memory: how often the allocator found no room, also because its free memory was fragmented.
     """
 
@@ -90,6 +109,7 @@ class Report:
     num_passes: int
     estimate_bytes: float
     peak_bytes: int
+    main_memory_bytes: int
     num_out_of_memory: int
 
 
@@ -102,18 +122,20 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         manifest = _manifest(case, folder)
         estimate = _estimate(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
-        with _without_weights(manifest):
+        with without_weights():
             backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))
     size = backend.gradients.micro_batch_size
     sequences = torch.zeros(2 * size - 1 if case.is_uneven else size, manifest.inner.sequence_tokens + 1).long()
     if case.is_packed:
         sequences[:, ::300] = ~START
-    with _watching_layers(backend.model.layers) as are_compiled:
+    with _watching_layers(backend.model.layers) as are_compiled, MachineMeter() as meter:
+        meter.pids.append(os.getpid())
         for _ in range(2):
             list(trainer.step(sequences, factors=RateFactors()))
     statistics = torch.cuda.memory_stats()
     savings = recipe.savings.names(has_adapters=case.lora_bits > 0)
+    savings += [f"{number} streamed layers"] if (number := recipe.savings.num_streamed_layers) else []
     return Report(
         choice=", ".join([f"micro-batch size {size}", *savings]),
         problems=[
@@ -125,6 +147,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         num_passes=len(are_compiled),
         estimate_bytes=estimate.needed_bytes(micro_batch_size=size, savings=recipe.savings),
         peak_bytes=statistics["allocated_bytes.all.peak"],
+        main_memory_bytes=meter.peak_bytes + AVERAGING_STATE_BYTES * manifest.num_trained,
         num_out_of_memory=statistics["num_ooms"],
     )
 
@@ -147,8 +170,16 @@ def _start_afresh() -> None:
     torch.cuda.reset_accumulated_memory_stats()
 
 
+def large_run(name: str, folder: Path) -> Manifest:
+    """A run with adapters for a model in LARGE."""
+    (folder / "config.json").write_text(json.dumps(LARGE[name] | _OF_BOTH))
+    return planned_run(str(folder), overrides={"inner.lora_rank": 16, "inner.sequence_tokens": 2048})
+
+
 def _manifest(case: Case, folder: Path) -> Manifest:
-    if case.model in PRESETS:
+    if case.model in LARGE:
+        manifest = large_run(case.model, folder)
+    elif case.model in PRESETS:
         manifest = planned_run(case.model)
         files = [manifest.data.heldout] * (1 + manifest.model.num_layers)  # as if the preset had been published
         manifest = manifest.model_copy(update={"initial_state": InitialStateSpec(files=files)})
@@ -164,13 +195,17 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
     device = torch.device("cuda", 0)
     precision = Precision(DTYPES[case.dtype], int8=case.int8)
     is_fused = has_fused_attention(device, precision.dtype)
-    return MemoryEstimate(manifest, _MAIN_MEMORY_BYTES, device, precision=precision, has_fused_attention=is_fused)
+    estimate = MemoryEstimate(manifest, 1 << 40, device, precision=precision, has_fused_attention=is_fused)
+    return estimate.within(FREE_MAIN_MEMORY_BYTES) if case.model in LARGE else estimate
 
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
-    """What `choose_recipe` makes of the estimate. For 4 bits, the owner has asked to save memory."""
-    savings = estimate.most_savings(None) if case.lora_bits == 4 else estimate.cheapest_savings(None)
+    """What `choose_recipe` makes of the estimate. A case with 4 bits has them even if more would fit."""
+    savings = estimate.cheapest_savings(None)
+    if case.lora_bits == 4 and not savings.small_weights:
+        savings = Savings(quantized_state=True, checkpointing=True, small_weights=True)
     assert estimate.fits(savings=savings), "the case is too large for the card"
+    assert estimate.problem() is None
     frozen_bits = savings.frozen_bits(int8=case.int8) if estimate.manifest.inner.lora_rank else 0
     assert frozen_bits == case.lora_bits
     return Recipe(
@@ -183,11 +218,13 @@ def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
 
 
 @contextlib.contextmanager
-def _without_weights(manifest: Manifest) -> Iterator[None]:
+def without_weights() -> Iterator[None]:
     """Inside the block, the files of the weights seem to exist. No main memory is used for what they contain."""
 
+    zeros = torch.frombuffer(mmap.mmap(-1, 1 << 32, flags=mmap.MAP_PRIVATE), dtype=torch.uint8)  # never written
+
     def constant(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-        return torch.zeros((), dtype=dtype).expand(*shape)
+        return zeros[: math.prod(shape) * dtype.itemsize].view(dtype).view(*shape)
 
     def tensors(files: WeightFiles, file: str) -> dict[str, Tensor]:
         del files._files[1:]  # the first one has all tensors

@@ -1,4 +1,4 @@
-"""A peer's steps compile for three generations of NVIDIA's GPUs, and need the memory that it has estimated.
+"""A peer's steps compile for four generations of NVIDIA's GPUs, and need the memory that it has estimated.
 
 Compiling a layer takes half a minute. So each card gets every precision and every feature once, but not all combinations.
 """
@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.cuda.steps import Case, take_steps
+from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, LARGE, Case, take_steps
 from tests.cuda.stub import Card, compiled_architectures
 
 T4 = Card(architecture=75, num_multiprocessors=40, total_gib=16, free_gib=14.5)
 RTX_4090 = Card(architecture=89, num_multiprocessors=128, total_gib=24, free_gib=22.5)
 RTX_5060 = Card(architecture=120, num_multiprocessors=30, total_gib=8, free_gib=7)
+RTX_3060 = Card(architecture=86, num_multiprocessors=28, total_gib=12, free_gib=10.8)
 
 CASES = {
     T4: [
@@ -36,7 +37,9 @@ CASES = {
         Case("300m", "bf16", int8=True, lora_bits=8),
         Case("granite", "fp16", is_packed=True),
         Case("300m", "fp32", lora_bits=16),
+        Case("32b", "bf16", lora_bits=4, is_packed=True),
     ],
+    RTX_3060: [Case("70b", "bf16", lora_bits=4)],
 }
 LEAST_RATIO = 0.97
 """Of the estimate to the peak. The peer adds a margin of a tenth, most of which fragmentation needs."""
@@ -58,11 +61,12 @@ def test_steps_compile_and_fit_the_estimate(
     with capsys.disabled():
         sys.stdout.write(
             f"\nsm_{architecture} {case}, {'compiled' if compiles else 'eager'}: peak {report.peak_bytes / 2**30:.2f} GiB, "
-            f"estimate {report.estimate_bytes / 2**30:.2f}; {report.choice} "
+            f"estimate {report.estimate_bytes / 2**30:.2f}, main memory {report.main_memory_bytes / 2**30:.1f}; {report.choice} "
         )
     assert not report.problems
     assert report.num_compiled_passes == (report.num_passes if compiles else 0)
     if compiles:
         assert machine.submit(compiled_architectures).result() == {architecture}
+    assert case.model not in LARGE or report.main_memory_bytes < FREE_MAIN_MEMORY_BYTES
     assert report.num_out_of_memory == 0
     assert LEAST_RATIO < report.estimate_bytes / report.peak_bytes < (math.inf if compiles else MOST_RATIO)

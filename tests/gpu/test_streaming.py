@@ -10,9 +10,14 @@ import pytest
 import torch
 from torch import Tensor
 
+from model.architectures.layers.precision import Precision
 from model.architectures.streaming import gpu_bytes
+from model.training.device_backend import DeviceBackend
 from model.training.initial_model import unplaced_initial_model
+from model.training.memory_estimate import MemoryEstimate
+from model.training.recipe import Recipe
 from node.runtime.device_choice import copy_to
+from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, large_run, without_weights
 from tests.gpu.emulated.memory import host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity
 from tests.gpu.emulated.spec import GpuSpec
@@ -109,3 +114,21 @@ def test_inference_streams_the_layers_that_do_not_fit(gpu: Gpu, four_layers: Run
     on_gpu, on_cpu = copied.reader(4), model.reader(4)
     for tokens in ([5, 6, 7], [8]):
         torch.testing.assert_close(on_gpu(tokens), on_cpu(tokens))
+
+
+@pytest.mark.very_slow
+@on(*(GpuSpec(memory_bytes=each << 30, has_values=False) for each in (8, 12)))
+@in_own_process
+def test_32b_fits_8_gib_and_70b_fits_12(gpu: Gpu, tmp_path: Path) -> None:
+    manifest = large_run("32b" if gpu.spec.memory_bytes == 8 << 30 else "70b", tmp_path)
+    gpu.meter.foreign_bytes = 1 << 30
+    precision = Precision(torch.bfloat16)
+    estimate = MemoryEstimate(manifest, 1 << 40, gpu.device, precision=precision).within(FREE_MAIN_MEMORY_BYTES)
+    assert estimate.problem() is None
+    savings = estimate.cheapest_savings(None)
+    size = estimate.micro_batch_size(savings)
+    recipe = Recipe(device=gpu.device, precision=precision, savings=savings, micro_batch_size=size)
+    with without_weights():
+        backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
+    backend.gradients.compute(torch.zeros(size, manifest.inner.sequence_tokens + 1).long())
+    assert gpu.meter.peak_bytes < estimate.needed_bytes(micro_batch_size=size, savings=savings)

@@ -1,8 +1,8 @@
 """A matrix that is not trained, and products with it.
 
 It has 16 bits per value, 8 if the peer computes in int8 (kernels/int8.py), or 4 (NF4 of QLoRA, arXiv 2305.14314). For a
-product in another dtype it is converted, and the result is then discarded. A CPU converts only a few rows at a time. They stay
-in its cache, and the allocator can reuse their memory.
+product in another dtype it is converted, and the result is then discarded. A CPU converts only a few rows at a time, which stay
+in its cache. No tensor outlives its piece: glibc could then not reuse the piece's memory, and would take that of the whole matrix.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ FROZEN_WEIGHT_BYTES = {16: 2.0, 8: 1.0, 4: 0.5 + 4 / NF4_BLOCK}
 """Bytes per value, by its bits."""
 PIECE_VALUES = 1 << 21
 _GENERATION_PIECE_VALUES = 1 << 18
+"""Converting a matrix takes longer than its product with one token, unless the pieces fit into the second-level cache."""
 
 
 class FrozenMatrix(NamedTuple):
@@ -96,33 +97,59 @@ def _restored(values: Tensor, scales: Tensor | None, dtype: torch.dtype) -> Tens
     return blocks.view(len(values), -1)
 
 
-def _is_converted_in_pieces(values: Tensor, dtype: torch.dtype) -> bool:
-    return values.is_cpu and values.dtype != dtype and not torch.compiler.is_compiling()
+def _is_converted_in_pieces(values: Tensor, other: Tensor) -> bool:
+    is_ready = values.dtype == other.dtype and values.device == other.device
+    return values.is_cpu and not is_ready and not torch.compiler.is_compiling()
 
 
-def _product(input: Tensor, values: Tensor, scales: Tensor | None) -> Tensor:
-    dtype = product_dtype(input)
-    if not _is_converted_in_pieces(values, dtype):
-        return F.linear(input, _restored(values, scales, dtype))
-    is_one_token = input.numel() == input.shape[-1]
-    pieces = FrozenMatrix(values, scales).pieces(_GENERATION_PIECE_VALUES if is_one_token else PIECE_VALUES)
-    products = [F.linear(input, piece.restored(dtype)) for piece in pieces]
-    return products[0] if len(products) == 1 else torch.cat(products, dim=-1)
+def _is_one_token(input: Tensor) -> bool:
+    return input.numel() == input.shape[-1]
 
 
-def _input_gradient(grad: Tensor, values: Tensor, scales: Tensor | None) -> Tensor:
-    if not _is_converted_in_pieces(values, grad.dtype):
+def _converted_pieces(matrix: FrozenMatrix, other: Tensor) -> Iterator[tuple[slice, Tensor]]:
+    """Consecutive rows with the dtype and the device of `other`. Each piece may overwrite the one before it."""
+    buffer = None
+    start = 0
+    for piece in matrix.pieces(_GENERATION_PIECE_VALUES if _is_one_token(other) else PIECE_VALUES):
+        rows = slice(start, start := start + len(piece.values))
+        if piece.scales is None:
+            buffer = other.new_empty(piece.values.shape) if buffer is None else buffer
+            yield rows, buffer[: len(piece.values)].copy_(piece.values)
+        else:
+            yield rows, piece.restored(other.dtype)
+
+
+def times_transposed(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
+    """`input` [..., in] times the transpose of a `FrozenMatrix`, in the dtype of `input` and without autograd."""
+    if not _is_converted_in_pieces(values, input):
+        return F.linear(input, _restored(values, scales, input.dtype))
+    if (
+        input.is_cpu
+        and _is_one_token(input)
+        and values.dtype == torch.bfloat16
+        and values.numel() > _GENERATION_PIECE_VALUES
+    ):
+        # This product is fast also on CPUs without bf16 instructions, and sums in fp32.
+        return torch.mv(values, input.flatten().bfloat16()).to(input.dtype).view(*input.shape[:-1], -1)
+    product = input.new_empty(*input.shape[:-1], len(values))
+    for rows, piece in _converted_pieces(FrozenMatrix(values, scales), input):
+        product[..., rows] = F.linear(input, piece)
+    return product
+
+
+def times(grad: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
+    """Like `times_transposed`, for `grad` [..., out] times the matrix."""
+    if not _is_converted_in_pieces(values, grad):
         return grad @ _restored(values, scales, grad.dtype)
-    pieces = [*FrozenMatrix(values, scales).pieces()]
-    parts = torch.split(grad.flatten(0, -2), len(pieces[0].values), dim=1)
-    total = (parts[0] @ pieces[0].restored(grad.dtype)).float()
-    for part, piece in zip(parts[1:], pieces[1:], strict=True):
-        total += part @ piece.restored(grad.dtype)
-    return total.to(grad.dtype).view(*grad.shape[:-1], -1)
+    matrix = FrozenMatrix(values, scales)
+    total = grad.new_zeros(*grad.shape[:-1], matrix.width(), dtype=torch.float32)
+    for rows, piece in _converted_pieces(matrix, grad):
+        total += grad[..., rows] @ piece
+    return total.to(grad.dtype)
 
 
 # The compiler cannot look into this operator. Otherwise it would keep the converted weight of the forward pass for it.
-_opaque_input_gradient = torch.library.custom_op("llm_node::frozen_input_gradient", _input_gradient, mutates_args=())
+_opaque_input_gradient = torch.library.custom_op("llm_node::frozen_input_gradient", times, mutates_args=())
 _opaque_input_gradient.register_fake(
     lambda grad, *matrix: grad.new_empty(*grad.shape[:-1], FrozenMatrix(*matrix).width())
 )
@@ -134,9 +161,9 @@ class _FrozenProduct(torch.autograd.Function):
         # With `save_for_backward`, activation checkpointing would repeat a layer's last product, which no gradient needs.
         ctx.values = values
         ctx.scales = scales
-        return _product(input, values, scales)
+        return times_transposed(input.to(product_dtype(input)), values, scales)
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None, None]:
-        compute = _opaque_input_gradient if torch.compiler.is_compiling() else _input_gradient
+        compute = _opaque_input_gradient if torch.compiler.is_compiling() else times
         return compute(grads[0], ctx.values, ctx.scales), None, None

@@ -15,25 +15,22 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from model.architectures.activation_memory import chunk_positions
 from model.architectures.compiling import LayerCompiler
+from model.architectures.layers.frozen_matrix import times, times_transposed
 from model.architectures.layers.precision import product_dtype
 
 _CHUNK_ROWS = 1024
-"""Rows of a 16-bit weight or gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
-_GENERATION_ROWS, _CPU_GENERATION_ROWS = 8192, 256
+"""Rows of a 16-bit gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
+_GPU_PIECE_ROWS = 8192
 _FP16_SHRINK = 256.0
 """The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
 
 
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
     """The logits [V] of one position's `hidden` [W], in fp32 and in main memory. See `head_loss` for the arguments."""
-    # In pieces, because the weight may have 16 bits, and a whole copy in 32 needs much memory.
-    hidden = hidden.to(weight.device, torch.float32)
-    pieces = torch.split(weight, _CPU_GENERATION_ROWS if weight.is_cpu else _GENERATION_ROWS)
-    logits = torch.cat([torch.mv(rows.float(), hidden) for rows in pieces]).cpu()
+    logits = _logits(hidden.to(weight.device, torch.float32)[None], _pieces(weight, torch.float32))[0].cpu()
     return cap * torch.tanh(logits / cap) if cap else logits
 
 
@@ -73,11 +70,7 @@ class _ChunkedLoss(torch.autograd.Function):
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
         dtype = product_dtype(hidden)
         size = chunk_positions(len(weight), is_cpu=hidden.is_cpu)
-        # The weight is converted as a whole only if it is in fp32. A frozen one may not fit into memory.
-        is_here = weight.device == hidden.device
-        factor = weight.to(dtype) if is_here and weight.dtype == torch.float32 else weight
-        is_ready = is_here and factor.dtype == dtype
-        pieces = torch.split(factor, len(factor) if is_ready else _CHUNK_ROWS if hidden.is_cpu else size)
+        pieces = _pieces(weight.to(dtype) if weight.dtype == torch.float32 else weight, dtype)
         with torch.autocast(hidden.device.type, enabled=False):  # it would convert the weight again for every chunk
             for start in range(0, len(hidden), size):
                 chunk = slice(start, start + size)
@@ -104,10 +97,15 @@ class _ChunkedLoss(torch.autograd.Function):
         return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None, None
 
 
+def _pieces(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:
+    """A GPU has no room to convert a whole 16-bit head. frozen_matrix.py itself splits one that is in main memory."""
+    return [weight] if weight.is_cpu or weight.dtype == dtype else torch.split(weight, _GPU_PIECE_ROWS)
+
+
 def _times_pieces(grad_logits: Tensor, pieces: Sequence[Tensor]) -> Tensor:
     """[N, V] times the head's weight [V, W], whose consecutive rows are `pieces`."""
     parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
-    products = (part @ piece.to(part) for part, piece in zip(parts, pieces, strict=True))
+    products = (times(part, piece) for part, piece in zip(parts, pieces, strict=True))
     return functools.reduce(lambda total, product: total.float().add_(product), products)
 
 
@@ -125,7 +123,7 @@ def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
 
 def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
     """Logits [N, V] of hidden states [N, W], in their dtype. `pieces` are consecutive rows of the head's weight."""
-    products = [F.linear(rows, piece.to(rows)) for piece in pieces]
+    products = [times_transposed(rows, piece) for piece in pieces]
     return products[0] if len(products) == 1 else torch.cat(products, dim=1)
 
 

@@ -20,7 +20,7 @@ class MachineMeter:
 
     def __init__(self) -> None:
         self.pids: list[int] = []
-        self._peak_bytes = 0
+        self.peak_bytes = 0
         self._seconds = 0.0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch)
@@ -37,7 +37,7 @@ class MachineMeter:
         """Call this after the block. `disk_gb` is that of the folder, in which hard links count once."""
         disk_bytes = 1024 * int(subprocess.check_output(["du", "-skL", folder]).split()[0])
         return {
-            "peak_gb": round(self._peak_bytes / 1e9, 2),
+            "peak_gb": round(self.peak_bytes / 1e9, 2),
             "disk_gb": round(disk_bytes / 1e9, 2),
             "seconds": round(self._seconds),
         }
@@ -48,7 +48,7 @@ class MachineMeter:
             processes = self._processes()
             for _ in range(_POLLS_PER_SCAN):
                 self._stop.wait(_POLL_S)
-                self._peak_bytes = max(self._peak_bytes, sum(map(_anonymous_bytes, processes)))
+                self.peak_bytes = max(self.peak_bytes, sum(map(_anonymous_bytes, processes)))
         self._seconds = time.monotonic() - started_s
 
     def _processes(self) -> list[psutil.Process]:

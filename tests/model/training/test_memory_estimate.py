@@ -1,6 +1,7 @@
 """How much memory a peer expects to need, and which settings it chooses for the memory that is free."""
 
 import re
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -125,3 +126,28 @@ def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.Monkey
     assert "of main memory and" in str(MemoryEstimate(manifest, 1000, "cuda").problem())
     on_gpu = 1000
     assert "of memory on the GPU and" in str(MemoryEstimate(manifest, 1 << 30, "cuda").problem())
+
+
+def test_a_cpu_streams_all_layers_before_it_takes_4_bits() -> None:
+    estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16), 1 << 40)
+    assert estimate.cheapest_savings(None) == Savings()
+    assert estimate.within(2 << 30).cheapest_savings(None) == Savings(checkpointing=True, num_streamed_layers=22)
+
+
+def test_a_gpu_keeps_as_many_layers_as_fit_beside_a_busy_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: 6 << 30)
+    manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
+    estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
+    savings = estimate.cheapest_savings(None)
+    assert 2 < savings.num_streamed_layers < 32
+    assert estimate.micro_batch_size(savings) == 4
+    assert not estimate.fits(
+        micro_batch_size=4, savings=replace(savings, num_streamed_layers=savings.num_streamed_layers - 1)
+    )
+
+
+def test_the_owners_limit_includes_the_program_and_the_bootstrap_node() -> None:
+    alone = MemoryEstimate(staged_manifest(1), 1 << 40)
+    assert "and 0.25 GiB are free" in str(alone.within(1 << 28).problem())
+    assert alone.within(1 << 29).problem() is None
+    assert replace(alone, has_bootstrap_node=True).within(1 << 29).problem() is not None

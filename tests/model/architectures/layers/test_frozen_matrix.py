@@ -18,5 +18,6 @@ def test_the_pieces_give_the_product_and_the_gradient_of_the_whole(bits: int, er
     assert (whole - weight).norm() <= error * weight.norm()
     input, grad = torch.randn(1, num_tokens, 1056, requires_grad=True), torch.randn(1, num_tokens, 2200)
     product = frozen_product(input, *matrix)
-    torch.testing.assert_close(product, input @ whole.T, atol=1e-3, rtol=0)
+    is_in_bf16 = (bits, num_tokens) == (16, 1)
+    assert (product - input @ whole.T).norm() < (2**-8 if is_in_bf16 else 1e-5) * product.norm()
     torch.testing.assert_close(torch.autograd.grad(product, input, grad)[0], grad @ whole, atol=1e-3, rtol=0)
