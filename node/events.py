@@ -105,6 +105,10 @@ class EventLog:
         """Report a problem. With `until`, the live view keeps showing it until an event with one of these names."""
         self._emit(NodeEvent(name=name, level="warning", text=text, fields=fields, until=until))
 
+    def weights_progress(self, doing: str, fraction: float) -> None:
+        """Report how far a download or conversion of weights is. The live view shows a bar until `fraction` is 1."""
+        self.detail("weights_progress", doing=doing, fraction=fraction)
+
     def note_disk(self, path: Path, problem: OSError | str | None) -> None:
         """Report once that a file can no longer be written, and once that it can be written again.
 

@@ -120,8 +120,12 @@ class LanguageModelWorkload(Workload):
             return
         shapes = await session.compute.run(model_shapes, manifest, self._assignment.stage)
         fractions = weight_files(shapes, manifest, session.node.store, recipe).prepare()
-        while await session.compute.run(fractions.__next__) < 1.0:
-            pass
+        bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
+        doing = "Checking the weights" if bits == 16 else f"Preparing the weights in {bits} bits"
+        session.events.weights_progress(doing, fraction := 0.0)
+        while fraction < 1.0:
+            fraction = await session.compute.run(fractions.__next__)
+            session.events.weights_progress(doing, fraction)
         if recipe.savings.num_streamed_layers:
             report_streaming(session.events, replace(self._memory.estimate, precision=recipe.precision), recipe)
 

@@ -53,7 +53,7 @@ def progress_bar() -> Iterator[Progress]:
                 shown = report
                 for task in bar.task_ids:
                     bar.remove_task(task)
-                bar.add_task(doing, total=report.total_bytes)
+                bar.add_task(doing, total=report.total_bytes, completed=report.done_bytes)
             if time.monotonic() > updated_s + _UPDATE_S:
                 updated_s = time.monotonic()
                 bar.update(bar.task_ids[0], completed=report.done_bytes, total=report.total_bytes)

@@ -36,6 +36,27 @@ REFRESH_S = 0.5
 NUM_EXCHANGES = 4
 
 
+class WeightsProgress:
+    """Follows the events `weights_progress`. `text` is empty unless a download or conversion is under way."""
+
+    def __init__(self) -> None:
+        self.text = ""
+        self.fraction = 1.0
+        self._start = 0.0, 0.0
+
+    def __call__(self, event: NodeEvent) -> None:
+        if event.name != "weights_progress":
+            return
+        fraction = event.fields["fraction"]
+        if fraction <= self.fraction:
+            self._start = time.monotonic(), fraction
+        self.fraction = fraction
+        self.text = f"{event.fields['doing']} · {100 * fraction:.1f} %" if fraction < 1.0 else ""
+        started_s, first = self._start
+        if first < fraction < 1.0:
+            self.text += f" · {duration((time.monotonic() - started_s) * (1 - fraction) / (fraction - first))} left"
+
+
 class LiveView:
     """Messages that scroll by, and below them a panel that is redrawn twice a second."""
 
@@ -44,8 +65,10 @@ class LiveView:
         self._warnings: dict[tuple[str, str | None], NodeEvent] = {}
         """The lasting warnings, by their name and the file that they are about."""
         self._saved_at_s: float | None = None
+        self._weights = WeightsProgress()
 
     def __call__(self, event: NodeEvent) -> None:
+        self._weights(event)
         for key, warning in list(self._warnings.items()):
             if event.ends(warning):
                 self._warnings.pop(key, None)
@@ -89,6 +112,9 @@ class LiveView:
     def _figures(self, peer: Peer) -> RenderableType:
         progress, traffic = peer.progress, peer.progress.traffic
         amount = f"↑ {size(traffic.sent_bytes)}  ↓ {size(traffic.received_bytes)}"
+        if self._weights.text and peer.session.announcement.state != "paused":
+            bar = ProgressBar(total=1.0, completed=self._weights.fraction, width=40)
+            return _rows([("joining", self._weights.text), ("", bar), ("", amount)])
         if peer.session.announcement.state == "joining":
             return _rows([("joining", f"downloading data and weights   {amount}")])
         if peer.session.announcement.state == "paused":

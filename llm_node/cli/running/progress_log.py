@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from llm_node.cli.printing import print_event
-from llm_node.cli.running.live import num_other_peers, time_left
+from llm_node.cli.running.live import WeightsProgress, num_other_peers, time_left
 from node.events import PROGRESS_INTERVAL_S, NodeEvent
 from node.units import done_text, losses_text, size, speed_text
 
@@ -33,10 +33,12 @@ class ProgressLog:
         self._peer: Peer | None = None
         self._has_averaged = False
         self._has_stepped = False
+        self._weights = WeightsProgress()
         self._details: dict[str, NodeEvent] = {}
         """The newest detail of each name that is worth a line. It waits for the next line of progress."""
 
     def __call__(self, event: NodeEvent) -> None:
+        self._weights(event)
         if event.level != "detail":
             print_event(self._console, event)
         elif event.name == "step" and not self._has_stepped:
@@ -68,7 +70,8 @@ class ProgressLog:
     def _print_progress(self) -> None:
         self._print_details()
         if self._peer is not None:
-            print_event(self._console, NodeEvent(name="progress", level="detail", text=_progress_text(self._peer)))
+            text = _progress_text(self._peer, weights=self._weights.text)
+            print_event(self._console, NodeEvent(name="progress", level="detail", text=text))
 
     def _print_details(self) -> None:
         for name in list(self._details):
@@ -83,10 +86,12 @@ def _is_worth_a_line(detail: NodeEvent) -> bool:
     return bool(detail.text) and detail.name not in _ROUTINE
 
 
-def _progress_text(peer: Peer) -> str:
+def _progress_text(peer: Peer, *, weights: str) -> str:
     """Empty while the peer pauses or waits for a stage, since a message has said so, and nothing changes."""
     progress, traffic, run = peer.progress, peer.progress.traffic, peer.session.run
     state = peer.session.announcement.state
+    if weights and state != "paused":
+        return weights
     if state == "joining":
         return f"Getting the data and the weights · received {size(traffic.received_bytes)}"
     if state in ("paused", "waiting", "leaving"):

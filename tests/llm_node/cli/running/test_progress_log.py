@@ -4,10 +4,12 @@ import asyncio
 import itertools
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from llm_node.cli.reports.data_report import progress_bar
+from llm_node.cli.running.live import LiveView
 from llm_node.cli.running.progress_log import ProgressLog
 from model.data.reading.report import ReadReport
 from node.events import PROGRESS_INTERVAL_S, EventLog
@@ -108,3 +110,20 @@ def test_preparing_much_data_is_not_silent(monkeypatch: pytest.MonkeyPatch, caps
         "Reading books: 300 MB of 1.00 GB",
         "Reading books: 600 MB of 1.00 GB",
     ]
+
+
+@virtual
+async def test_the_log_and_the_panel_show_how_far_the_weights_are() -> None:
+    console = plain()
+    events = EventLog()
+    events.listen(log := ProgressLog(console))
+    events.listen(view := LiveView(console))
+    peer = mock.Mock()
+    peer.session.announcement.state = "joining"
+    peer.progress.traffic = mock.Mock(sent_bytes=0, received_bytes=0)
+    async with log.showing(peer):
+        for fraction in (0.25, 0.5, 1.0):
+            events.weights_progress("Downloading the weights", fraction)
+            await asyncio.sleep(PROGRESS_INTERVAL_S + 1)
+            console.print(view.draw(peer))
+    assert re.findall(r"Downloading the weights · (\d+)", written(console)) == ["25", "25", "50", "50"]
