@@ -11,14 +11,16 @@ bootstrap/creation/defaults.py.
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import ValidationError
+from torch import Tensor
 
+from bootstrap.creation.base_weights import BaseWeights, stored_sizes
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
 from bootstrap.creation.defaults import (
     fitted_to_length,
@@ -33,6 +35,7 @@ from bootstrap.creation.run_length import RunLength, default_epochs
 from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress
 from model.architectures.initial_weights import initial_sha256
+from model.architectures.layers.frozen_matrix import FROZEN_WEIGHT_BYTES
 from model.architectures.presets import PRESETS
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
@@ -40,27 +43,27 @@ from model.data.end_tokens import for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from model.formats.hub_download import download, plain_name
+from model.formats.hub_download import download_small_files, plain_name
 from model.formats.huggingface import (
+    is_4_bit,
     is_our_decoder,
     is_own_model,
     read_base_model,
     read_chat_template,
     read_config,
-    read_dtype,
     read_licence,
     read_tokenizer,
-    read_weights,
 )
 from model.formats.model_folder import check_folder
-from model.formats.output_head import read_head
+from model.formats.output_head import find_head
 from model.formats.published_files import PublishedFiles
-from model.formats.wrapped_import import published_files, random_files, read_spec
+from model.formats.wrapped_import import random_files, read_spec
+from model.training.weight_files import stored_tensors
 from node.runtime.home import base_path_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.helpers.state_files import write_state
-from protocol.identity import Identity, PeerId
+from protocol.identity import BlobId, Identity, PeerId
 from protocol.run.manifest import (
     DataSpec,
     InitialStateSpec,
@@ -147,10 +150,12 @@ def make_run(
         data.check(encoder)
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
             weights = _model_folder(request.model, with_weights=True)
-            draft = _with_published_weights(draft, weights, store)
+            base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
+            blobs, dtype = base.store()
+            draft = _with_published(_with_files(draft, blobs, store), dtype=dtype)
         elif draft.transformers:
-            draft = _with_files(draft, random_files(draft.transformers, request.seed), store)
-        if draft.inner.lora_rank and (head := read_head(_model_folder(request.model, with_weights=True))) is not None:
+            draft = _with_files(draft, [*map(store.put_pieces, random_files(draft.transformers, request.seed))], store)
+        if draft.inner.lora_rank and (head := _stored_head(draft, store)) is not None:
             encoder, data.notes = for_frozen_head(encoder, head)
             del head
         if longest:
@@ -205,6 +210,7 @@ def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: P
 
 
 def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:
+    is_4_bit(folder)  # refuses other quantizations before the slow trial
     return read_config(folder) if is_our_decoder(folder) else read_spec(folder)
 
 
@@ -247,37 +253,47 @@ def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> Tokenizer
     )
 
 
-def _with_published_weights(draft: Manifest, folder: Path, store: BlobStore) -> Manifest:
-    in_16_bits = draft.inner.lora_rank > 0  # enough for frozen weights
-    if draft.transformers:
-        return _with_files(draft, published_files(folder, draft.transformers, in_16_bits=in_16_bits), store)
-    return _with_files(draft, read_weights(folder, draft.decoder, in_16_bits=in_16_bits), store)
-
-
 def _with_published_files(
     draft: Manifest, *, model: str, folder: Path, store: BlobStore, private: Path | None
 ) -> Manifest:
+    """Store the model's small files. Its path is noted in `private`, because the manifest is public."""
+    is_local = os.path.isdir(model)
     context_tokens = 0 if draft.transformers else draft.model.max_sequence_tokens
-    state = with_description(
-        draft.initial_state, model=model, folder=folder, context_tokens=context_tokens, store=store, private=private
+    draft = _with_published(
+        draft,
+        name="" if is_local else model,
+        ancestor=read_base_model(folder) if is_local else "",
+        licence=read_licence(folder),
+        blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
     )
-    return draft.model_copy(update={"initial_state": state})
+    if private is not None:
+        origin = os.fsencode(folder.resolve() if is_local else model)
+        try:
+            write_state(base_path_file(private, draft.initial_state), origin)
+        except OSError as error:
+            raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
+    return draft
 
 
-def _with_files(draft: Manifest, files: Iterable[bytes], store: BlobStore) -> Manifest:
-    """Store the files with the initial weights."""
-    blobs = [store.put(file) for file in files]
-    stored_bytes = sum(store.path(blob).stat().st_size for blob in blobs)
-    return draft.model_copy(
-        update={
-            "initial_state": InitialStateSpec(seed=draft.initial_state.seed, files=[*map(str, blobs)]),
-            "transformers": draft.transformers and draft.transformers.model_copy(update={"stored_bytes": stored_bytes}),
-        }
-    )
+def _with_published(draft: Manifest, **changes: str) -> Manifest:
+    assert draft.initial_state.published
+    return _with_state(draft, published=draft.initial_state.published.model_copy(update=changes))
+
+
+def _with_files(draft: Manifest, blobs: list[BlobId], store: BlobStore) -> Manifest:
+    return _with_state(draft, files=[*map(str, blobs)], **stored_sizes(draft, blobs, store))
+
+
+def _with_state(draft: Manifest, **changes: object) -> Manifest:
+    return draft.model_copy(update={"initial_state": draft.initial_state.model_copy(update=changes)})
+
+
+def _stored_head(draft: Manifest, store: BlobStore) -> Tensor | None:
+    return find_head(stored_tensors(store, draft.initial_state.files[1 if draft.transformers else 0]))
 
 
 def _model_folder(name: str, *, with_weights: bool) -> Path:
-    """The folder of a published model, which is downloaded if `name` is no folder."""
+    """The folder of a published model, whose small files are downloaded if `name` is no folder."""
     if os.path.isdir(name):  # `Path(name).is_dir()` would take an empty name for the current folder
         check_folder(Path(name), with_weights=with_weights)
         return Path(name)
@@ -287,7 +303,7 @@ def _model_folder(name: str, *, with_weights: bool) -> Path:
         raise UserError(
             f"no model {name!r}; choose one of {', '.join(PRESETS)}, a folder, or a name on the Hugging Face Hub"
         )
-    return download(name, with_weights=with_weights)
+    return download_small_files(name, needs_weights=with_weights)
 
 
 def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights: Path | None) -> Manifest:
@@ -332,7 +348,7 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
         inner=inner,
         sync=SyncSpec(**sync),
         pipeline=pipeline,
-        initial_state=_planned_state(model, seed=request.seed, is_pretrained=is_pretrained),
+        initial_state=_planned_state(model, seed=request.seed, weights=weights, is_frozen=inner.lora_rank > 0),
     )
     if overrides:
         raise UserError(
@@ -357,19 +373,36 @@ def _with_sequence_tokens(
 ) -> Manifest:
     """The draft as if the organiser had set this sequence length."""
     changed = _draft(_with_override(request, "inner.sequence_tokens", length), config, weights=weights)
-    return changed.model_copy(update={"initial_state": draft.initial_state, "transformers": draft.transformers})
+    return changed.model_copy(update={"initial_state": draft.initial_state})
 
 
 def _with_override(request: RunRequest, name: str, value: int) -> RunRequest:
     return replace(request, overrides=(request.overrides or {}) | {name: value})
 
 
-def _planned_state(model: ModelSpec | TransformersSpec, *, seed: int, is_pretrained: bool) -> InitialStateSpec:
-    if not is_pretrained and isinstance(model, ModelSpec):
+def _planned_state(
+    model: ModelSpec | TransformersSpec, *, seed: int, weights: Path | None, is_frozen: bool
+) -> InitialStateSpec:
+    """Its sizes are estimates."""
+    if weights is None and isinstance(model, ModelSpec):
         return InitialStateSpec(seed=seed, sha256=NO_HASH)
-    num_files = 1 + model.num_layers if isinstance(model, ModelSpec) else 3
-    published = PublishedSpec(dtype="bfloat16", blob=NO_HASH) if is_pretrained else None
-    return InitialStateSpec(seed=seed, files=[NO_HASH] * num_files, published=published)
+    has_4_bits = weights is not None and is_4_bit(weights)
+    if has_4_bits and not is_frozen:
+        raise DataError(
+            f"{weights} has weights in 4 bits, which cannot be changed; add --lora 16, or use its version in 16 bits"
+        )
+    is_tied = (
+        model.tie_embeddings if isinstance(model, ModelSpec) else json.loads(model.settings).get("tie_word_embeddings")
+    )
+    num_outside = min((1 if is_tied else 2) * model.vocab_size * model.hidden_size, model.num_parameters)
+    num_in_layers = model.num_parameters - num_outside
+    return InitialStateSpec(
+        seed=seed,
+        files=[NO_HASH] * (1 + model.num_layers if isinstance(model, ModelSpec) else 3),
+        stored_bytes=round(2 * num_outside + FROZEN_WEIGHT_BYTES[4 if has_4_bits else 16] * num_in_layers),
+        quantized_bytes=num_in_layers if is_frozen and not has_4_bits else 0,
+        published=PublishedSpec(dtype="bfloat16", is_4_bit=has_4_bits, blob=NO_HASH) if weights else None,
+    )
 
 
 def _model_spec(
@@ -450,34 +483,3 @@ def setting_error(error: ValidationError) -> UserError:
     section = [] if error.title == "Manifest" else [error.title.removesuffix("Spec").lower()]
     where = ".".join([*section, *map(str, problem["loc"])])
     return UserError(f"setting {where}: {problem['msg'].removeprefix('Value error, ')}".replace("setting : ", ""))
-
-
-def with_description(
-    state: InitialStateSpec, *, model: str, folder: Path, context_tokens: int, store: BlobStore, private: Path | None
-) -> InitialStateSpec:
-    """A copy of `state` that describes the model, whose small files are stored as a blob.
-
-    Args:
-        model: what the organiser gave as `--model`.
-        folder: has the model's files.
-        context_tokens: the run's context, which may be longer than the model's was.
-        private: the model's path or name is noted here. The manifest is public, so it does not get the path.
-
-    Raises:
-        UserError: the model's files cannot be used, or the path cannot be noted.
-    """
-    is_local = os.path.isdir(model)
-    published = PublishedSpec(
-        name="" if is_local else model,
-        ancestor=read_base_model(folder) if is_local else "",
-        dtype=read_dtype(folder),
-        licence=read_licence(folder),
-        blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
-    )
-    state = state.model_copy(update={"published": published})
-    if private is not None:
-        try:
-            write_state(base_path_file(private, state), os.fsencode(folder.resolve() if is_local else model))
-        except OSError as error:
-            raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
-    return state

@@ -64,7 +64,7 @@ class RunData:
         self._heldout_tokens = heldout_tokens
         self._reading = reading
         self._max_chars = max_chars
-        self._progress = progress
+        self.progress = progress
         self.job: PartsJob | None = None
         """Set by `store` if it has prepared only a first part."""
         self._run_tokens = run_tokens or math.inf
@@ -226,7 +226,7 @@ class RunData:
         for pieces in make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens):
             shard = complete_shard(pieces, draft) if draft.memorizes else pieces
             report.done_bytes += len(pieces)
-            self._progress("Storing the shards", report)
+            self.progress("Storing the shards", report)
             if len(shard) // width > draft.inner.sequence_tokens and has_sequence(shard, draft):
                 entries.append((str(store.put(shard)), len(shard) // width))
         if not entries:

@@ -22,7 +22,7 @@ from protocol.errors import DataError
 _NEAR = 0.1
 """Rows are nearly equal if their distance is below this share of a typical row's distance from the mean row."""
 _MIN_NEAR_ROWS = 3
-_ROWS_AT_ONCE = 4096
+_ROWS_AT_ONCE = 1024
 
 
 def with_end_of_turn(tokenizer: Tokenizer, chat_template: str) -> Tokenizer:

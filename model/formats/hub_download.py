@@ -1,5 +1,7 @@
 """Downloads published models from the Hugging Face Hub, or finds them in the cache of earlier downloads.
 
+Only the small files are put into that cache. Weights are read by ranges, since a run stores them in its own files.
+
 `huggingface_hub` waits without limit for the list of a model's files, and does not use its cache if a proxy fails. So
 we ask for that list first, with a deadline, and every failure leads to the cache. The library is imported inside the
 functions, because that takes a second and is seldom needed.
@@ -8,19 +10,23 @@ functions, because that takes a second and is seldom needed.
 import os
 import re
 import threading
+import time
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 
-from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, weight_files
+from model.formats.huggingface import WEIGHT_INDEX, weight_files
 from model.formats.model_folder import ADAPTER_SETTINGS, check_file_names
 from model.formats.published_files import CARD_FILE, CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
+from model.formats.published_tensors import SourceFile
 from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
 WAIT_WITH_CACHE_S = 3.0
 """How long the Hub may take to answer if the cache has the model. Otherwise HF_HUB_ETAG_TIMEOUT applies."""
-_SMALL_FILES = *FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS
+_SMALL_FILES = *FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX
+_RETRY_WAITS_S = 1.0, 5.0, 15.0
 _HUB_ADDRESS = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://", re.IGNORECASE)
 _OTHER_PAGES = "datasets", "spaces", "collections", "papers", "docs", "blog"
 _FILE_PAGES = "blob", "resolve", "raw"
@@ -50,12 +56,12 @@ def plain_name(model: str) -> str:
     return name
 
 
-def download(name: str, *, with_weights: bool = True) -> Path:
-    """Download a model from the Hub. If that fails, an earlier download is used.
+def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
+    """Download a model's settings and tokenizer from the Hub. If that fails, an earlier download is used.
 
     Args:
         name: such as `Qwen/Qwen3-0.6B`.
-        with_weights: whether to download the weights too, and not only the model's shape and tokenizer.
+        needs_weights: whether to check that the model has weights in safetensors.
 
     Returns:
         The folder with its files.
@@ -66,17 +72,82 @@ def download(name: str, *, with_weights: bool = True) -> Path:
     from huggingface_hub import constants
 
     cached = _cached_folder(name)
-    missing = _missing_file(name, cached, with_weights=with_weights) if cached else ""
+    missing = _missing_file(name, cached) if cached else ""
     usable = None if missing else cached
     try:
         names = _listed_files(name, timeout_s=WAIT_WITH_CACHE_S if usable else constants.HF_HUB_ETAG_TIMEOUT)
-        folder = _download(name, is_listed=bool(names), with_weights=with_weights)
+        folder = _download(name, is_listed=bool(names))
     except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
         if usable:
             return usable
         raise _failure(name, error, missing=missing) from None
-    check_file_names(names or os.listdir(folder), model=name, folder=folder, with_weights=with_weights)
+    check_file_names(names or os.listdir(folder), model=name, folder=folder, with_weights=needs_weights and bool(names))
     return folder
+
+
+def hub_sources(name: str, folder: Path) -> list[SourceFile]:
+    """The weight files that belong to a result of `download_small_files`, in the cache or on the Hub. Raises DataError."""
+    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
+
+    def find(path: Path) -> SourceFile:
+        if path.is_file():
+            return SourceFile(str(path), path.stat().st_size)
+        url = hf_hub_url(name, path.relative_to(folder).as_posix(), revision=folder.name)
+        try:
+            found = get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+        except Exception as error:  # errors of the HTTP library
+            raise _failure(name, error, missing=path.name) from None
+        size_bytes = found.size or 0
+        cached = cached_file(name, content_hash=found.etag or "", size_bytes=size_bytes)  # of another commit
+        return SourceFile(str(cached or url), size_bytes, is_local=bool(cached))
+
+    return [*map(find, weight_files(folder) or [folder / "model.safetensors"])]
+
+
+def cached_file(name: str, *, content_hash: str, size_bytes: int) -> Path | None:
+    """The cache's copy of a model's file with this ETag, if it has one."""
+    from huggingface_hub import constants
+
+    path = Path(constants.HF_HUB_CACHE, f"models--{name.replace('/', '--')}", "blobs", content_hash)
+    with suppress(OSError):
+        if re.fullmatch(r"[0-9a-f]{40,64}", content_hash) and path.stat().st_size == size_bytes:
+            return path
+    return None
+
+
+def download_span(url: str, span: range, *, name: str) -> Iterator[bytes]:
+    """These bytes of a file of the model `name`, with the user's token and proxy. A broken download is resumed.
+
+    Raises:
+        DataError: several attempts in a row have brought nothing.
+    """
+    waits_s = iter(_RETRY_WAITS_S)
+    while span:
+        try:
+            for piece in _request_span(url, span):
+                yield piece[: len(span)]
+                span = span[len(piece) :]
+                waits_s = iter(_RETRY_WAITS_S)
+            if span:
+                raise ConnectionError("the file is cut off")
+        except DataError:
+            raise
+        except Exception as error:  # errors of the HTTP library
+            if _is_refusal(error) or (wait_s := next(waits_s, None)) is None:
+                raise _failure(name, error, missing="") from None
+            time.sleep(wait_s)
+
+
+def _request_span(url: str, span: range) -> Iterator[bytes]:
+    from huggingface_hub import constants, get_session
+    from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
+
+    headers = build_hf_headers() | {"Range": f"bytes={span.start}-{span.stop - 1}", "Accept-Encoding": "identity"}
+    timeout_s = constants.HF_HUB_DOWNLOAD_TIMEOUT
+    with get_session().stream("GET", url, headers=headers, timeout=timeout_s, follow_redirects=True) as response:
+        if response.raise_for_status().status_code != 206:
+            raise DataError(f"the server cannot send a part of {url}; fetch the model with `hf download` first")
+        yield from response.iter_bytes()
 
 
 def _cached_folder(name: str) -> Path | None:
@@ -89,15 +160,13 @@ def _cached_folder(name: str) -> Path | None:
     return None
 
 
-def _missing_file(name: str, folder: Path, *, with_weights: bool) -> str:
-    """The first file that training needs and the cache does not have; empty if there is none."""
+def _missing_file(name: str, folder: Path) -> str:
+    """The first small file that training needs and the cache does not have; empty if there is none."""
     from huggingface_hub import snapshot_download
 
     needed = [folder / "config.json"]
     if not any((folder / file).is_file() for file in VOCABULARY_FILES):
         needed.append(folder / "tokenizer.json")
-    if with_weights:
-        needed += weight_files(folder) or [folder / "model.safetensors"]
     if missing := [path.name for path in needed if not path.is_file()]:
         return missing[0]
     for file in (*SETTINGS_FILES, CHAT_TEMPLATE_FILE):
@@ -128,21 +197,18 @@ def _listed_files(name: str, *, timeout_s: float) -> list[str]:
     return [] if error and _is_refusal(error) else answer.result()
 
 
-def _download(name: str, *, is_listed: bool, with_weights: bool) -> Path:
+def _download(name: str, *, is_listed: bool) -> Path:
     from huggingface_hub import hf_hub_download, snapshot_download
 
     if is_listed:
-        patterns = [*_SMALL_FILES, *([WEIGHT_FILES, WEIGHT_INDEX] if with_weights else [])]
-        return Path(snapshot_download(name, allow_patterns=patterns))
+        return Path(snapshot_download(name, allow_patterns=[*_SMALL_FILES]))
     folder = Path(hf_hub_download(name, "config.json")).parent
-    for file in [*_SMALL_FILES, *(["model.safetensors", WEIGHT_INDEX] if with_weights else [])]:
+    for file in _SMALL_FILES:
         try:
             hf_hub_download(name, file)
         except Exception as error:
             if not _is_refusal(error):
                 raise
-    for path in weight_files(folder) if with_weights else []:
-        hf_hub_download(name, path.name)
     return folder
 
 

@@ -1,23 +1,19 @@
 """Reads published models in Hugging Face's format from a folder. hub_download.py fetches such folders.
 
-Our parameters have the same names as in `transformers`, so weights need no conversion.
+conversion.py reads the weights.
 """
 
 import json
 import math
 import re
 import tempfile
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, get_args
 
-import torch
 from pydantic import ValidationError
-from safetensors import SafetensorError, safe_open
 
-from model.architectures.transformer import Transformer
 from model.architectures.wrapped.safe_settings import without_code
 from model.data.tokenizer_limits import load_within_limits
 from model.formats.published_files import (
@@ -29,15 +25,13 @@ from model.formats.published_files import (
     json_file,
     token_ids,
 )
-from model.formats.weights import encode_weights, file_number
+from model.formats.published_tensors import SourceFile
 from protocol.errors import DataError, first_problem
 from protocol.helpers.install_hints import require_package
-from protocol.run.manifest import HUB_NAME, MAX_SEQUENCE_TOKENS, Dtype, Family, ModelSpec
+from protocol.run.manifest import HUB_NAME, MAX_SEQUENCE_TOKENS, Family, ModelSpec
 
 WEIGHT_FILES = "model*.safetensors"
 WEIGHT_INDEX = "model.safetensors.index.json"
-_WEIGHT_TYPES = torch.float32, torch.float16, torch.bfloat16
-DTYPE_NAMES: dict[str, Dtype] = {"F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 """The only stretched rotary embedding that model/architectures/layers/rotary.py computes."""
 OWN_MODEL_KEY = "pretrained_with_llm_node"
@@ -82,13 +76,9 @@ def is_our_decoder(folder: Path) -> bool:
     """Whether model/architectures/transformer.py computes this published model. Others are left to model/architectures/wrapped/.
 
     Raises:
-        DataError: config.json is missing or damaged, or the weights are quantized.
+        DataError: config.json is missing or damaged.
     """
     document = _read_settings(folder)
-    if document.get("quantization_config"):
-        raise DataError(
-            f"{folder} has quantized weights (quantization_config), which cannot be trained; use its version in 16 bits"
-        )
     family = document.get("model_type")
     rope = _rope(document)
     is_known_rope = rope["rope_type"] == "default" or rope.items() >= ({"rope_type": "llama3"} | LLAMA3_ROPE).items()
@@ -99,6 +89,21 @@ def is_our_decoder(folder: Path) -> bool:
         # With a sliding window, Qwen has it in some layers only.
         and not any(document.get(name) for name in ("attention_bias", "mlp_bias", "use_sliding_window"))
         and not (family == "mistral" and "layer_types" in document)
+    )
+
+
+def is_4_bit(folder: Path) -> bool:
+    """Whether bitsandbytes has quantized the model to NF4. Raises DataError if it is quantized in another way."""
+    document = _read_settings(folder)
+    parts = [part for part in (document, document.get("text_config")) if isinstance(part, dict)]
+    match next(filter(None, (part.get("quantization_config") for part in parts)), None):
+        case None:
+            return False
+        case {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}:
+            return True
+    raise DataError(
+        f"{folder} is quantized in a format that cannot be trained (quantization_config); use its version in 16 bits, or "
+        "one in bitsandbytes NF4 (often named bnb-4bit) with --lora"
     )
 
 
@@ -154,7 +159,7 @@ def _tokenizer_json(folder: Path) -> dict[str, Any]:
     from transformers import AutoTokenizer
 
     try:
-        with folder_for_transformers(folder, with_weights=False) as copy:
+        with _folder_for_transformers(folder) as copy:
             converted = AutoTokenizer.from_pretrained(copy, trust_remote_code=False, local_files_only=True)
         return dict(json.loads(converted.backend_tokenizer.to_str()))
     except Exception as error:  # each of the many tokenizer classes fails in its own way
@@ -202,62 +207,6 @@ def _chat_template(folder: Path) -> str:
     return ""
 
 
-def read_weights(folder: Path, config: ModelSpec, *, in_16_bits: bool = False) -> Iterator[bytes]:
-    """Read the weights of a published model.
-
-    Args:
-        in_16_bits: round fp32 weights to bf16, which halves the files.
-
-    Yields:
-        Safetensors files: one with embedding, final norm and head, then one per layer (see `file_number`).
-
-    Raises:
-        DataError: weights are missing, damaged or quantised, or do not belong to such a model.
-    """
-    with torch.device("meta"):
-        shapes = {name: parameter.shape for name, parameter in Transformer(config).named_parameters()}
-    found = open_weights(folder)
-    embedding, head = "model.embed_tokens.weight", "lm_head.weight"
-    if config.tie_embeddings and head in found:
-        file = found.pop(head)
-        if embedding in found and not torch.equal(file.get_tensor(head), found[embedding].get_tensor(embedding)):
-            raise DataError(
-                f"{folder} has a head of its own, but config.json says that it is the embedding; set "
-                "tie_word_embeddings to false there"
-            )
-    if missing := sorted(shapes.keys() - found.keys()):
-        raise DataError(f"{folder} has no weights for {missing[0]}; download {WEIGHT_FILES} again")
-    if unknown := sorted(found.keys() - shapes.keys()):
-        raise DataError(
-            f"{folder} has weights that a {config.family} model does not have ({unknown[0]}); use another model"
-        )
-    for number in range(1 + config.num_layers):
-        weights = {name: found[name].get_tensor(name) for name in shapes if file_number(name) == number}
-        for name, tensor in weights.items():
-            if tensor.shape != shapes[name]:
-                raise DataError(f"{folder}: {name} has another shape than in config.json; download the model again")
-            if tensor.dtype not in _WEIGHT_TYPES:
-                raise DataError(
-                    f"{folder}: {name} has type {tensor.dtype}; use a model in float32, float16 or bfloat16"
-                )
-            if not bool(tensor.isfinite().all()):
-                raise DataError(f"{folder}: {name} has values that are not finite; use another model")
-        yield initial_file(weights, in_16_bits=in_16_bits)
-
-
-def initial_file(weights: Mapping[str, torch.Tensor], *, in_16_bits: bool) -> bytes:
-    """One file of `read_weights`. Peers repeat this with the tensors on the Hub, so its bytes must not change."""
-    rounded = {name: each.bfloat16() for name, each in weights.items() if in_16_bits and each.dtype == torch.float32}
-    return encode_weights({**weights, **rounded})
-
-
-def read_dtype(folder: Path) -> Dtype:
-    """The precision of most matrices of a published model."""
-    tensors = [file.get_slice(name) for name, file in open_weights(folder).items()]
-    counts = Counter(each.get_dtype() for each in tensors if len(each.get_shape()) == 2)
-    return DTYPE_NAMES[max(DTYPE_NAMES, key=lambda name: counts[name])]
-
-
 def read_licence(folder: Path) -> str:
     """The Hub's name for the licence in a model's card; empty if it names none, or one that the Hub does not list."""
     licence = _card_field(folder, "license", "[a-z0-9._-]{1,64}")
@@ -280,16 +229,15 @@ def _card_field(folder: Path, name: str, pattern: str) -> str:
     return found[1] if found else ""
 
 
-def open_weights(folder: Path) -> dict[str, Any]:
-    """For the name of each tensor, the open file that contains it."""
+def local_sources(folder: Path) -> list[SourceFile]:
+    """The `weight_files` of a folder. Raises DataError if one is missing."""
     try:
-        files: list[Any] = [safe_open(path, framework="pt") for path in weight_files(folder)]
-    except (OSError, SafetensorError) as error:
+        files = [SourceFile(str(path.absolute()), path.stat().st_size) for path in weight_files(folder)]
+    except OSError as error:
         raise DataError(f"the weights in {folder} cannot be read ({error}); download the model again") from None
     if not files:
         raise DataError(f"{folder} has no {WEIGHT_FILES}; use a model with weights in this format")
-    # Old Llama models also have the angles of the rotary embedding, which are computed here.
-    return {name: file for file in files for name in file.keys() if not name.endswith("rotary_emb.inv_freq")}  # noqa: SIM118
+    return files
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -315,10 +263,10 @@ def _is_inner_path(name: object) -> bool:
 
 
 @contextmanager
-def folder_for_transformers(folder: Path, *, with_weights: bool) -> Iterator[Path]:
+def _folder_for_transformers(folder: Path) -> Iterator[Path]:
     """A temporary folder with only the known files of a model, whose settings name no code and no other files.
 
-    `transformers` never gets the original. It would also load an adapter there, and files that settings name.
+    `transformers` never gets the original. It would also load the files that settings name.
     """
     with tempfile.TemporaryDirectory() as name:
         copy = Path(name)
@@ -327,14 +275,6 @@ def folder_for_transformers(folder: Path, *, with_weights: bool) -> Iterator[Pat
                 (copy / file.name).write_bytes(json_file(without_code(read_json(file), is_private=True)))
             else:
                 (copy / file.name).symlink_to(file.absolute())
-        if with_weights:
-            places: dict[str, str] = {}
-            for number, file in enumerate(weight_files(folder)):
-                link = copy / f"model-{number}.safetensors"
-                link.symlink_to(file.absolute())
-                opened: Any = safe_open(link, framework="pt")
-                places |= dict.fromkeys(opened.keys(), link.name)
-            (copy / WEIGHT_INDEX).write_bytes(json_file({"metadata": {}, "weight_map": places}))
         yield copy
 
 

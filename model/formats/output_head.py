@@ -1,8 +1,7 @@
-"""Reads the output head from the folder of a published model, without loading the model."""
+"""Finds the output head among the tensors of a published model."""
 
-from pathlib import Path
+from collections.abc import Mapping
 
-from safetensors import safe_open
 from torch import Tensor
 
 _NAMES = (
@@ -11,12 +10,9 @@ _NAMES = (
 """How the name of the tensor ends. The first match counts, so the embedding is used only by models without another head."""
 
 
-def read_head(folder: Path) -> Tensor | None:
+def find_head(tensors: Mapping[str, Tensor]) -> Tensor | None:
     """The matrix [V, W] that gives the logits, in its stored dtype; None if no tensor has a known name."""
     for ending in _NAMES:
-        for path in sorted(folder.glob("model*.safetensors")):
-            with safe_open(path, framework="pt") as file:
-                if names := [name for name in file.keys() if name.endswith(ending)]:  # noqa: SIM118
-                    head: Tensor = file.get_tensor(min(names, key=len))
-                    return head
+        if names := [name for name in tensors if name.endswith(ending)]:
+            return tensors[min(names, key=len)]
     return None

@@ -19,11 +19,11 @@ from protocol.run.manifest import Dtype
 
 warnings.filterwarnings("ignore", message="The given buffer is not writable")  # the tensors are not changed
 
-_DTYPES = {
+DTYPES = {
     "BOOL": torch.bool, "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,
     "F16": torch.float16, "BF16": torch.bfloat16, "F32": torch.float32, "F64": torch.float64,
 }  # fmt: skip
-_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 _HALF = torch.float16, torch.bfloat16
 _MAX_HEADER_BYTES = 8 << 20
 _MAX_DIMENSIONS = 8
@@ -103,7 +103,7 @@ def decode_tensors(data: Buffer) -> dict[str, Tensor]:
         header = json.loads(bytes(view[8 : 8 + length]))
         header.pop("__metadata__", None)
         for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-            (start, end), dtype, shape = entry["data_offsets"], _DTYPES[entry["dtype"]], entry["shape"]
+            (start, end), dtype, shape = entry["data_offsets"], DTYPES[entry["dtype"]], entry["shape"]
             if start != position or len(shape) > _MAX_DIMENSIONS:
                 raise ValueError
             flat = torch.frombuffer(values[start:end], dtype=dtype) if end > start else torch.empty(0, dtype=dtype)

@@ -1,22 +1,30 @@
-"""Reads a published model of another family for `llm-node init`.
+"""Reads a published model of another family.
 
-`transformers` loads the weights, since it knows how the names and shapes in old files map to those of its classes. They are
-stored in this order: one file with the buffers of the text part, files with its parameters, and one file with everything
-else, such as a vision part. That one is only needed for exports.
+`transformers` knows how the names and shapes in published files map to those of its classes, for instance how experts are merged.
+`from_pretrained` would hold the whole model in memory, so its rules are applied here to one layer at a time.
+
+The weights are stored in this order: one file with the buffers of the text part, one with its parameters outside the layers, one
+per layer, and one with everything else, such as a vision part. That one is only needed for exports.
 """
 
+import contextlib
+import copy
+import functools
 import json
+import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from pydantic import ValidationError
-from torch import Tensor
 
 from model.architectures.wrapped.network import (
+    Network,
+    build_network,
     empty_model,
+    layers_of,
     model_class,
     name_of,
     parse_config,
@@ -27,16 +35,17 @@ from model.architectures.wrapped.network import (
 from model.architectures.wrapped.safe_settings import without_code
 from model.architectures.wrapped.trial import installed_version, run_trial, upgrade_command
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
-from model.formats.huggingface import folder_for_transformers, open_weights, read_dtype, read_json
-from model.formats.weights import encode_weights
+from model.formats.conversion import Conversion, PlannedFile, StoredTensor, linear_weights
+from model.formats.huggingface import read_json
+from model.formats.published_nf4 import Nf4Weight
+from model.formats.published_tensors import PublishedWeight
+from model.formats.weights import Buffer, encode_chunks
 from protocol.errors import DataError, first_problem, one_line
 from protocol.run.manifest import MAX_WEIGHT_FILES, TransformersSpec
 
-_FILE_BYTES = 256 << 20
-
 
 def read_spec(folder: Path) -> TransformersSpec:
-    """Describe the text part of the model in a folder. `stored_bytes` is an estimate.
+    """Describe the text part of the model in a folder.
 
     Raises:
         DataError: `transformers` is missing or does not know the model, or the model cannot be trained.
@@ -54,7 +63,7 @@ def read_spec(folder: Path) -> TransformersSpec:
     try:
         settings = _text_settings(document)
         shape: dict[str, Any] = run_trial(settings).shape
-        return TransformersSpec(version=version, settings=settings, stored_bytes=2 * shape["num_parameters"], **shape)
+        return TransformersSpec(version=version, settings=settings, **shape)
     except DataError as error:
         raise DataError(f"{folder} cannot be trained, because {error}; use another model") from None
     except ValidationError as error:
@@ -65,7 +74,7 @@ def _text_settings(document: Mapping[str, Any]) -> str:
     """All settings are written out, so that they do not depend on the defaults of a volunteer's version."""
     try:
         with quiet_and_offline():
-            config = parse_config(document)
+            config = parse_config(without_code(dict(document)))
             text = text_config(config)
             settings = json.loads(text.to_json_string(use_diff=False))
             if text is not config:
@@ -98,58 +107,168 @@ def names_in_whole(text: Any, whole: Any) -> dict[str, str]:
     }
 
 
-def published_files(folder: Path, spec: TransformersSpec, *, in_16_bits: bool) -> Iterator[bytes]:
-    """The files of a run that continues from the model in `folder`.
+def plan_wrapped(
+    conversion: Conversion, spec: TransformersSpec, *, config: dict[str, Any], plain_layers: Collection[str]
+) -> list[PlannedFile]:
+    """The files of a run that continues from a wrapped model. Raises DataError if the weights do not fit it.
 
     Args:
-        in_16_bits: round fp32 matrices to bf16, which halves the files.
-
-    Raises:
-        DataError: weights are missing or damaged.
+        config: the config.json of the whole model.
+        plain_layers: see `Findings`.
     """
-    model = WrappedModel(spec)
-    in_files = open_weights(folder)
-    with quiet_and_offline():
-        whole, unused = _load(folder, parse_config(read_json(folder / "config.json")))
-        names = names_in_whole(empty_model(parse_config(json.loads(spec.settings))), whole)
-    state = whole.state_dict()
-    if lacking := [name for name in model.network.state_dict() if names.get(name) not in state]:
-        raise DataError(f"{folder}: the text part's {lacking[0]} is not in the whole model; use another model")
-    own = {name: state.pop(name_in_whole) for name, name_in_whole in names.items()}
-    for name, first in tied_names(model.network).items():
-        if not torch.equal(own[name], own[first]):
-            raise DataError(
-                f"{folder} has a {name} of its own, but its config.json ties it to {first}; set tie_word_embeddings to "
-                "false there"
-            )
-    # transformers skips some tensors that other programs use, such as the layer for multi-token prediction.
-    ignored = [re.compile(pattern) for pattern in whole._keys_to_ignore_on_load_unexpected or ()]
-    skipped = {name for name in in_files if name in unused or any(each.search(name) for each in ignored)}
-    others = {name: in_files[name].get_tensor(name) for name in skipped - {*names.values()}} | state
-    for name, tensor in own.items():
-        if not bool(tensor.isfinite().all()):
-            raise DataError(f"{folder}: {name} has values that are not finite; use another model")
-    yield from _files(model, own, others, in_16_bits=in_16_bits)
+    with _transformers_errors(conversion.tensors.model):
+        settings = json.loads(spec.settings)
+        network = build_network(settings, plain_layers=plain_layers)
+        whole = empty_model(parse_config(without_code(config)))
+        names = names_in_whole(empty_model(parse_config(settings)), whole)
+        return _WrappedPlan(conversion, network, whole=whole, names=names).files()
 
 
-def _load(folder: Path, config: Any) -> tuple[Any, set[str]]:
-    """The whole model, and the names of the tensors in its files that it does not use."""
-    dtype = getattr(torch, read_dtype(folder))  # config.json may name another one, which would round the weights
+@contextlib.contextmanager
+def _transformers_errors(model: str) -> Iterator[None]:
     try:
-        with folder_for_transformers(folder, with_weights=True) as copy:
-            whole, report = model_class(config).from_pretrained(
-                copy, config=config, dtype=dtype, use_safetensors=True, local_files_only=True, output_loading_info=True
-            )
-    except Exception as error:  # errors of transformers, safetensors and torch
+        with quiet_and_offline():
+            yield
+    except DataError:
+        raise
+    except Exception as error:  # errors of transformers and torch
         raise DataError(
-            f"the weights in {folder} cannot be read ({one_line(error)}); download the model again"
+            f"the weights in {model} cannot be read ({one_line(error)}); download the model again"
         ) from None
-    if missing := sorted(report["missing_keys"]):  # transformers has given them random values
-        raise DataError(f"{folder} has no weights for {missing[0]}; download the model again")
-    return whole, set(report["unexpected_keys"])
 
 
-def random_files(spec: TransformersSpec, seed: int) -> Iterator[bytes]:
+class _Origin(NamedTuple):
+    """The published weights from which a tensor is made, each with the pattern of `converter` that it matches. Without a
+    converter, one weight is only renamed."""
+
+    sources: dict[str, str | None]
+    converter: Any
+
+
+def _origins(whole: Any, published: Collection[str]) -> dict[str, _Origin]:
+    """By the name in `whole`. A converter with several results is listed under the first one."""
+    from transformers import core_model_loading as loading
+    from transformers.conversion_mapping import get_model_conversion_mapping
+
+    rules = get_model_conversion_mapping(whole)
+    renamings = [rule for rule in rules if isinstance(rule, loading.WeightRenaming)]
+    converters = [rule for rule in rules if isinstance(rule, loading.WeightConverter)]
+    by_pattern = {pattern: rule for rule in converters for pattern in rule.source_patterns}
+    state = whole.state_dict()
+    origins: dict[str, _Origin] = {}
+    for name in sorted(published, key=loading.dot_natural_key):  # expert 10 follows expert 9
+        target, pattern = loading.rename_source_key(name, renamings, converters, whole.base_model_prefix, state)
+        if target not in state:
+            # transformers skips some tensors that other programs use, such as the layer for multi-token prediction.
+            if not (name in state or name == target or _matches(name, whole._keys_to_ignore_on_load_unexpected)):
+                continue
+            target = name
+            pattern = None
+        origins.setdefault(target, _Origin({}, by_pattern[pattern] if pattern else None)).sources[name] = pattern
+    return origins
+
+
+def _matches(name: str, patterns: Collection[str] | None) -> bool:
+    return any(re.search(pattern, name) for pattern in patterns or ())
+
+
+class _WrappedPlan:
+    """A target is the name of a tensor in the whole model. `names` is the result of `names_in_whole`."""
+
+    def __init__(self, conversion: Conversion, network: Network, *, whole: Any, names: Mapping[str, str]) -> None:
+        self._conversion = conversion
+        self._network = network
+        self._whole = whole
+        self._state = whole.state_dict()
+        if lacking := [name for name in network.module.state_dict() if names.get(name) not in self._state]:
+            raise DataError(
+                f"{conversion.tensors.model}: the text part's {lacking[0]} is not in the whole model; use another model"
+            )
+        self._own_names = {target: name for name, target in names.items()}
+        self._linear = {names[name] for name in linear_weights(network.module)}
+        self._numbers = {names[name]: number for name, number in _file_numbers(network.module).items()}
+        self._last = 1 + max(self._numbers.values())
+        self._origins = _origins(whole, conversion.tensors.names)
+        ties = {name: first for name, first in tied_names(whole).items() if name not in self._own_names}
+        ties |= {names[name]: names[first] for name, first in tied_names(network.module).items()}
+        self._copies: dict[str, str] = {}
+        for target, first in ties.items():  # a file may have either name, or both
+            if (origin := self._origins.pop(target, None)) and self._origins.setdefault(first, origin) is not origin:
+                self._copies.update(zip(origin.sources, self._origins[first].sources, strict=True))
+        optional = {target for target in self._state if _matches(target, whole._keys_to_ignore_on_load_missing)}
+        self._needed = (self._state.keys() - ties.keys() - optional) | {*filter(self._numbers.get, self._numbers)}
+
+    def files(self) -> list[PlannedFile]:
+        files = []
+        for number in range(self._last + 1):
+            sizes = {
+                name: self._conversion.stored_bytes(name, is_linear=target in self._linear)
+                for target in self._in_file(number, self._origins)
+                for name in self._origins[target].sources
+            }
+            ties = {name: first for name, first in self._copies.items() if first in sizes}
+            files.append(PlannedFile([*sizes], functools.partial(self._build, number), sum(sizes.values()), ties))
+        return files
+
+    def _in_file(self, number: int, targets: Collection[str]) -> list[str]:
+        return [target for target in targets if self._numbers.get(target, self._last) == number]
+
+    def _build(self, number: int, weights: Mapping[str, PublishedWeight]) -> dict[str, StoredTensor]:
+        found: dict[str, PublishedWeight] = {}
+        # Merging needs twice the memory of its result, so the largest merge comes first.
+        for target in sorted(self._in_file(number, self._origins), key=lambda each: -len(self._origins[each].sources)):
+            found |= self._converted(target, weights)
+        self._conversion.check_none_missing(self._in_file(number, self._needed - found.keys()))
+        stored: dict[str, StoredTensor] = {}
+        for target in self._in_file(number, found):
+            stored |= self._stored(target, found[target])
+        return stored
+
+    def _converted(self, target: str, weights: Mapping[str, PublishedWeight]) -> dict[str, PublishedWeight]:
+        origin = self._origins[target]
+        if origin.converter is None:
+            return {target: weights[next(iter(origin.sources))]}
+        converter = copy.deepcopy(origin.converter)
+        is_matrix = self._numbers.get(target) and self._state[target].ndim > 1
+        in_precision = self._conversion.rounded if is_matrix else self._conversion.unchanged
+        with _transformers_errors(self._conversion.tensors.model):
+            for name, pattern in origin.sources.items():
+                converter.add_tensor(target, name, pattern, in_precision(weights[name]).whole)
+            results = converter.convert(target, model=self._whole, config=self._whole.config)
+            results = results[0] if isinstance(results, tuple) else results  # version 5.0 also returns errors
+            return {name: each[0] if isinstance(each, list) else each for name, each in results.items()}
+
+    def _stored(self, target: str, weight: PublishedWeight) -> dict[str, StoredTensor]:
+        conversion = self._conversion
+        if target not in self._numbers:
+            conversion.check_shape(target, weight, self._state.get(target, weight))
+            return {target: conversion.unchanged(weight)._replace(must_be_finite=False)}
+        name = self._own_names[target]
+        owner, _, own_name = name.rpartition(".")
+        layer = self._network.module.get_submodule(owner)
+        if not isinstance(weight, Nf4Weight):
+            weight = weight.t() if name in self._network.transposed and weight.ndim == 2 else weight
+        elif type(layer).__name__ == "Conv1D":  # bitsandbytes has transposed it, and we have not replaced it
+            weight = conversion.rounded(weight).whole().T
+        conversion.check_shape(target, weight, getattr(layer, own_name))
+        if self._numbers[target] == 0 or (
+            len(weight.shape) < 2 and conversion.unchanged(weight).dtype == torch.float32
+        ):
+            return {PREFIX + name: conversion.unchanged(weight)}
+        return conversion.parameter(PREFIX + name, weight, is_linear=target in self._linear)
+
+
+def _file_numbers(network: Any) -> dict[str, int]:
+    """For each saved buffer and each parameter of a text part, the number of its file."""
+    layers = layers_of(network)
+    layers_per_file = math.ceil(len(layers) / (MAX_WEIGHT_FILES - 3))
+    numbers = {each: 2 + index // layers_per_file for index, layer in enumerate(layers) for each in layer.parameters()}
+    saved = network.state_dict()
+    buffers = {name: 0 for name, _ in network.named_buffers() if name in saved}
+    return buffers | {name: numbers.get(parameter, 1) for name, parameter in network.named_parameters()}
+
+
+def random_files(spec: TransformersSpec, seed: int) -> Iterator[Iterator[Buffer]]:
     """The files of a run from scratch. Each family has its own way to draw weights, which is not the same on every
     machine. So the organiser draws them once."""
     model = WrappedModel(spec)
@@ -157,24 +276,9 @@ def random_files(spec: TransformersSpec, seed: int) -> Iterator[bytes]:
         torch.manual_seed(seed)
         config = parse_config(json.loads(spec.settings))
         state = model_class(config)._from_config(config, dtype=torch.bfloat16).state_dict()
-    return _files(model, state, {}, in_16_bits=True)
-
-
-def _files(
-    model: WrappedModel, own: Mapping[str, Tensor], others: Mapping[str, Tensor], *, in_16_bits: bool
-) -> Iterator[bytes]:
-    yield encode_weights({PREFIX + name: own[name] for name, _ in model.network.named_buffers() if name in own})
-    file_bytes = max(_FILE_BYTES, 4 * model.config.num_parameters / (MAX_WEIGHT_FILES - 3))
-    weights: dict[str, Tensor] = {}
-    for name, parameter in model.network.named_parameters():
-        tensor = own[name].T if name in model.transposed else own[name]
-        if tensor.shape != parameter.shape:
-            raise DataError(f"{name} has another shape in the whole model than in its text part; use another model")
-        is_rounded = in_16_bits and tensor.ndim > 1 and tensor.dtype == torch.float32
-        weights[PREFIX + name] = tensor.bfloat16() if is_rounded else tensor
-        if sum(each.nbytes for each in weights.values()) >= file_bytes:
-            yield encode_weights(weights)
-            weights = {}
-    if weights:
-        yield encode_weights(weights)
-    yield encode_weights(others)
+    numbers = _file_numbers(model.network)
+    for number in range(2 + max(numbers.values())):
+        names = [name for name in numbers if numbers[name] == number]
+        yield encode_chunks(
+            {PREFIX + name: state[name].T if name in model.transposed else state[name] for name in names}
+        )

@@ -10,14 +10,14 @@ that uses fewer bits than the run's files quantizes each of them once, and keeps
 import functools
 import hashlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
 from model.architectures.language_model import ModelPart
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, FrozenMatrix
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, SCALES_SUFFIX, FrozenMatrix, named_tensors
 from model.architectures.lora import AdaptedLinear, adapters_of
 from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel
@@ -30,7 +30,6 @@ from protocol.helpers.state_files import report_damage
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 
-SCALES_SUFFIX = "_scales"
 _FLOATS = torch.float32, torch.float16, torch.bfloat16
 _WRONG_FILES = "the run's initial weights do not fit its model; ask the organiser to create the run again"
 _CPU = torch.device("cpu")
@@ -123,11 +122,6 @@ class WeightFiles:
         return decode_tensors(
             map_file(write_atomically(path, encode_chunks(others), temporary=path.with_suffix(".tmp")))
         )
-
-
-def named_tensors(name: str, matrix: FrozenMatrix) -> Mapping[str, Tensor]:
-    """How a file holds the weight `name`."""
-    return {name: matrix.values} | ({} if matrix.scales is None else {name + SCALES_SUFFIX: matrix.scales})
 
 
 def _take_matrix(tensors: dict[str, Tensor], name: str, layer: AdaptedLinear) -> FrozenMatrix:

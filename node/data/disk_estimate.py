@@ -1,10 +1,10 @@
 """What a peer downloads at the start of a run, and how much disk space it needs.
 
 Everything follows from the manifest, so it is known before anything is downloaded. The upper bound also holds for a hostile
-organiser, because the code that downloads the data and the weights enforces the same limits.
+organiser, because the code that downloads the data and the weights enforces the same limits. The exception is
+`initial_state.quantized_bytes`: if it is understated, the quantized copy can take as much space as the weights.
 """
 
-import math
 import shutil
 from pathlib import Path
 
@@ -14,9 +14,8 @@ from model.formats import quantized_weights
 from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
 from model.training.memory_estimate import AVERAGING_STATE_BYTES
 from node.data.batches import MAX_SHARD_BYTES
-from node.data.hub_files import is_twice_as_large_on_hub
-from node.data.hub_wrapped import max_scratch_bytes
-from node.data.initial_files import FILE_HEADER_BYTES
+from node.data.hub_conversion import max_scratch_bytes
+from node.data.hub_files import hub_size_factor
 from node.data.shard_supply import MAX_DOWNLOADS, MAX_INDEX_BYTES, listed_shards, stored_shards_bytes
 from node.events import MAX_LOG_BYTES
 from node.units import size
@@ -42,8 +41,8 @@ _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
 
 def first_download_bytes(manifest: Manifest) -> float:
     """About how much a new peer downloads before its first step: tokenizer, held-out tokens, one shard, the weights of a
-    published model (usually in 16 bits) and a snapshot. For a split model, this is the mean over the stages."""
-    return _first_bytes(manifest, published_factor=2 if is_twice_as_large_on_hub(manifest) else 1)
+    published model and a snapshot. For a split model, this is the mean over the stages."""
+    return _first_bytes(manifest, published_factor=hub_size_factor(manifest))
 
 
 def _first_bytes(manifest: Manifest, *, published_factor: int = 1) -> float:
@@ -54,9 +53,7 @@ def _first_bytes(manifest: Manifest, *, published_factor: int = 1) -> float:
     data = _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size + heldout + _first_shard_bytes(manifest)
     if manifest.initial_state.published:  # its own tokenizer files
         data += _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size
-    published = 2 * model.num_parameters if manifest.initial_state.files else 0
-    if manifest.transformers:
-        published = manifest.transformers.stored_bytes
+    published = manifest.initial_files_bytes
     # A fine-tune of all weights changes them too little for a quantized snapshot.
     is_quantized = manifest.pipeline.stages == 1 and (manifest.inner.lora_rank or not manifest.initial_state.files)
     snapshot = (quantized_weights.BYTES_PER_WEIGHT if is_quantized else 4) * manifest.num_trained
@@ -70,12 +67,8 @@ def max_disk_bytes(manifest: Manifest) -> float:
         data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
     if manifest.initial_state.published:
         data += MAX_PUBLISHED_FILES_BYTES
-    files = manifest.initial_state.files
-    published = 4 * manifest.num_parameters + len(files) * FILE_HEADER_BYTES if files else 0
-    if manifest.transformers:
-        published = (
-            manifest.transformers.stored_bytes + len(files) * FILE_HEADER_BYTES + math.ceil(max_scratch_bytes(manifest))
-        )
+    # The scratch files of a conversion are deleted before the weights are quantized.
+    published = manifest.initial_files_bytes + max(manifest.initial_state.quantized_bytes, max_scratch_bytes(manifest))
     return data + published + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
 
 

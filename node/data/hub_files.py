@@ -13,13 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from model.formats.hub_download import cached_file
 from model.formats.huggingface import WEIGHT_INDEX
+from model.formats.published_tensors import MAX_JSON_BYTES
 from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, TransportError
 from protocol.run.manifest import Manifest
 
-MAX_JSON_BYTES = 16 << 20
-"""Limit of the index, and of all headers together."""
 _MAX_FILES = 256
 _NUM_ATTEMPTS = 3
 _PROGRESS_BYTES = 32 << 20
@@ -45,13 +45,7 @@ class HubFile:
         return data
 
     async def copy(self, span: range, *, write: Callable[[bytes], object]) -> None:
-        """Pass these bytes to `write` in pieces. A broken download is resumed. Raises like `read`."""
-        if self.cached:
-            with self.cached.open("rb") as file:
-                file.seek(span.start)
-                for start in span[::_PIECE_BYTES]:
-                    write(await asyncio.to_thread(file.read, min(_PIECE_BYTES, span.stop - start)))
-            return
+        """Download these bytes, and pass them to `write` in pieces. A broken download is resumed."""
         num_failures = 0
         while span:
             start = span.start
@@ -69,10 +63,10 @@ class HubFile:
                 await asyncio.sleep(_RETRY_S)  # while the network is down, attempts fail at once
 
 
-def is_twice_as_large_on_hub(manifest: Manifest) -> bool:
-    """Whether the run has rounded fp32 weights from the Hub to 16 bits, as runs with adapters do."""
+def hub_size_factor(manifest: Manifest) -> int:
+    """2 if the run has rounded fp32 weights from the Hub to 16 bits, as runs with adapters do; otherwise 1."""
     published = None if manifest.custom else manifest.initial_state.published
-    return bool(published and published.name and published.dtype == "float32" and manifest.inner.lora_rank)
+    return 2 if published and published.name and published.dtype == "float32" and manifest.inner.lora_rank else 1
 
 
 async def public_weight_files(model: str, client: WebClient) -> list[HubFile]:
@@ -103,13 +97,5 @@ async def _find(model: str, name: str, client: WebClient) -> HubFile:
     url = f"{constants.ENDPOINT}/{model}/resolve/main/{name}"
     async with client.request(url, method="HEAD") as reply:
         content_hash = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
-    path = Path(constants.HF_HUB_CACHE, f"models--{model.replace('/', '--')}", "blobs", content_hash)
-    is_cached = re.fullmatch(r"[0-9a-f]{40,64}", content_hash) and _has_size(path, reply.size_bytes)
-    return HubFile(client=client, url=url, size_bytes=reply.size_bytes, cached=path if is_cached else None)
-
-
-def _has_size(path: Path, size_bytes: int) -> bool:
-    try:
-        return path.stat().st_size == size_bytes
-    except OSError:
-        return False
+    cached = cached_file(model, content_hash=content_hash, size_bytes=reply.size_bytes)
+    return HubFile(client=client, url=url, size_bytes=reply.size_bytes, cached=cached)

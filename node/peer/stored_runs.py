@@ -100,7 +100,7 @@ def _blobs_of_drafts(home: Home) -> set[str]:
 def unpublished_bytes(home: Home) -> int:
     """The size of what `init` has prepared for runs that were never published."""
     published = _blobs_in(home.runs())
-    return sum(file.size_bytes for file in _count_names(p for p in home.prepared.glob("*") if p.stem not in published))
+    return sum(file.size_bytes for file in _count_names(p for p in home.prepared.rglob("*") if p.stem not in published))
 
 
 def stored_runs(home: Home) -> list[StoredRun]:

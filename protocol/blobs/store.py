@@ -213,10 +213,7 @@ class BlobStore:
         if len(data) > MAX_BLOB_BYTES:
             raise UserError(f"a blob has at most {MAX_BLOB_BYTES} bytes; split the data")
         leaves = LeafList.of_leaves(_slices(data))
-        if self.has(leaves.blob):
-            with suppress(BlobDamagedError):
-                self.read(leaves.blob)  # this sets a damaged file aside
-        if not self.has(leaves.blob):
+        if not self._is_intact(leaves.blob):
             temporary = self.root / f"{secrets.token_hex(8)}.tmp"  # another thread may store the same blob
             with _disk_errors("keep a blob", self.root):
                 write_atomically(self.path(leaves.blob), [data], temporary=temporary)
@@ -232,19 +229,17 @@ class BlobStore:
                     leaves = LeafList.of_leaves(_written_leaves(pieces, file))
                     file.flush()
                     os.fsync(file.fileno())
-                rename_durably(temporary, self.path(leaves.blob))
+                if not self._is_intact(leaves.blob):  # replacing it would separate it from its hard links
+                    rename_durably(temporary, self.path(leaves.blob))
             finally:
                 temporary.unlink(missing_ok=True)
         self._cache(leaves)
         return leaves.blob
 
-    def put_if_among(self, data: bytes, wanted: Container[str]) -> bool:
-        """Store `data` only if its id is wanted; returns whether it is. Raises like `put`."""
-        is_wanted = LeafList.of_leaves(_slices(data)).blob in wanted
-        if is_wanted:
-            with _disk_errors("keep a blob", self.root):
-                self.partial_path(self.put(data)).unlink(missing_ok=True)
-        return is_wanted
+    def _is_intact(self, blob: BlobId) -> bool:
+        with suppress(BlobDamagedError):
+            self.mapped(blob)  # this sets a damaged file aside
+        return self.has(blob)
 
     def take_from(self, source: BlobStore, blob: BlobId) -> None:
         """Add a blob of another store, if it is there and not here. A hard link is used if possible.
@@ -255,7 +250,7 @@ class BlobStore:
         if self.has(blob) or not source.has(blob):
             return
         if self.partial_path(blob).exists():  # it was found damaged here, and both names may be of one file
-            source.read(blob)
+            source.mapped(blob)
         with _disk_errors("keep a blob", self.root):
             try:
                 os.link(source.path(blob), self.path(blob))

@@ -36,6 +36,8 @@ MAX_SOURCES = 32
 MAX_SEQUENCE_TOKENS = 131_072
 MAX_TEMPLATE_CHARS = 32_768
 MAX_WEIGHT_FILES = 257
+FILE_HEADER_BYTES = 1 << 16
+"""Room for the header in a file with one layer of a published model."""
 MAX_TOTAL_TOKENS = 10**15
 MAX_TOTAL_S = 10**9
 MAX_PARTNERS = 16
@@ -171,8 +173,6 @@ class TransformersSpec(Section):
     """Number of parameters of the text part."""
     linear_widths: int = Field(ge=0, le=10**9)
     """Sum of the input and output widths of the linear layers that can get adapters."""
-    stored_bytes: int = Field(ge=1, le=10**12)
-    """Size of all initial_state.files together."""
 
 
 class TokenizerSpec(Section):
@@ -363,6 +363,10 @@ class InitialStateSpec(Section):
     files: list[Hash] = Field(default=[], max_length=MAX_WEIGHT_FILES)
     """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
     Empty for random weights. A custom model has one file, and a model in [transformers] has at least three."""
+    stored_bytes: int = Field(default=0, ge=0, le=10**13)
+    """Size of these files together. Peers download no more. 0 allows 4 bytes per parameter."""
+    quantized_bytes: int = Field(default=0, ge=0, le=10**13)
+    """Size of the copy that a peer keeps if it uses the frozen weights in 8 bits. One in 4 bits is smaller."""
     published: PublishedSpec | None = None
     """Name, precision and other files of the published model. Exports keep them."""
 
@@ -455,6 +459,13 @@ class Manifest(Section):
     def is_fine_tuning(self) -> bool:
         """Whether the run continues from given weights. A wrapped model has files even if it starts from scratch."""
         return bool(self.initial_state.published if self.transformers else self.initial_state.files)
+
+    @property
+    def initial_files_bytes(self) -> int:
+        """The size limit of all `initial_state.files` together."""
+        state = self.initial_state
+        in_fp32 = 4 * self.num_parameters + len(state.files) * FILE_HEADER_BYTES
+        return (state.stored_bytes or in_fp32) if state.files else 0
 
     @property
     def has_4_bit_base(self) -> bool:

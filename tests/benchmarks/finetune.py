@@ -40,7 +40,6 @@ from model.architectures.lora import SCALE
 from model.data.batch_format import token_ids
 from model.data.packing import pack
 from model.data.shards import ShardIndex, Tokens, boundary, decode_tokens
-from model.formats.hub_download import download
 from model.hardware.devices import cpu_description
 from model.training.layer_trial import LayerTrial
 from model.training.optimizer import BETAS, CLIP_NORM
@@ -51,6 +50,7 @@ from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
+from tests.model.formats.real_models import download
 from tests.net.process import ROOT
 from tests.node.learners.learners import device_learner
 

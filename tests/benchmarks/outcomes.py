@@ -32,10 +32,10 @@ from pathlib import Path
 
 import torch
 
-from model.formats.hub_download import download
 from model.hardware.devices import cpu_description
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.outcome_runs.tasks import GENERAL, TASKS, Questions, Task
+from tests.model.formats.real_models import download
 from tests.net.process import ROOT, command_line
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -36,7 +36,6 @@ import psutil
 import torch
 
 from model.architectures.streaming import _CpuLayerStream
-from model.formats.hub_download import download
 from model.hardware.devices import cpu_description
 from model.training.device_backend import DeviceBackend
 from model.training.recipe import Recipe
@@ -49,6 +48,7 @@ from tests.benchmarks.learning_runs.commands import NETWORK, Command
 from tests.benchmarks.outcome_runs.tasks import table_task
 from tests.benchmarks.outcomes import right_shares
 from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.model.formats.real_models import download
 from tests.net.process import ROOT
 
 LARGE, MEDIUM = "HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
-from model.architectures.layers.frozen_matrix import NF4_BLOCK
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, SCALES_SUFFIX
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.data.batch_format import START
@@ -33,7 +33,7 @@ from model.training.memory_estimate import AVERAGING_STATE_BYTES, MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.savings import Savings
 from model.training.trainer import FullModelTrainer
-from model.training.weight_files import SCALES_SUFFIX, WeightFiles
+from model.training.weight_files import WeightFiles
 from protocol.run.manifest import InitialStateSpec, Manifest
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.architectures.wrapped.families import trials_in_this_process

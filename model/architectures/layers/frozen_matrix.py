@@ -21,6 +21,7 @@ NF4_BLOCK = 64
 """This many values of 4 bits share a scale."""
 FROZEN_WEIGHT_BYTES = {16: 2.0, 8: 1.0, 4: 0.5 + 4 / NF4_BLOCK}
 """Bytes per value, by its bits."""
+SCALES_SUFFIX = "_scales"
 PIECE_VALUES = 1 << 21
 _GENERATION_PIECE_VALUES = 1 << 18
 """Converting a matrix takes longer than its product with one token, unless the pieces fit into the second-level cache."""
@@ -68,6 +69,11 @@ class FrozenMatrix(NamedTuple):
         pieces = [[each.cpu() for each in quantize(piece.values.to(device).float())] for piece in self.pieces()]
         values, scales = map(torch.cat, zip(*pieces, strict=True))
         return FrozenMatrix(values, scales)
+
+
+def named_tensors(name: str, matrix: FrozenMatrix) -> dict[str, Tensor]:
+    """How a file holds the weight `name`."""
+    return {name: matrix.values} | ({} if matrix.scales is None else {name + SCALES_SUFFIX: matrix.scales})
 
 
 def frozen_product(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:

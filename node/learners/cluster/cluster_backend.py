@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.architectures.layers.frozen_matrix import FrozenMatrix
+from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
 from model.architectures.lora import adapters_of
 from model.data.batches import num_targets
 from model.evaluate import LossSum
@@ -24,7 +24,6 @@ from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import unplaced_initial_model
 from model.training.optimizer import Group, InnerOptimizer, optimizer_for_run
 from model.training.recipe import Recipe
-from model.training.weight_files import SCALES_SUFFIX
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel, RankPlan
 from node.rounds.training_state import ALL_WEIGHTS

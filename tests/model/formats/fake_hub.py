@@ -25,6 +25,8 @@ class FakeHub(ThreadingHTTPServer):
         self.state: Literal["up", "mirror", "hangs", "disconnects"] = "up"
         self.is_gated = False
         """If so, only requests with a token get files."""
+        self.max_range_bytes: int | None = None
+        """A longer range breaks off."""
         self.sent_bytes = 0
         self.ended = threading.Event()
 
@@ -49,7 +51,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         span = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
         if body and span:
-            body = body[int(span[1]) : int(span[2]) + 1]
+            body = body[int(span[1]) : int(span[2]) + 1][: hub.max_range_bytes]
         self.send_response(404 if body is None else 206 if span else 200)
         if body is None and "/resolve/" in path:
             self.send_header("X-Error-Code", "EntryNotFound")

@@ -10,8 +10,10 @@ import torch
 
 from model.architectures.transformer import Transformer
 from model.data.tokenizer import END_OF_TEXT, train_tokenizer
-from model.formats.huggingface import read_weights
+from model.formats.conversion import Conversion, plan_decoder
+from model.formats.huggingface import local_sources
 from model.formats.huggingface_export import built_files, export_huggingface
+from model.formats.published_tensors import PublishedTensors
 from model.formats.weights import decode_tensors
 from protocol.run.manifest import ModelSpec
 from tests.model.shapes import TEXTS, small_model
@@ -58,6 +60,12 @@ def published(folder: Path, name: str) -> Any:
             parameter.add_(0.1 * torch.randn_like(parameter))
     model.save_pretrained(folder)
     return model.eval()
+
+
+def read_weights(folder: Path, config: ModelSpec) -> list[bytes]:
+    """The files of a run that trains all weights of the model in a folder."""
+    conversion = Conversion(PublishedTensors(local_sources(folder), model=str(folder)), is_frozen=False)
+    return [b"".join(conversion.chunks(file)) for file in plan_decoder(conversion, config)]
 
 
 def loaded(folder: Path, config: ModelSpec) -> Transformer:

@@ -10,10 +10,10 @@ from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.gguf_architectures import gguf_architecture
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
-from model.formats.hub_download import download
 from model.formats.huggingface import read_tokenizer
 from protocol.errors import DataError, NoGgufError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, their_continuation, their_tokens
+from tests.model.formats.real_models import download
 from tests.model.formats.reference_models import DATA, SHAPE, TOKENS, in_transformers
 
 PLAIN = {"rope_type": "default", "rope_theta": 100.0}

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from model.formats.hub_download import download, plain_name
+from model.formats.hub_download import download_small_files, hub_sources, plain_name
 from protocol.errors import DataError
 from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
+from tests.model.formats.real_models import download
 
 FILES = {
     "config.json": b"{}",
@@ -64,18 +65,19 @@ def test_an_address_of_something_else_is_refused(address: str, problem: str) -> 
 @pytest.mark.parametrize("state", ["up", "mirror"])
 def test_only_the_files_of_the_model_are_downloaded(hub: FakeHub, state: Any) -> None:
     hub.state = state
-    assert not list(download(NAME, with_weights=False).glob("model*"))
-    assert {path.name: path.read_bytes() for path in download(NAME).iterdir()} == FILES
+    folder = download_small_files(NAME)
+    assert {path.name for path in folder.iterdir()} == {name for name in FILES if not name.endswith(".safetensors")}
+    assert [(file.size_bytes, file.is_local) for file in hub_sources(NAME, folder)] == [(1, False)] * 2
 
 
 @pytest.mark.parametrize("state", ["hangs", "disconnects"])
 def test_the_cache_is_used_if_the_hub_does_not_answer(
     hub: FakeHub, state: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = download(NAME)
+    folder = download_small_files(NAME)
     monkeypatch.setattr("model.formats.hub_download.WAIT_WITH_CACHE_S", 0.05)
     hub.state = state
-    assert download(NAME) == download(NAME, with_weights=False) == folder
+    assert download_small_files(NAME) == download_small_files(NAME, needs_weights=False) == folder
 
 
 @pytest.mark.parametrize("lost", ["config.json", "tokenizer.json", "chat_template.jinja", "model-2.safetensors"])
@@ -84,13 +86,13 @@ def test_an_incomplete_cache_is_named(hub: FakeHub, lost: str, monkeypatch: pyte
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 0.05)
     hub.state = "hangs"
     with pytest.raises(DataError, match=rf"\(no answer\), and the copy in the cache has no {lost}; check"):
-        download(NAME)
+        hub_sources(NAME, download_small_files(NAME))
 
 
 def test_a_failed_download_is_reported_in_one_line(hub: FakeHub) -> None:
     hub.state = "disconnects"
     with pytest.raises(DataError, match=rf"^cannot download {NAME} [^\n]*\); check the connection"):
-        download(NAME)
+        download_small_files(NAME)
 
 
 @pytest.mark.parametrize(
@@ -106,4 +108,4 @@ def test_a_repository_without_a_usable_model_is_named_for_what_it_is(
 ) -> None:
     hub.files = files
     with pytest.raises(DataError, match=f"^{NAME} {problem}"):
-        download(NAME)
+        download_small_files(NAME)

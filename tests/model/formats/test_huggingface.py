@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from model.formats.huggingface import is_our_decoder, read_chat_template, read_config, read_tokenizer, read_weights
+from model.formats.huggingface import is_our_decoder, read_chat_template, read_config, read_tokenizer
 from model.formats.published_files import PublishedFiles
 from model.generate import generate
 from protocol.errors import DataError
@@ -28,6 +28,7 @@ from tests.model.formats.reference_models import (
     in_transformers,
     loaded,
     published,
+    read_weights,
 )
 from tests.model.shapes import TEXTS, small_config
 
@@ -91,7 +92,6 @@ def test_numbers_written_as_text_and_null_for_a_default_are_accepted(tmp_path: P
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"quantization_config": {"quant_method": "gptq"}}, "quantization_config"),
         ({"hidden_size": None}, "no hidden_size"),
         ({"hidden_size": "wide"}, "wrong value .*wide"),
         ({"num_hidden_layers": 3}, r"no weights for model\.layers\.2"),
@@ -147,7 +147,7 @@ def test_a_folder_without_a_model_or_tokenizer_is_refused(tmp_path: Path) -> Non
     ("value", "problem"),
     [
         (torch.full((32,), math.nan), "not finite"),
-        (torch.ones(32).to(torch.float8_e4m3fn), "has type torch.float8"),
+        (torch.ones(32).to(torch.float8_e4m3fn), "has type F8_E4M3"),
         (torch.ones(32, dtype=torch.int8), "has type torch.int8"),
     ],
 )

@@ -1,11 +1,16 @@
 """Peers get a public base model from the Hub or its cache, and every other one from the run's nodes."""
 
+import contextlib
 import json
+import queue
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
@@ -15,6 +20,7 @@ from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from model.formats.huggingface import WEIGHT_INDEX
 from model.formats.weights import decode_tensors, encode_weights
+from node.data import hub_conversion
 from node.data.hub_files import HubFile
 from node.data.initial_files import HUB_SCRATCH, fetch_initial_files
 from protocol.blobs.store import BlobStore
@@ -27,6 +33,8 @@ from tests.events import recording
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
+from tests.model.formats.real_models import download
+from tests.model.formats.test_published_nf4 import publish_in_4_bits
 from tests.node.runs import write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import ORGANISER
@@ -52,10 +60,10 @@ class HubRun:
         self._hub = hub
         self._folder = folder
         self.events, self.recorded = recording()
-        if not is_cached:
-            shutil.rmtree(folder / "cache")
+        if is_cached:
+            download(NAME)
 
-    async def fetch(self, stage: int | None = None) -> tuple[int, int]:
+    async def fetch(self, stage: int | None = None, memory_bytes: int = 0) -> tuple[int, int]:
         """Let a peer without weights fetch them; returns the bytes that the Hub and the organiser have sent."""
         self._hub.sent_bytes = 0
         state = self.manifest.initial_state
@@ -63,11 +71,32 @@ class HubRun:
             peer.transport.permits_web = lambda ip: True
             peer.store.take_from(organiser.store, BlobId(state.blobs[-1]))
             session = session_of(SignedManifest.sign(self.manifest, ORGANISER), peer, self.events, folder=self._folder)
-            await fetch_initial_files(self.manifest, session.node, stage)
+            await fetch_initial_files(self.manifest, session.node, stage, memory_bytes=memory_bytes)
             assert stage is not None or set(peer.store.blobs()) == set(state.blobs)
             assert not (self._folder / HUB_SCRATCH).exists()
             shutil.rmtree(peer.store.root)
             return self._hub.sent_bytes, organiser.transport.traffic.sent_bytes
+
+
+@pytest.fixture(autouse=True)
+def _quick_conversions(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child process takes seconds to import torch, so only slow tests start one. The others use a thread."""
+
+    @contextlib.contextmanager
+    def in_thread(function: str, **options: object) -> Iterator[SimpleNamespace]:
+        to_child, to_parent = queue.Queue[Any](), queue.Queue[Any]()
+        for name, value in {"receive": to_child.get, "reply": to_parent.put, "set_limits": len}.items():
+            monkeypatch.setattr(hub_conversion, name, value)
+        with ThreadPoolExecutor() as pool:
+            result = pool.submit(lambda: hub_conversion._convert(*to_child.get()))
+            result.add_done_callback(lambda done: to_parent.put(done.exception() or done.result()))
+            yield SimpleNamespace(
+                send=lambda *values: to_child.put(values), receive=to_parent.get, process=psutil.Process()
+            )
+
+    if not request.node.get_closest_marker("slow"):
+        monkeypatch.setattr(hub_conversion, "Child", in_thread)
+        monkeypatch.setattr(hub_conversion, "_anonymous_bytes", lambda pid: 0)
 
 
 def files_in(folder: Path) -> dict[str, bytes]:
@@ -141,17 +170,20 @@ async def test_a_wrapped_model_is_converted(hub: FakeHub, tmp_path: Path) -> Non
     assert await run.fetch() == (len(hub.files[WEIGHTS]), 0), run.recorded[-1]
 
 
+async def test_a_model_in_4_bits_comes_from_the_hub(hub: FakeHub, tmp_path: Path) -> None:
+    publish_in_4_bits(tmp_path, "qwen2", skipped=["model.layers.1.mlp"])
+    hub.files = files_in(tmp_path / "model")
+    run = HubRun(hub, tmp_path, inner__lora_rank=4)
+    assert await run.fetch() == (len(hub.files[WEIGHTS]), 0)
+    first, *_, last = (each["fraction"] for each in run.recorded.fields("weights_progress"))
+    assert (first, last) == (0, 1)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("limit", ["larger", "memory"])
-async def test_a_wrapped_model_beyond_the_limits_comes_from_peers(
-    hub: FakeHub, tmp_path: Path, limit: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    hub.files = files_in(publish(tmp_path / "model", "gpt2"))
-    run = HubRun(hub, tmp_path, is_cached=True)
-    hub.files[WEIGHTS] *= 2 if limit == "larger" else 1
-    monkeypatch.setattr("node.data.hub_wrapped._LIBRARIES_BYTES", 0)
-    assert (await run.fetch())[0] == 0
-    assert limit in run.recorded.fields("hub_failed")[-1]["reason"]
+async def test_a_model_whose_conversion_needs_too_much_memory_comes_from_peers(hub: FakeHub, tmp_path: Path) -> None:
+    run = HubRun(hub, tmp_path)
+    assert (await run.fetch(memory_bytes=1))[0] == 0
+    assert "memory" in run.recorded.fields("hub_failed")[-1]["reason"]
 
 
 async def test_a_broken_download_is_resumed_while_it_makes_progress(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from node.data.initial_files import FILE_HEADER_BYTES, fetch_initial_files
+from node.data.initial_files import fetch_initial_files
 from node.events import EventLog
 from protocol.errors import TransportError, UserError
-from protocol.run.manifest import InitialStateSpec
+from protocol.run.manifest import FILE_HEADER_BYTES, InitialStateSpec
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.learners.learners import learner_of
 from tests.node.runs import tiny_run
@@ -34,6 +34,18 @@ async def test_a_file_of_a_published_model_may_not_be_larger_than_its_layer_need
     async with neighbourhood(tmp_path, 2) as (peer, organiser):
         files = [organiser.store.put(bytes(size)) for size in sizes]
         published = manifest(organiser.identity, initial_state={"files": files})
+        session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog(), folder=None)
+        with pytest.raises(TransportError, match="claims a size"):
+            await fetch_initial_files(published, session.node, None)
+        assert peer.store.blobs() == sorted(files[:2])
+
+
+@pytest.mark.expects_warning("broke the blob protocol")
+@virtual
+async def test_the_files_together_may_not_be_larger_than_announced(tmp_path: Path) -> None:
+    async with neighbourhood(tmp_path, 2) as (peer, organiser):
+        files = [organiser.store.put(bytes(size)) for size in (10, 20, 30)]
+        published = manifest(organiser.identity, initial_state={"files": files, "stored_bytes": 59})
         session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog(), folder=None)
         with pytest.raises(TransportError, match="claims a size"):
             await fetch_initial_files(published, session.node, None)

@@ -185,11 +185,11 @@ def test_a_model_on_the_hub_is_checked_before_its_weights_are_downloaded(
 ) -> None:
     asked: list[bool] = []
 
-    def download(name: str, *, with_weights: bool) -> Path:
-        asked.append(with_weights)
+    def download(name: str, *, needs_weights: bool) -> Path:
+        asked.append(needs_weights)
         return tmp_path
 
-    monkeypatch.setattr("bootstrap.creation.new_run.download", download)
+    monkeypatch.setattr("bootstrap.creation.new_run.download_small_files", download)
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt99"}))
     request = RunRequest(name="run", organiser=ORGANISER.peer_id, model="a/b", data=["stdlib"])
     with pytest.raises(

@@ -236,3 +236,9 @@ def test_a_blob_can_be_written_in_pieces_and_read_without_a_copy(tmp_path: Path,
     store.path(blob).write_bytes(b"damaged")
     with pytest.raises(BlobDamagedError):
         store.mapped(blob)
+
+
+def test_storing_a_blob_again_keeps_its_hard_links(tmp_path: Path) -> None:
+    store = BlobStore(tmp_path / "prepared")
+    BlobStore(tmp_path / "run").take_from(store, store.put(b"weights"))
+    assert store.path(store.put_pieces([b"weights"])).stat().st_nlink == 2

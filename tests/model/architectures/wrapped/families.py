@@ -65,6 +65,7 @@ _WHOLE_GEMMA4 = {
 }  # fmt: skip
 _SPECIAL_CASES: dict[str, dict[str, Any]] = {
     "rwkv": RWKV,
+    "qwen2": _COMMON,  # our decoder computes it
     "ministral": _COMMON | _WINDOWS,
     "gemma4": _WHOLE_GEMMA4,
     "gpt_oss": _COMMON | _WINDOWS | {"num_local_experts": 4, "num_experts_per_tok": 2},

@@ -112,10 +112,10 @@ def test_files_that_are_too_large_are_not_read_into_memory(tmp_path: Path, monke
     read = store.read
     monkeypatch.setattr(store, "read", lambda blob: pytest.fail("it was read") if blob == large else read(blob))
     state = signed.manifest.initial_state
-    for number in range(3):
+    for number in range(len(state.files)):
         files = [str(large) if each == number else file for each, file in enumerate(state.files)]
         manifest = signed.manifest.model_copy(update={"initial_state": state.model_copy(update={"files": files})})
-        if number == 2:
+        if number == len(state.files) - 1:
             assert [*other_parts(manifest, store)] == ["filler"]
         else:
             with pytest.raises(CheckpointError, match="do not fit"):

@@ -163,7 +163,7 @@ def test_missing_weights_are_not_replaced_by_random_ones(tmp_path: Path) -> None
             {"model_type": "mine", "auto_map": {"AutoConfig": "mine.Config"}},
             "code of its own, which llm-node never runs",
         ),
-        ({"model_type": "gpt_oss", "quantization_config": {"quant_method": "mxfp4"}}, "has quantized weights"),
+        ({"model_type": "gpt_oss", "quantization_config": {"quant_method": "mxfp4"}}, "is quantized in a format"),
         ({"model_type": "phi3", "hidden_size": "wide"}, "its config.json is wrong"),
     ],
 )

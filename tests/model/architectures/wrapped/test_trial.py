@@ -20,7 +20,7 @@ def settings_of(family: str, **changes: Any) -> str:
 
 
 def spec_of(settings: str, **changes: Any) -> TransformersSpec:
-    fields = {"version": installed_version(), "settings": settings, "stored_bytes": 1}
+    fields = {"version": installed_version(), "settings": settings}
     return TransformersSpec.model_validate(fields | run_trial(settings_of("phi3")).shape | changes)
 
 

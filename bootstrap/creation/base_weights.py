@@ -1,0 +1,171 @@
+"""Stores the weights of the published model that a new run starts from.
+
+Weights on the Hub are converted while they are downloaded, and are not put into the Hugging Face cache. Each finished blob gets
+a note `<blob>.<hash of the source>-<number of the file>`. So an interrupted `init` continues, and a second run from the same
+model needs no download. A note is deleted with its blob (node/peer/stored_runs.py).
+"""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from bootstrap.creation.source_reader import Progress
+from model.architectures.wrapped.trial import check_spec
+from model.data.reading.report import ReadReport
+from model.formats.conversion import Conversion, PlannedFile, in_order, linear_weights, plan_decoder
+from model.formats.hub_download import download_span, hub_sources
+from model.formats.huggingface import local_sources, read_json, weight_files
+from model.formats.published_tensors import Downloader, PublishedTensors
+from model.formats.weights import Buffer, decode_tensors
+from model.formats.wrapped_import import plan_wrapped
+from model.hardware.mapped_memory import map_file
+from model.training.initial_model import on_meta_device
+from node.units import size
+from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
+from protocol.identity import BlobId
+from protocol.run.manifest import Dtype, Manifest
+from protocol.version import FORMAT
+
+
+class _Note(BaseModel):
+    number: int
+    num_files: int
+    dtype: Dtype
+    is_frozen: bool | None
+    """None if the file is the same with and without adapters."""
+
+
+class BaseWeights:
+    """The weights of `model`, which is a folder or a name on the Hub. `folder` has its config.json."""
+
+    def __init__(self, draft: Manifest, *, model: str, folder: Path, store: BlobStore, progress: Progress) -> None:
+        self._draft = draft
+        self._model = model
+        self._folder = folder
+        self._store = store
+        self._progress = progress
+        self._is_frozen = draft.inner.lora_rank > 0
+        self._report = ReadReport()
+        self._blobs: dict[int, BlobId] = {}
+
+    def store(self) -> tuple[list[BlobId], Dtype]:
+        """Make the files that are not here yet; returns all files, and the model's precision.
+
+        Raises:
+            UserError: the weights cannot be used or downloaded, or the disk is too small.
+        """
+        try:
+            key = self._source_hash()
+            with _locked(self._store.root):
+                note = self._find_stored(key)
+                dtype = note.dtype if note and len(self._blobs) == note.num_files else self._convert(key)
+        except OSError as error:
+            raise UserError(
+                f"cannot store the weights of {self._model} in {self._store.root}: {error.strerror}; free some space "
+                "there, and run the same command to continue"
+            ) from None
+        return [blob for _, blob in sorted(self._blobs.items())], dtype
+
+    def _source_hash(self) -> str:
+        version: object = self._model, self._folder.name  # the cache names the folder after the commit
+        if os.path.isdir(self._model):
+            version = local_sources(self._folder), [path.stat().st_ctime_ns for path in weight_files(self._folder)]
+        facts = FORMAT, version, read_json(self._folder / "config.json"), self._draft.transformers
+        return hashlib.sha256(repr(facts).encode()).hexdigest()[:32]
+
+    def _find_stored(self, key: str) -> _Note | None:
+        note = None
+        paths = [path for path in self._store.root.glob(f"*.{key}-*") if path.with_suffix("").is_file()]
+        report = ReadReport(total_bytes=sum(path.with_suffix("").stat().st_size for path in paths))
+        for path in paths:
+            self._progress("Checking the stored weights", report)
+            with contextlib.suppress(ValueError):  # the note or its blob is damaged, so the file is made again
+                note = _Note.model_validate_json(path.read_bytes())
+                if note.is_frozen in (None, self._is_frozen):
+                    report.done_bytes += len(self._store.mapped(BlobId(path.stem)))
+                    self._blobs[note.number] = BlobId(path.stem)
+        return note
+
+    def _convert(self, key: str) -> Dtype:
+        scratch = self._store.root / f"download-{key}"
+        sources = local_sources(self._folder) if os.path.isdir(self._model) else hub_sources(self._model, self._folder)
+        tensors = PublishedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
+        conversion = Conversion(tensors, is_frozen=self._is_frozen)
+        plan = self._plan(conversion)
+        missing = in_order({number: file for number, file in enumerate(plan) if number not in self._blobs})
+        downloaded_bytes = sum(path.stat().st_size for path in scratch.glob("*"))
+        self._check_disk(conversion.peak_disk_bytes(missing.values()) - downloaded_bytes)
+        remote_bytes = [tensors.size_bytes([*file.sources, *file.ties], only_remote=True) for file in plan]
+        sizes = remote_bytes if any(remote_bytes) else [file.size_bytes for file in plan]
+        done_bytes = downloaded_bytes + sum(sizes[number] for number in self._blobs)
+        self._report = ReadReport(done_bytes=done_bytes, total_bytes=sum(sizes))
+        dtype = tensors.dtype()
+        for number, file in missing.items():
+            chunks = conversion.chunks(file)
+            blob = self._store.put_pieces(chunks if any(remote_bytes) else self._counted(chunks, "Converting"))
+            self._store.partial_path(blob).unlink(missing_ok=True)  # a damaged copy
+            differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
+            note = _Note(
+                number=number, num_files=len(plan), dtype=dtype, is_frozen=self._is_frozen if differs else None
+            )
+            (self._store.root / f"{blob}.{key}-{number}").write_text(note.model_dump_json())
+            self._blobs[number] = blob
+        for folder in self._store.root.glob("download-*"):  # also those of models that the organiser has given up
+            shutil.rmtree(folder)
+        return dtype
+
+    def _plan(self, conversion: Conversion) -> list[PlannedFile]:
+        if (spec := self._draft.transformers) is None:
+            return plan_decoder(conversion, self._draft.decoder)
+        config = read_json(self._folder / "config.json")
+        return plan_wrapped(conversion, spec, config=config, plain_layers=check_spec(spec).plain_layers)
+
+    def _check_disk(self, needed_bytes: int) -> None:
+        disk = shutil.disk_usage(self._store.root)
+        if disk.total and disk.free < needed_bytes:  # some network drives report no sizes
+            raise UserError(
+                f"the weights of {self._model} need about {size(needed_bytes)} more disk space, and {size(disk.free)} "
+                f"are free in {self._store.root}; free some space or choose another --home"
+            )
+
+    def _append(self, url: str, span: range, path: Path) -> None:
+        with path.open("ab") as file:
+            file.writelines(self._counted(download_span(url, span, name=self._model), "Downloading"))
+
+    def _counted(self, chunks: Iterable[Buffer], verb: str) -> Iterator[Buffer]:
+        for chunk in chunks:
+            yield chunk
+            self._report.done_bytes += len(chunk)
+            self._progress(f"{verb} the weights", self._report)
+
+
+@contextlib.contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Two commands that append to the same download would damage it. The second one waits."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):  # some network drives have no locks
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> Mapping[str, int]:
+    """`stored_bytes` and `quantized_bytes` of the `InitialStateSpec` with these files."""
+    adapted = linear_weights(on_meta_device(draft, None)) if draft.inner.lora_rank else set()
+    stored_bytes = quantized_bytes = 0
+    for blob in blobs:
+        data = map_file(store.path(blob))
+        stored_bytes += len(data)
+        matrices = [each for name, each in decode_tensors(data).items() if name in adapted and each.is_floating_point()]
+        if matrices:  # a peer copies the whole file, with one byte per value of these and one scale per row
+            quantized_bytes += len(data) + sum(each.numel() + 4 * len(each) - each.nbytes for each in matrices)
+    return {"stored_bytes": stored_bytes, "quantized_bytes": quantized_bytes}

@@ -1,0 +1,188 @@
+"""Converts the weights of a published model to the files of `initial_state.files`.
+
+The organiser does this in `init`, and peers repeat it with the model on the Hub, so equal weights must give equal bytes. Each
+file is planned from the headers alone. Then its tensors are read, rounded and written in pieces of a few megabytes.
+wrapped_import.py plans the files of wrapped models.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from model.architectures.layers.frozen_matrix import FROZEN_WEIGHT_BYTES, PIECE_VALUES, named_tensors
+from model.architectures.layers.linear import Linear
+from model.architectures.transformer import Transformer
+from model.formats.published_nf4 import Nf4Weight
+from model.formats.published_tensors import FLOATS, PublishedTensors, PublishedWeight
+from model.formats.weights import Buffer, encode_header, file_number, tensor_chunks
+from model.hardware.mapped_memory import release_pages
+from protocol.errors import DataError
+from protocol.run.manifest import ModelSpec
+
+
+class StoredTensor(NamedTuple):
+    """A weight, and the dtype in which it is written."""
+
+    weight: PublishedWeight
+    dtype: torch.dtype
+    must_be_finite: bool = True
+
+    def pieces(self) -> Iterator[Tensor]:
+        """Its values as consecutive vectors."""
+        weight = self.weight
+        for piece in weight.pieces() if isinstance(weight, Nf4Weight) else torch.split(weight.flatten(), PIECE_VALUES):
+            yield piece.to(self.dtype)
+            release_pages(piece)
+
+    def whole(self) -> Tensor:
+        """All its values."""
+        if isinstance(self.weight, Nf4Weight):
+            return torch.cat([*self.pieces()]).view(self.weight.shape)
+        return self.weight.to(self.dtype)
+
+
+class PlannedFile(NamedTuple):
+    """One file of a run.
+
+    Attributes:
+        sources: the names of the published weights that `build` needs.
+        size_bytes: an estimate.
+        ties: for the published copy of a tied weight, the name of the original. Only the original is stored.
+    """
+
+    sources: list[str]
+    build: Callable[[Mapping[str, PublishedWeight]], dict[str, StoredTensor]]
+    size_bytes: int
+    ties: Mapping[str, str]
+
+
+class Conversion:
+    """The rules for storing published weights. The methods raise DataError if the weights cannot be used.
+
+    Args:
+        is_frozen: whether the run trains adapters. Then fp32 is rounded to bf16, and linear layers keep 4 bits.
+    """
+
+    def __init__(self, tensors: PublishedTensors, *, is_frozen: bool) -> None:
+        self.tensors = tensors
+        self._is_frozen = is_frozen
+        self._dtype: torch.dtype = getattr(torch, tensors.dtype())
+
+    def unchanged(self, weight: PublishedWeight) -> StoredTensor:
+        """A weight in the model's own precision."""
+        return StoredTensor(weight, self._dtype if isinstance(weight, Nf4Weight) else weight.dtype)
+
+    def rounded(self, weight: PublishedWeight) -> StoredTensor:
+        """A weight in the precision of the run's matrices."""
+        stored = self.unchanged(weight)
+        return StoredTensor(weight, torch.bfloat16) if self._is_frozen and stored.dtype == torch.float32 else stored
+
+    def parameter(self, name: str, weight: PublishedWeight, *, is_linear: bool) -> dict[str, StoredTensor]:
+        """The tensors that store a parameter. Only the weight of a `Linear` can stay in 4 bits."""
+        if not isinstance(weight, Nf4Weight):
+            if weight.dtype not in FLOATS:
+                raise self.tensors.wrong_type(name, weight.dtype)
+        elif is_linear and self._is_frozen and (matrix := weight.frozen()):
+            return {part: self.unchanged(each) for part, each in named_tensors(name, matrix).items()}
+        return {name: self.rounded(weight)}
+
+    def check_shape(self, name: str, weight: PublishedWeight, expected: Tensor) -> None:
+        """Check a weight against the model that config.json describes."""
+        if weight.shape != expected.shape:
+            raise DataError(
+                f"{self.tensors.model}: {name} has another shape than in config.json; download the model again"
+            )
+
+    def check_none_missing(self, missing: Collection[str]) -> None:
+        """Raise the error for missing weights, if there are any."""
+        if missing:
+            raise DataError(f"{self.tensors.model} has no weights for {min(missing)}; download the model again")
+
+    def stored_bytes(self, name: str, *, is_linear: bool) -> int:
+        """About the size that a published weight has in the run's files."""
+        factor = 0.5 if self._is_frozen and self.tensors.is_fp32(name) else 1.0
+        if self.tensors.is_4_bit(name):
+            factor = 2 * FROZEN_WEIGHT_BYTES[4 if is_linear else 16]
+        return math.ceil(factor * self.tensors.size_bytes([name]))
+
+    def chunks(self, file: PlannedFile) -> Iterator[Buffer]:
+        """The content of a file, in pieces. This first downloads what it needs."""
+        model = self.tensors.model
+        with self.tensors.opened([*file.sources, *file.ties]) as weights:
+            for copy, original in file.ties.items():
+                if not _are_equal(weights[copy], weights[original]):
+                    raise DataError(
+                        f"{model} has a {copy} of its own, but its config.json ties it to {original}; set "
+                        "tie_word_embeddings to false there"
+                    )
+            stored = dict(sorted(file.build(weights).items()))
+            yield encode_header(
+                {name: torch.empty(each.weight.shape, dtype=each.dtype, device="meta") for name, each in stored.items()}
+            )
+            for name, tensor in stored.items():
+                for piece in tensor.pieces():
+                    if tensor.must_be_finite and len(piece) and not all(map(math.isfinite, torch.aminmax(piece))):
+                        raise DataError(f"{model}: {name} has values that are not finite; use another model")
+                    yield from tensor_chunks(piece)
+
+    def peak_disk_bytes(self, files: Iterable[PlannedFile]) -> int:
+        """About the space that is needed to write these files in this order, with their downloads."""
+        written_bytes = peak_bytes = 0
+        for file in files:
+            written_bytes += file.size_bytes
+            download_bytes = self.tensors.size_bytes([*file.sources, *file.ties], only_remote=True)
+            peak_bytes = max(peak_bytes, written_bytes + download_bytes)
+        return peak_bytes
+
+
+def _are_equal(one: PublishedWeight, other: PublishedWeight) -> bool:
+    pieces = (StoredTensor(each, torch.float32).pieces() for each in (one, other))
+    return one.shape == other.shape and all(map(torch.equal, *pieces))
+
+
+def in_order(files: Mapping[int, PlannedFile]) -> dict[int, PlannedFile]:
+    """A file of the median size comes first, so that wrong weights are noticed after one layer. The largest ones follow,
+    because their downloads then use disk space that the other files will need anyway."""
+    numbers = sorted(files, key=lambda number: -files[number].size_bytes)
+    return {number: files[number] for number in [*numbers[len(numbers) // 2 :][:1], *numbers]}
+
+
+def linear_weights(model: nn.Module) -> set[str]:
+    """The names of the matrices that would get adapters."""
+    return {f"{name}.weight" for name, module in model.named_modules() if type(module) is Linear}
+
+
+def plan_decoder(conversion: Conversion, config: ModelSpec) -> list[PlannedFile]:
+    """The files of our decoder (see `file_number`). Its parameters have the same names as in `transformers`."""
+    with torch.device("meta"):
+        model = Transformer(config)
+    parameters = dict(model.named_parameters())
+    linear = linear_weights(model)
+    found = conversion.tensors.names
+    ties = (
+        {"lm_head.weight": "model.embed_tokens.weight"} if config.tie_embeddings and "lm_head.weight" in found else {}
+    )
+    conversion.check_none_missing(parameters.keys() - found)
+    if unknown := found - parameters.keys() - ties.keys():
+        raise DataError(
+            f"{conversion.tensors.model} has weights that a {config.family} model does not have ({min(unknown)}); use "
+            "another model"
+        )
+
+    def build(names: list[str], weights: Mapping[str, PublishedWeight]) -> dict[str, StoredTensor]:
+        stored = {}
+        for name in names:
+            conversion.check_shape(name, weights[name], parameters[name])
+            stored.update(conversion.parameter(name, weights[name], is_linear=name in linear))
+        return stored
+
+    files = []
+    for number in range(1 + config.num_layers):
+        names = [name for name in parameters if file_number(name) == number]
+        size_bytes = sum(conversion.stored_bytes(name, is_linear=name in linear) for name in names)
+        files.append(PlannedFile(names, functools.partial(build, names), size_bytes, {} if number else ties))
+    return files

@@ -1,0 +1,99 @@
+"""Checkpoints that transformers and bitsandbytes have written in 4 bits are the base of a run with adapters."""
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from bootstrap.creation.new_run import planned_run
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from model.architectures.lora import adapters_of
+from model.formats.published_nf4 import read_nf4
+from protocol.errors import DataError, UserError
+from tests.llm_node.results.exports import started
+from tests.model.architectures.wrapped.families import change_config, load, publish, trials_in_this_process
+
+NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}
+TOKENS = torch.arange(5, 25)[None]
+
+
+@pytest.fixture(autouse=True)
+def _quick_trials() -> Iterator[None]:
+    with trials_in_this_process():
+        yield
+
+
+def publish_in_4_bits(folder: Path, family: str, *, skipped: list[str]) -> Any:
+    """Write `folder`/model; returns it as transformers loads it."""
+    import transformers
+
+    plain = publish(folder / "plain", family)
+    settings = transformers.BitsAndBytesConfig(
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_use_double_quant=True,
+        llm_int8_skip_modules=["lm_head", *skipped],
+    )
+    read = type(load(plain)).from_pretrained
+    read(plain, quantization_config=settings, device_map="cpu").save_pretrained(folder / "model")
+    for path in plain.glob("tokenizer*"):
+        shutil.copy(path, folder / "model")
+    theirs = read(folder / "model", device_map="cpu")
+    for module in theirs.modules():
+        module.support_avx512bf16_for_cpu = False  # that kernel rounds to bf16
+    return theirs
+
+
+@pytest.mark.parametrize(
+    ("family", "skipped"),
+    [("qwen2", []), ("qwen2", ["model.layers.1.mlp"]), ("gpt2", []), ("gemma3", []), ("qwen3_moe", [])],
+)
+def test_the_run_and_its_export_have_the_logits_of_bitsandbytes(
+    tmp_path: Path, family: str, skipped: list[str]
+) -> None:
+    expected = publish_in_4_bits(tmp_path, family, skipped=skipped)(TOKENS).logits[0, -1]
+    trained = started(tmp_path, model=str(tmp_path / "model"), rank=2)
+    assert trained.manifest.has_4_bit_base
+    assert bool(trained.manifest.initial_state.quantized_bytes) == bool(skipped)
+    for name, layer in adapters_of(trained.model).items():
+        assert layer.weight.dtype == (torch.bfloat16 if name.startswith(tuple(skipped)) else torch.uint8)
+    torch.testing.assert_close(trained.model.reader(32)(TOKENS[0].tolist()), expected, atol=1e-5, rtol=0)
+    export_model(trained, tmp_path / "export", ExportOptions())
+    assert "quantization_config" not in (tmp_path / "export" / "config.json").read_text()
+    torch.testing.assert_close(load(tmp_path / "export")(TOKENS).logits[0, -1], expected, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize(("block", "is_nested", "storage"), [(64, True, torch.uint8), (128, False, torch.bfloat16)])
+def test_values_are_those_of_bitsandbytes(
+    block: int, is_nested: bool, storage: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from bitsandbytes.functional import dequantize_4bit, quantize_4bit
+
+    monkeypatch.setattr("model.formats.published_nf4.PIECE_VALUES", 4096)
+    matrix = torch.randn(150, 256, generator=torch.Generator().manual_seed(0))
+    packed, state = quantize_4bit(
+        matrix, blocksize=block, compress_statistics=is_nested, quant_type="nf4", quant_storage=storage
+    )
+    tensors = {"w": packed} | {f"w.{name}": each for name, each in state.as_dict(packed=True).items()}
+    found = torch.cat([*read_nf4(tensors, "w", model="m").pieces()])
+    assert torch.equal(found, dequantize_4bit(packed, state).flatten())
+    for name, tensor in tensors.items():
+        with pytest.raises(DataError, match="4-bit weight w is damaged"):
+            read_nf4(tensors | {name: tensor[:-1]}, "w", model="m")
+
+
+def test_the_settings_alone_tell_whether_a_quantized_model_can_be_used(tmp_path: Path) -> None:
+    (publish(tmp_path, "qwen2") / "model.safetensors").unlink()
+    lora = {"inner.lora_rank": 2}
+    change_config(tmp_path, quantization_config=NF4)
+    assert planned_run(str(tmp_path), overrides=lora).has_4_bit_base
+    with pytest.raises(UserError, match="add --lora"):
+        planned_run(str(tmp_path))
+    for other in ({"quant_method": "gptq"}, NF4 | {"bnb_4bit_quant_type": "fp4"}, NF4 | {"load_in_4bit": False}):
+        change_config(tmp_path, quantization_config=other)
+        with pytest.raises(UserError, match="use its version in 16 bits, or one in bitsandbytes NF4"):
+            planned_run(str(tmp_path), overrides=lora)
