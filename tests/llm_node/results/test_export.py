@@ -128,7 +128,7 @@ def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: Traine
 def test_a_model_from_the_hub_is_named_as_base(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from huggingface_hub import ModelCard
 
-    monkeypatch.setattr("bootstrap.creation.new_run.download", lambda *_args, **_more: source)
+    monkeypatch.setattr("bootstrap.creation.new_run.download_small_files", lambda *_args, **_more: source)
     trained = started(tmp_path, model="owner/base", rank=2)
     assert Manifest.from_toml(trained.manifest.to_toml()) == trained.manifest
     export_model(trained, tmp_path / "out", ExportOptions(adapter=True))

@@ -1,5 +1,6 @@
 """Peers get a public base model from the Hub or its cache, and every other one from the run's nodes."""
 
+import asyncio
 import contextlib
 import json
 import queue
@@ -9,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
@@ -184,6 +186,25 @@ async def test_a_model_whose_conversion_needs_too_much_memory_comes_from_peers(h
     run = HubRun(hub, tmp_path)
     assert (await run.fetch(memory_bytes=1))[0] == 0
     assert "memory" in run.recorded.fields("hub_failed")[-1]["reason"]
+
+
+@pytest.mark.slow
+async def test_a_stopped_peer_continues_its_download(hub: FakeHub, tmp_path: Path) -> None:
+    run = HubRun(hub, tmp_path)
+    total_bytes = len(hub.files[WEIGHTS])
+    copy = HubFile.copy
+
+    async def stop_at_half(file: HubFile, span: range, *, write: Any) -> None:
+        await copy(file, span[: total_bytes // 2 - hub.sent_bytes], write=write)
+        if hub.sent_bytes == total_bytes // 2:
+            fetching.cancel()
+            await asyncio.Future()
+
+    with mock.patch.object(HubFile, "copy", stop_at_half):
+        fetching = asyncio.create_task(run.fetch())
+        await asyncio.wait([fetching])
+    assert fetching.cancelled()
+    assert await run.fetch() == pytest.approx((total_bytes / 2, 0), rel=0.01)
 
 
 async def test_a_broken_download_is_resumed_while_it_makes_progress(monkeypatch: pytest.MonkeyPatch) -> None:
