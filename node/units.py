@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 
 def count(number: float) -> str:
     """A number in full below ten thousand, then as 12.3k, 1.23M, 1.1B and so on."""
@@ -19,6 +21,12 @@ def size(num_bytes: float) -> str:
 def gibibytes(num_bytes: float) -> str:
     """An amount of memory, in the unit of `join --memory`."""
     return f"{num_bytes / 2**30:.{2 if num_bytes < 2**30 else 1}f} GiB"
+
+
+def needed_gibibytes(num_bytes: float) -> str:
+    """Like `gibibytes`, but rounded up, so that this much memory is enough."""
+    step_bytes = 2**30 / (100 if num_bytes < 2**30 else 10)
+    return gibibytes(math.ceil(num_bytes / step_bytes) * step_bytes)
 
 
 def rate(bytes_per_s: float) -> str:

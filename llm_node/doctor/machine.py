@@ -16,7 +16,7 @@ from model.architectures.wrapped.trial import check_spec
 from model.hardware.devices import all_devices, all_gpus, gpu_model, gpu_software, has_own_memory, is_cpu, num_cores
 from model.hardware.memory import free_on, memory_for_training
 from model.hardware.wsl import MEMORY_REMEDY, is_on_windows_drive, is_wsl
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_estimate import MemoryEstimate
 from model.training.speed_trial import measure_speed
 from node.data.disk_estimate import least_disk_bytes, max_disk_bytes
 from node.events import EventLog
@@ -26,7 +26,7 @@ from node.limits.sensors import Sensors
 from node.peer.options import PeerOptions
 from node.peer.pausing import run_needs
 from node.runtime.home import Home
-from node.units import gibibytes, size
+from node.units import gibibytes, needed_gibibytes, size
 from protocol.errors import OutOfMemoryError, UserError
 from protocol.identity import Identity, is_identity_held
 from protocol.run.manifest import Manifest
@@ -96,16 +96,22 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
             estimates.insert(0, ClusterEstimate.of(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))
     estimate = next((each for each in estimates if each.problem() is None), estimates[-1])
     stages = range(manifest.pipeline.stages) if manifest.pipeline.stages > 1 else [None]
-    needed_bytes = MEMORY_MARGIN * min(estimate.needed_bytes(stage) for stage in stages)
-    free = f"{gibibytes(free_on(estimate.device, memory_for_training()))} free on {estimate.device}"
-    text = f"{free}; {manifest.name} needs about {gibibytes(needed_bytes)}"
+    needed_bytes = estimate.announced_bytes(min(map(estimate.needed_bytes, stages)))
+    # As in `join`, the memory of the program counts as free, because this process has already taken it.
+    free_bytes = free_on(estimate.device, estimate.program_bytes + memory_for_training())
+    free = f"{gibibytes(free_bytes)} free on {estimate.device}"
+    text = f"{free}; {manifest.name} needs about {needed_gibibytes(needed_bytes)}"
     if estimate.problem() is None and any(estimate.fits(stage) for stage in stages):
         return Finding("memory", "ok", text)
     if is_peer_running:
         return Finding("memory", "warning", text, "your running peer uses memory too; stop it for an exact answer")
     if (problem := estimate.problem()) is not None:
         return Finding.of_problem("memory", "failure", problem)
-    return Finding("memory", "warning", f"{text}, so the peer saves memory and is slower", "close other programs")
+    savings = estimate.cheapest_savings(min(stages, key=estimate.least_bytes))
+    names = ", ".join(savings.names(has_adapters=manifest.inner.lora_rank > 0))
+    return Finding(
+        "memory", "warning", f"{text}, so the peer saves memory and is slower ({names})", "close other programs"
+    )
 
 
 def check_disk(manifest: Manifest, *, home: Home, folder: Path | None) -> Finding:

@@ -8,17 +8,18 @@ constants of Besiroglu et al. 2024 (arXiv 2404.10102, equation 3).
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from averaging.config import DEFAULT_CONFIG
 from averaging.pace import initial_round_s
-from bootstrap.creation.defaults import nearest_preset
+from bootstrap.creation.defaults import batch_sequences, nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import has_own_memory
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, least_bytes_on_any_cpu
+from model.training.savings import Savings
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
@@ -43,6 +44,10 @@ _BALANCE = _ALPHA * _A / (_BETA * _B)
 _FITTED_PARAMETERS = (70e6, 16e9)
 """Chinchilla's law was fitted to models of these sizes, trained from scratch on web text."""
 
+DISK_BYTES_PER_S = 3e9
+"""Streamed layers are assumed to come from an NVMe disk."""
+
+_FORWARD_FLOPS_PER_WEIGHT = 2
 _DAY_S = 86_400
 _FLOPS_PER_FROZEN_WEIGHT = 4
 """A frozen weight needs no gradient of its own."""
@@ -61,13 +66,35 @@ class Budget:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SavingsCost:
+    """What a peer with the full model gives up to save memory. Converting quantized weights is not counted.
+
+    Attributes:
+        read_bytes: the streamed weights of one micro-batch, forward and backward.
+        computing_s, reading_s: for one micro-batch. They overlap.
+        slowdown: the time for a token, relative to that without savings.
+    """
+
+    savings: Savings
+    micro_batch_size: int
+    read_bytes: float
+    computing_s: float
+    reading_s: float
+    slowdown: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerNeeds:
     """What each peer needs. For a split model, the memory is that of the largest stage.
 
+    Figures for main memory are those of the whole `join` command, like `--memory`.
+
     Attributes:
         memory_bytes, saving_memory_bytes: free memory on the device, without and with `--save-memory`.
-        main_memory_bytes, least_main_memory_bytes: beside a GPU, with the averaging state in memory and on the disk;
-            0 if the CPU trains.
+        main_memory_bytes, least_main_memory_bytes: beside a GPU, for full speed and at least; 0 if the CPU trains.
+        bootstrap_memory_bytes: the further main memory of `train`.
+        fits, must_save: whether the device has enough memory, and only with savings; True and False if that is not known.
+        cost: of the savings that a peer chooses, or of `--save-memory` if its memory is not known; None for a split model.
         daily_traffic_bytes: in each direction.
         least_uplink_bytes_per_s: with less, not even one exchange ends in time.
     """
@@ -76,6 +103,10 @@ class PeerNeeds:
     saving_memory_bytes: float
     main_memory_bytes: float
     least_main_memory_bytes: float
+    bootstrap_memory_bytes: float
+    fits: bool
+    must_save: bool
+    cost: SavingsCost | None
     download_bytes: float
     disk_bytes: float
     daily_traffic_bytes: float
@@ -107,7 +138,7 @@ class Outlook:
         is_uplink_bound: whether the stages wait for their activations.
         stage_time: None if the model is not split, or if the pipeline planner is not compiled.
         speedup: how much sooner the swarm is assumed to reach a loss than one peer, or than one pipeline.
-        suitable_tokens, best_num_parameters, best_preset: for training from scratch.
+        suitable_tokens, best_num_parameters, best_preset: for training from scratch. A fine-tune has no best size.
     """
 
     tokens: float
@@ -115,8 +146,8 @@ class Outlook:
     stage_time: StageTime | None
     speedup: float
     suitable_tokens: float
-    best_num_parameters: float
-    best_preset: str
+    best_num_parameters: float | None
+    best_preset: str | None
     is_best_size_extrapolated: bool
 
 
@@ -130,25 +161,79 @@ def expected_round_s(manifest: Manifest, budget: Budget) -> float:
 def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     """What each peer needs, by the formulas of `join`."""
     kind = budget.kind
-    precision = Precision(DTYPES[kind.dtype])
-    memory = MemoryEstimate(manifest, device=kind.device, precision=precision, num_threads=kind.num_threads)
+    memory = _memory_of(manifest, kind)
     num_stages = manifest.pipeline.stages
     stages = [0, num_stages - 1] if num_stages > 1 else [None]  # the first has the head, the last the most layers
-    activations = _DAY_S * _tokens_per_s(manifest, budget) * _activation_bytes_per_token(manifest)
-    traffic = daily_traffic(
-        manifest, tokens_per_s=_tokens_per_s(manifest, budget), round_s=expected_round_s(manifest, budget)
-    )
+    cost = _savings_cost(memory, kind) if num_stages == 1 else None
+    tokens_per_s = _tokens_per_s(manifest, budget) / (cost.slowdown if cost and kind.memory_bytes else 1.0)
+    activations = _DAY_S * tokens_per_s * _activation_bytes_per_token(manifest)
+    traffic = daily_traffic(manifest, tokens_per_s=tokens_per_s, round_s=expected_round_s(manifest, budget))
+    usual = memory.announced_bytes(max(map(memory.needed_bytes, stages)))
+    if kind.memory_bytes is None:
+        least = max(least_bytes_on_any_cpu(manifest, stage) for stage in stages)
+    else:
+        least = memory.announced_bytes(max(map(memory.least_bytes, stages)))
+    available = math.inf if kind.memory_bytes is None else kind.memory_bytes + memory.announced_bytes(0)
+    main, least_main = max(_main_memory_bytes(memory, stage, cost) for stage in stages)
     return PeerNeeds(
-        memory_bytes=MEMORY_MARGIN * max(map(memory.needed_bytes, stages)),
-        saving_memory_bytes=MEMORY_MARGIN * max(map(memory.least_bytes, stages)),
-        main_memory_bytes=MEMORY_MARGIN * max(map(memory.bytes_beside_gpu, stages)) * has_own_memory(kind.device),
-        least_main_memory_bytes=MEMORY_MARGIN
-        * max(map(memory.least_bytes_beside_gpu, stages))
-        * has_own_memory(kind.device),
+        memory_bytes=max(usual, least),
+        saving_memory_bytes=least,
+        main_memory_bytes=main,
+        least_main_memory_bytes=least_main,
+        bootstrap_memory_bytes=replace(memory, has_bootstrap_node=True).program_bytes - memory.program_bytes,
+        fits=least <= available,
+        must_save=usual > available,
+        cost=cost,
         download_bytes=first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
         daily_traffic_bytes=traffic.total_bytes + activations,
         least_uplink_bytes_per_s=WIRE_OVERHEAD * run_needs(manifest).bytes_per_s,
+    )
+
+
+def _memory_of(manifest: Manifest, kind: PeerKind) -> MemoryEstimate:
+    on_gpu = has_own_memory(kind.device)
+    return MemoryEstimate(
+        manifest,
+        kind.main_memory_bytes if on_gpu else kind.memory_bytes or 0,
+        kind.device,
+        precision=Precision(DTYPES[kind.dtype]),
+        num_threads=kind.num_threads,
+        assumed_gpu_bytes=(kind.memory_bytes or 0) * on_gpu,
+    )
+
+
+def _main_memory_bytes(memory: MemoryEstimate, stage: int | None, cost: SavingsCost | None) -> tuple[float, float]:
+    """See `PeerNeeds`. Both figures leave room for streaming all layers, since other programs may use part of the GPU."""
+    if not has_own_memory(memory.device):
+        return 0.0, 0.0
+    offloaded = max(map(memory.offloaded_bytes, memory.possible_savings(stage)))
+    least = memory.least_bytes_beside_gpu(stage) + offloaded
+    if cost:
+        offloaded = max(offloaded, memory.offloaded_bytes(cost.savings, micro_batch_size=cost.micro_batch_size))
+    usual = memory.bytes_beside_gpu(stage) + offloaded
+    return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * least
+
+
+def _savings_cost(memory: MemoryEstimate, kind: PeerKind) -> SavingsCost:
+    manifest = memory.manifest
+    if kind.memory_bytes is None:
+        savings = replace(memory, free_bytes=kind.main_memory_bytes).most_savings(None)
+    else:
+        savings = memory.cheapest_savings(None)
+    size = min(memory.micro_batch_size(savings), batch_sequences(manifest))
+    repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * savings.checkpointing
+    usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / kind.flops
+    computing_s = usual_s * (1 + repeated / _flops_per_token(manifest))
+    read_bytes = 2 * memory.streamed_bytes(savings)
+    reading_s = read_bytes / DISK_BYTES_PER_S
+    return SavingsCost(
+        savings=savings,
+        micro_batch_size=size,
+        read_bytes=read_bytes,
+        computing_s=computing_s,
+        reading_s=reading_s,
+        slowdown=max(computing_s, reading_s) / usual_s,
     )
 
 
@@ -164,6 +249,8 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     num_replicas = budget.num_peers // num_stages
     tokens_per_s = _tokens_per_s(manifest, budget)
     num_busy = tokens_per_s * _flops_per_token(manifest) / budget.kind.flops
+    if num_stages == 1 and budget.kind.memory_bytes:
+        tokens_per_s /= _savings_cost(_memory_of(manifest, budget.kind), budget.kind).slowdown
     speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if manifest.num_partners else 1.0
     best = best_num_parameters(num_busy * speedup * budget.kind.flops * budget.days * _DAY_S)
     return Outlook(
@@ -172,8 +259,8 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
         stage_time=_stage_time(manifest, budget) if num_stages > 1 and has_simulator() else None,
         speedup=speedup,
         suitable_tokens=suitable_tokens(manifest.model.num_parameters),
-        best_num_parameters=best,
-        best_preset=nearest_preset(best),
+        best_num_parameters=None if manifest.is_fine_tuning else best,
+        best_preset=None if manifest.is_fine_tuning else nearest_preset(best),
         is_best_size_extrapolated=not _FITTED_PARAMETERS[0] <= best <= _FITTED_PARAMETERS[1],
     )
 
@@ -189,7 +276,7 @@ def suitable_tokens(num_parameters: float) -> float:
 
 
 def _tokens_per_s(manifest: Manifest, budget: Budget) -> float:
-    """The speed of one peer, or of one pipeline."""
+    """The speed of one peer, or of one pipeline, without savings."""
     computed = manifest.pipeline.stages * budget.kind.flops / _flops_per_token(manifest)
     if manifest.pipeline.stages == 1:
         return computed

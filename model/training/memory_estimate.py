@@ -92,6 +92,7 @@ class MemoryEstimate:
         has_noise: whether noise protects the text, which needs a second gradient (model/training/privacy.py).
         usable_share: the share of the device's free memory with which steps are planned (node/peer/memory_budget.py).
         has_bootstrap_node: whether the same command also runs the bootstrap node.
+        assumed_gpu_bytes: the free memory of a GPU that this machine need not have; 0 asks the device.
     """
 
     manifest: Manifest
@@ -104,6 +105,7 @@ class MemoryEstimate:
     has_noise: bool = False
     usable_share: float = 1.0
     has_bootstrap_node: bool = False
+    assumed_gpu_bytes: int = 0
 
     @property
     def program_bytes(self) -> int:
@@ -375,7 +377,7 @@ class MemoryEstimate:
             if self.manifest.inner.lora_rank:
                 beside_gpu += self.offloaded_bytes(self.cheapest_savings(stage))
             kinds = [
-                Shortage(least, free_on(self.device, self.free_bytes), "memory on the GPU"),
+                Shortage(least, self._free_on_device(self.free_bytes), "memory on the GPU"),
                 Shortage(
                     self.program_bytes + MEMORY_MARGIN * beside_gpu, self.program_bytes + self.free_bytes, "main memory"
                 ),
@@ -390,9 +392,10 @@ class MemoryEstimate:
         if None in found:
             return None
         needed_bytes, free_bytes, kind = min(filter(None, found))
+        needed = math.ceil(100 * needed_bytes / 2**30) / 100  # so that --memory accepts it
         remedy = "use a machine with more memory" if kind == "memory on the GPU" else main_memory_remedy()
         return UserError(
-            f"training {f'a stage of {name}' if num_stages > 1 else name} needs about {needed_bytes / 2**30:.2f} GiB of "
+            f"training {f'a stage of {name}' if num_stages > 1 else name} needs about {needed:.2f} GiB of "
             f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or {remedy}"
         )
 
@@ -404,9 +407,16 @@ class MemoryEstimate:
         own_bytes = 4 * _num_trained(self._shapes(None))
         return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
 
+    def _free_on_device(self, main_bytes: int) -> int:
+        return self.assumed_gpu_bytes or free_on(self.device, main_bytes)
+
+    def announced_bytes(self, needed_bytes: float) -> float:
+        """What people are told for a result of `needed_bytes`. In main memory, it is a figure for `--memory`."""
+        return MEMORY_MARGIN * needed_bytes + (0 if has_own_memory(self.device) else self.program_bytes)
+
     def bytes_for_steps(self) -> int:
         """The memory on the device that is left for training if the EMA is kept."""
-        return int(self.usable_share * free_on(self.device, self.free_bytes - self.ema_bytes()))
+        return int(self.usable_share * self._free_on_device(self.free_bytes - self.ema_bytes()))
 
     def fits(self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> bool:
         """Whether the device has enough memory for these settings."""
@@ -436,6 +446,15 @@ class MemoryEstimate:
                 int((self.free_bytes / MEMORY_MARGIN - self.bytes_beside_gpu(None) - self.ema_bytes()) / offloaded),
             )
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
+
+
+def least_bytes_on_any_cpu(manifest: Manifest, stage: int | None = None) -> float:
+    """The lowest `--memory` that `join` accepts on a CPU whose precision and cores are not known."""
+    estimates = (
+        MemoryEstimate(manifest, precision=each, num_threads=MAX_PARALLEL_BATCHES)
+        for each in (FP32, Precision(torch.bfloat16))
+    )
+    return max(each.announced_bytes(each.least_bytes(stage)) for each in estimates)
 
 
 def frozen_bytes(part: ModelPart, tensors: Iterable[torch.Tensor], *, bits: int) -> float:

@@ -9,6 +9,7 @@ import numpy as np
 from bootstrap.creation.defaults import batch_sequences
 from bootstrap.creation.run_length import DAY_S
 from llm_node.estimate.forecast import (
+    DISK_BYTES_PER_S,
     MEASURED_PEERS,
     MEASURED_SPEEDUP,
     SPEEDUP_EXPONENT,
@@ -32,7 +33,7 @@ from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.training.batch_size import AMPLE_STEPS
 from node.learners.pipeline.planning.simulate import why_no_simulator
 from node.peer.little_change import FEW_STEPS
-from node.units import count, duration, gibibytes, length_text, rate, size
+from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size
 from protocol.run.manifest import Manifest
 
 _WIDTH = 80
@@ -56,6 +57,8 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
             f"{budget.num_peers} × {kind.name}, uplink {rate(budget.uplink_bytes_per_s)}, {_days(budget)} online",
         ),
         ("Speed", f"{kind.flops / 1e12:.3g} TFLOPS each ({kind.source})"),
+        ("Memory", _memory_text(needs)),
+        *_savings_rows(manifest, budget, needs),
         *_need_rows(needs),
         *([("Stages", f"a peer {_stage_text(result.stage_time)}")] if result.stage_time else []),
         *_outlook_rows(manifest, result),
@@ -65,15 +68,38 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     return [line for label, text in rows for line in wrapper.wrap(label.ljust(_LABEL_CHARS) + text)]
 
 
-def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
-    memory = f"{gibibytes(needs.memory_bytes)} per peer, or {gibibytes(needs.saving_memory_bytes)} with --save-memory"
+def _memory_text(needs: PeerNeeds) -> str:
+    text = f"{needed_gibibytes(needs.memory_bytes)} per peer, or {needed_gibibytes(needs.saving_memory_bytes)} with --save-memory"
+    usual, least = map(needed_gibibytes, (needs.main_memory_bytes, needs.least_main_memory_bytes))
     if needs.main_memory_bytes:
-        memory += f", on the GPU; and {gibibytes(needs.main_memory_bytes)} of main memory"
-    if needs.least_main_memory_bytes < needs.main_memory_bytes:
-        memory += f", or {gibibytes(needs.least_main_memory_bytes)} with more writes to the disk"
+        text += f", on the GPU; and {usual} of main memory"
+    if least != usual:
+        text += f", or {least} with more use of the disk"
+    return f"{text}; `train` needs {needed_gibibytes(needs.bootstrap_memory_bytes)} more main memory than `join`"
+
+
+def _savings_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> list[tuple[str, str]]:
+    cost = needs.cost
+    if cost is None or not needs.fits or not (names := cost.savings.names(has_adapters=manifest.inner.lora_rank > 0)):
+        return []
+    memory_bytes = budget.kind.memory_bytes
+    text = f"with {gibibytes(memory_bytes) if memory_bytes else '--save-memory'}, a peer uses {', '.join(names)}"
+    if cost.slowdown > 1:
+        text += f"; a step takes {cost.slowdown:.1f} times as long (calculated, and {'' if memory_bytes else 'not '}counted below)"
+    if not cost.read_bytes:
+        return [("Savings", text)]
+    streaming = (
+        f"{cost.savings.num_streamed_layers} of {manifest.model.num_layers} layers; a micro-batch of "
+        f"{cost.micro_batch_size * manifest.inner.sequence_tokens:,} tokens computes for {_two_digits(cost.computing_s)} s "
+        f"and meanwhile reads {size(cost.read_bytes)}, in {_two_digits(cost.reading_s)} s from an NVMe disk with "
+        f"{size(DISK_BYTES_PER_S)}/s; reading limits the speed below {size(cost.read_bytes / cost.computing_s)}/s"
+    )
+    return [("Savings", text), ("Streaming", streaming)]
+
+
+def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
     uplink = f"needs an uplink of {rate(needs.least_uplink_bytes_per_s)}"
     return [
-        ("Memory", memory),
         ("Disk", f"up to {size(needs.disk_bytes)}; download at the start about {size(needs.download_bytes)}"),
         ("Traffic", f"up to {size(needs.daily_traffic_bytes)} a day each way; {uplink}"),
     ]
@@ -117,22 +143,21 @@ def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
             f"{MEASURED_PEERS} real peers reached {MEASURED_SPEEDUP} in one short run of the 1m preset, not counting the time "
             "for averaging; other runs may differ a lot)"
         )
+    rows = [("Tokens", tokens), ("Speed-up", speedup)]
+    if result.best_num_parameters is None:
+        return rows
     fit = "Chinchilla's corrected fit, arXiv 2404.10102" + ", extrapolated" * result.is_best_size_extrapolated
     best = f"{count(result.best_num_parameters)} parameters, nearest preset {result.best_preset}"
-    return [
-        ("Tokens", tokens),
-        ("Speed-up", speedup),
-        ("Best size", f"{best}, for training from scratch with this budget ({fit})"),
-    ]
+    return [*rows, ("Best size", f"{best}, for training from scratch with this budget ({fit})")]
 
 
 def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, result: Outlook) -> list[str]:
     """What stands in the way of this run, each with its remedy."""
     warnings = []
-    memory_bytes = budget.kind.memory_bytes or math.inf
-    if min(needs.memory_bytes, needs.saving_memory_bytes) > memory_bytes:
-        warnings.append(f"the model does not fit into {gibibytes(memory_bytes)}; use a smaller one, or more --stages")
-    elif needs.memory_bytes > memory_bytes:
+    memory_bytes = budget.kind.memory_bytes or 0
+    if not needs.fits:
+        warnings.append(f"the model does not fit into {gibibytes(memory_bytes)}; {_memory_remedy(manifest)}")
+    elif needs.must_save and needs.cost is None:
         warnings.append(f"with {gibibytes(memory_bytes)}, peers must save memory, and are slower than estimated")
     if budget.uplink_bytes_per_s * manifest.sync.planned_round_s < manifest.num_partners * manifest.payload_bytes:
         remedy = f"use --set sync.uplink_mbit={8e-6 * budget.uplink_bytes_per_s:g}"
@@ -148,6 +173,14 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
         needed = duration(least_swarm_s(manifest))
         warnings.append(f"the run is too short to gain from a swarm, which needs {needed}; make it longer")
     return warnings
+
+
+def _memory_remedy(manifest: Manifest) -> str:
+    if not manifest.inner.lora_rank:
+        return f"use a smaller one, {'--lora 16, ' * manifest.is_fine_tuning}or more --stages"
+    if manifest.pipeline.stages > 1:
+        return "leave out --stages, so that each peer can stream the frozen layers"
+    return "use a smaller one, a lower --lora, or a lower inner.sequence_tokens"
 
 
 def steps_lines(manifest: Manifest) -> list[str]:
@@ -185,7 +218,9 @@ def short_estimate_lines(manifest: Manifest) -> list[str]:
     budget = _default_budget(manifest)
     needs = peer_needs(manifest, budget)
     result = outlook(manifest, budget)
-    memory = f"{gibibytes(needs.memory_bytes)} of memory for the model"
+    memory = f"{needed_gibibytes(needs.memory_bytes)} of memory"
+    how = "with layer streaming" if needs.cost and needs.cost.read_bytes else "at least"
+    memory += f" ({needed_gibibytes(needs.saving_memory_bytes)} {how})"
     trained = "these " if manifest.sync.total_tokens else "up to "
     trained += f"{count(result.tokens)} tokens in {_days(budget)}"
     return [

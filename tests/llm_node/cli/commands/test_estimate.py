@@ -17,7 +17,8 @@ from model.hardware.devices import num_cores
 from model.training import speed_trial
 from model.training.layer_trial import ComputeMode, LayerTrial
 from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
-from node.units import gibibytes, size
+from node.peer.options import PeerOptions
+from node.units import needed_gibibytes, size
 from tests.llm_node.cli.runner import done, refused
 from tests.node.learners.pipeline.planning.cases import without_simulator
 from tests.node.runs import write_corpus
@@ -38,7 +39,7 @@ def test_the_estimate_agrees_with_the_run_that_init_makes(home: Path, tmp_path: 
     assert f"Traffic: up to {size(without_text)} a day" in shown, "this run has hardly any text"
     expected = daily_traffic(planned_run("1m"), tokens_per_s=0.0, round_s=found["run"]["round_s"]).total_bytes
     assert expected < peer["daily_traffic_bytes"] < 1.5 * expected
-    assert f"A peer needs about {gibibytes(peer['memory_bytes'])} of memory" in shown
+    assert f"A peer needs about {needed_gibibytes(peer['memory_bytes'])} of memory" in shown
     assert "Far too little data" in shown
 
 
@@ -178,3 +179,43 @@ def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
 )
 def test_wrong_input_is_refused_in_one_line(arguments: list[str], reason: str) -> None:
     assert reason in refused("estimate", *arguments)
+
+
+def large_model(folder: Path) -> str:
+    """The configuration of a model of 29B."""
+    shape = {"vocab_size": 128_000, "hidden_size": 8192, "intermediate_size": 28_672, "num_hidden_layers": 28}
+    others = {"model_type": "llama", "num_attention_heads": 64, "max_position_embeddings": 2048, "rms_norm_eps": 1e-5}
+    (folder / "config.json").write_text(json.dumps(shape | others))
+    return str(folder)
+
+
+def test_a_fine_tune_that_is_larger_than_the_gpu_streams_and_is_slower(tmp_path: Path) -> None:
+    options = f"--model={large_model(tmp_path)}", "--lora=16", "--kind=rtx3060", "--peers=1", "--days=1"
+    shown = " ".join(done("estimate", *options).split())
+    assert "4-bit frozen weights, layer streaming; a step takes 1.5 times as long" in shown
+    assert not re.search("Best size|--stages|does not fit", shown)
+    fast = estimated(*options, "--tflops=100000")
+    cost = fast["peer"]["cost"]
+    assert 0 < cost["savings"]["num_streamed_layers"] < 28
+    length = planned_run(str(tmp_path), overrides={"inner.lora_rank": 16}).inner.sequence_tokens
+    num_passes = 86_400 * 3e9 / cost["read_bytes"]
+    assert fast["swarm"]["tokens"] == pytest.approx(num_passes * cost["micro_batch_size"] * length)
+
+
+@pytest.mark.parametrize("rank", [0, 16])
+def test_the_announced_memory_is_accepted_as_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rank: int
+) -> None:
+    monkeypatch.setattr("node.peer.options.memory_for_training", lambda: 1 << 40)
+    model = large_model(tmp_path) if rank else "100m"
+    shown = " ".join(done("estimate", f"--model={model}", f"--lora={rank}").split())
+    least, more = map(float, re.findall(r"(\S+) GiB with --save-memory; `train` needs (\S+) GiB", shown)[0])
+    manifest = planned_run(model, overrides={"inner.lora_rank": rank})
+
+    def is_accepted(limit: float, **options: Any) -> bool:
+        return PeerOptions(memory_bytes=int(limit * 2**30), **options).estimate_memory(manifest).problem() is None
+
+    assert is_accepted(least, precision="fp32", threads=32)
+    assert is_accepted(least, precision="bf16")
+    assert is_accepted(least + more, is_organisers_own=True)
+    assert not is_accepted(0.8 * least, precision="fp32")
