@@ -116,12 +116,16 @@ def _training(trained: TrainedModel) -> list[str]:
         )
         facts += _claims_by_standing(records, verified=_verified_peers(trained.manifest, trained.run_folder))
     losses = [
-        (r.heldout_round, r.heldout_loss) for r in records if r.heldout_round is not None and r.heldout_loss is not None
+        ((r.heldout_round, r.frozen_bits), r.heldout_loss)
+        for r in records
+        if r.heldout_round is not None and r.heldout_loss is not None
     ]
-    if earlier := [round for round, _ in losses if round <= trained.round]:
-        median = statistics.median(loss for round, loss in losses if round == max(earlier))
+    if earlier := [key for key, _ in losses if key[0] <= trained.round]:
+        round, bits = max(earlier)
+        peers = "peers" if bits == 16 else f"peers with {bits}-bit frozen weights"
+        median = statistics.median(loss for key, loss in losses if key == (round, bits))
         kind = trained.manifest.evaluation_set.capitalize()
-        facts.append(f"{kind} loss that peers claim for round {max(earlier)}: {median:.3f} nats per token (median).")
+        facts.append(f"{kind} loss that {peers} claim for round {round}: {median:.3f} nats per token (median).")
     return facts
 
 

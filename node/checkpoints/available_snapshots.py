@@ -34,9 +34,11 @@ class AvailableSnapshots:
 
     Args:
         view: the peers that train this part.
+        frozen_bits: the `FrozenBits` of this peer.
     """
 
-    def __init__(self, run: RunState, view: DirectoryView) -> None:
+    def __init__(self, run: RunState, view: DirectoryView, *, frozen_bits: int = 16) -> None:
+        self._frozen_bits = frozen_bits
         self.run = run
         self.view = view
 
@@ -84,10 +86,11 @@ class AvailableSnapshots:
     def reported_loss(self) -> float:
         """The median of the held-out losses that trusted trainers report, or the loss of random guessing if there is none.
 
-        The scripts of a custom model may measure it on different data, so their reports set no limit.
+        The scripts of a custom model may measure it on different data, so their reports set no limit. Neither do those of
+        peers with other `FrozenBits`.
         """
         manifest = self.run.manifest
-        records = self.view.trusted_trainers.values()
+        records = [each for each in self.view.trusted_trainers.values() if each.frozen_bits == self._frozen_bits]
         losses = [(record.invitation, record.heldout_loss) for record in records if record.heldout_loss is not None]
         return median_per_invitation(losses) if losses and not manifest.custom else manifest.guessing_loss
 

@@ -37,7 +37,8 @@ from protocol.run.records import PeerRecord, SnapshotRef
 from protocol.wire.slots import Member
 
 FINAL_MARGIN = 0.15
-"""The bootstrap node compares on another text. A peer follows its choice unless that raises the held-out loss by this much."""
+"""The bootstrap node compares on another text. A peer follows its choice unless that raises the held-out loss by this much.
+A peer that has quantized the frozen weights always follows, because it cannot measure the model that is exported."""
 POLL_INTERVAL_S = 1.0
 PUBLISH_AGAIN_S = 10.0
 HANDOVER_S = 12.0
@@ -257,7 +258,10 @@ class Ending:
             await asyncio.sleep(PUBLISH_AGAIN_S)
 
     def _publisher(self) -> PeerId | None:
-        """The next of the live trainers: trusted ones first, then verified ones, and among each the one with the lowest loss."""
+        """The next of the live trainers: trusted ones first, then verified ones, and among each the one with the lowest loss.
+
+        The losses may have different `FrozenBits`. They give only an order, and each peer measures the result itself.
+        """
         run = self._run
         reported = {
             peer: (record.is_trusted, record.heldout_loss)
@@ -360,7 +364,8 @@ class Ending:
         is_approved = ref == self._offers.approved
         vouchers = [record for record in self._finishers().values() if record.is_trusted and lists(record, ref)]
         max_loss = math.inf
-        if is_approved and self._is_rejected() and own_loss is not None and run.member.is_trusted:
+        may_refuse = run.member.is_trusted and self._session.progress.frozen_bits == run.manifest.stored_bits
+        if is_approved and self._is_rejected() and own_loss is not None and may_refuse:
             max_loss = own_loss + run.manifest.loss_margin(FINAL_MARGIN, at=own_loss)
         # The holders may leave during the download, once the organiser has a copy.
         found = await snapshots.download(ref, lambda: self._offers.holders(ref), max_loss=lambda: max_loss)
@@ -378,7 +383,7 @@ class Ending:
         self._session.progress.round = self._round
         self._session.announcement.result = ref
         if any(not record.has_diverged for record in vouchers):  # the run is fine, even if this peer was not
-            self._state.losses = LossHistory()
+            self._state.losses = LossHistory(frozen_bits=self._session.progress.frozen_bits)
         self._count_loss(found.loss)
         return True
 

@@ -108,6 +108,9 @@ class LanguageModelWorkload(Workload):
                 device=options.device,
             )
         recipe = await session.compute.run(choose_recipe, options, self._memory.estimate, stage=stage)
+        if session.manifest.inner.lora_rank:
+            bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
+            session.progress.use_frozen_bits(min(bits, session.manifest.stored_bits))
         await self._prepare_weights(recipe)
         self._learner = await session.compute.run(self._build, recipe)
         return self._learner

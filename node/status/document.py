@@ -19,7 +19,7 @@ from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.manifest import EvaluationSet
 from protocol.run.private_streams import open_private, serve_private
-from protocol.run.records import ExchangeOutcome, Loss, PauseReason, Standing
+from protocol.run.records import ExchangeOutcome, FrozenBits, Loss, PauseReason, Standing
 from protocol.version import FORMAT, checked_version, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
@@ -137,6 +137,8 @@ class SwarmStatus(_Strict):
     heldout_round: Count | None
     lowest_trusted_loss: Loss | None
     """The lowest held-out loss of a trusted peer in that round. The notice about overfitting compares these."""
+    frozen_bits: FrozenBits = 16
+    """Those that most peers use. Only these peers count for the losses, unless the run has diverged."""
     has_diverged: bool
     """Whether most trusted peers say so. The losses are then their medians, however high."""
     exchanges_ok: Count
@@ -235,6 +237,7 @@ class CurvePoint(_Strict):
     heldout_loss: Loss | None
     heldout_round: Count | None
     lowest_trusted_loss: Loss | None
+    frozen_bits: FrozenBits = 16
 
 
 class CurveMark(_Strict):

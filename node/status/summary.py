@@ -188,7 +188,8 @@ class _DocumentBuilder:
         records = self._records
         path_length = self._manifest.pipeline.path_length  # every peer on the path of a micro-batch counts its tokens
         round_left_s = self._round_left_s()
-        losses = self._losses_of_diverged(diverged) if diverged else self._losses()
+        bits = self._usual_frozen_bits()
+        losses = self._losses_of_diverged(diverged) if diverged else self._losses(bits)
         return SwarmStatus(
             peers=len(self._live),
             training=len(self._training),
@@ -202,6 +203,7 @@ class _DocumentBuilder:
             / path_length,
             tokens=sum(record.tokens for record in records) // path_length,
             **losses._asdict(),
+            frozen_bits=bits,
             has_diverged=bool(diverged),
             exchanges_ok=sum(record.exchanges_ok for record in records),
             exchanges_failed=sum(record.exchanges_failed for record in records),
@@ -246,12 +248,21 @@ class _DocumentBuilder:
             shares.append(self._facts.ledger.used_share)
         return max(shares, default=None)
 
-    def _losses(self) -> _Losses:
+    def _usual_frozen_bits(self) -> int:
+        """Those of most up-to-date peers with a loss; in a tie, the most bits. Peers still count after the run has ended."""
+        measured = [seen.record for seen in self._seen if seen.losses]
+        recent = [each for each in measured if each.round >= self._round - _MEASURING_FACTOR * self._usual_lag_rounds]
+        trusted = [each for each in self._training if each.is_trusted]
+        candidates = [each for each in recent if each.is_trusted] or trusted or recent or self._training or measured
+        counts = Counter(each.frozen_bits for each in _most_trusted(candidates))
+        return max(counts, key=lambda bits: (counts[bits], bits), default=16)
+
+    def _losses(self, bits: int) -> _Losses:
         """The held-out loss is that of the newest round that half of the peers have measured, or have had the time for.
 
         The mean over fewer peers would change too much while the others finish. But slower peers leave out some rounds.
         """
-        counted = _most_trusted(self._training)
+        counted = [each for each in _most_trusted(self._training) if each.frozen_bits == bits]
         train = [
             each.train_loss for each in counted if each.train_loss is not None and each.train_loss <= self._max_loss
         ]
@@ -259,7 +270,7 @@ class _DocumentBuilder:
         measured: defaultdict[int, list[SeenRecord]] = defaultdict(list)
         for seen in self._seen:
             for round, loss in seen.losses.items():
-                if round <= self._round + 2 and loss <= self._max_loss:
+                if round <= self._round + 2 and loss <= self._max_loss and seen.record.frozen_bits == bits:
                     measured[round].append(seen)
         if not measured:
             return _Losses(train_loss)

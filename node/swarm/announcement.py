@@ -122,6 +122,7 @@ class Announcement:
             useful_round_s=min(progress.useful_round_s, MAX_SECONDS),
             ledger=self.ledger(),
             is_cut_off=self.facts.is_cut_off,
+            frozen_bits=progress.frozen_bits,
             train_loss=_reportable(progress.train_loss),
             heldout_loss=_reportable(progress.heldout_loss),
             heldout_round=progress.heldout_round,

@@ -487,6 +487,11 @@ class Manifest(Section):
         """The loss of random guessing; infinite for a custom model, about whose loss nothing is known."""
         return math.inf if self.custom else math.log(self.model.vocab_size)
 
+    @property
+    def stored_bits(self) -> int:
+        """The `FrozenBits` of the run's files, which the bootstrap node and exports use."""
+        return 4 if self.has_4_bit_base else 16
+
     def loss_margin(self, nats: float, *, at: float) -> float:
         """A tolerance for comparing with the loss `at`. A custom loss may have any size, so the tolerance grows with it."""
         return nats * max(1.0, abs(at)) if self.custom else nats

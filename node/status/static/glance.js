@@ -10,9 +10,11 @@ const SETBACK = 0.1;
 
 // The held-out losses so far, or the training losses until two of those are known.
 function losses({ curve }) {
-  const measured = curve.points.filter((p) => p.heldout_loss !== null);
+  // Losses with other bits of the frozen weights cannot be compared.
+  const points = curve.points.filter((p) => p.frozen_bits === curve.points.at(-1).frozen_bits);
+  const measured = points.filter((p) => p.heldout_loss !== null);
   const heldOut = [...new Map(measured.map((p) => [p.heldout_round, p.heldout_loss])).values()];
-  return heldOut.length > 1 ? heldOut : curve.points.map((p) => p.train_loss).filter((value) => value !== null);
+  return heldOut.length > 1 ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);
 }
 
 // A custom loss may be negative, so a change in percent would mean nothing.

@@ -452,3 +452,16 @@ def test_a_peer_whose_record_is_a_few_short_rounds_old_is_not_behind() -> None:
     status = amended_status(*(record(number, round=round) for number, round in enumerate([100, 100, 96, 60])))
     assert [peer.reason for peer in status.peers] == [None, None, None, "behind"]
     assert len(status.warnings) == 1
+
+
+def test_only_the_losses_of_peers_with_the_usual_bits_are_averaged() -> None:
+    def losses(*all_bits: int) -> tuple[float | None, float | None]:
+        peers = [
+            record(i, frozen_bits=bits, train_loss=16 / bits, heldout_loss=16 / bits, heldout_round=7)
+            for i, bits in enumerate(all_bits, start=1)
+        ]
+        swarm = document_of(*peers).swarm
+        return swarm.train_loss, swarm.heldout_loss
+
+    assert losses(4, 8, 16) == (1.0, 1.0)
+    assert losses(4, 4, 16) == (4.0, 4.0)
