@@ -62,7 +62,10 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
 
 
 def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: FlatWeights) -> dict[str, Tensor]:
-    """The weights that users get, laid out like `flat`. Raises UserError if the checkpoint is of another model."""
+    """The weights that users get, laid out like `flat`, in 16 or 32 bits.
+
+    Raises UserError if the checkpoint is of another model.
+    """
     # θ also has the steps since the last average. In a final model the base has them too, and is never rounded.
     names = ("ema", "replica.base", "theta") if ledger_in(saved).is_final else ("ema", "theta", "replica.base")
     saved_weights = (saved.tensors[name] for name in names if name in saved.tensors)
@@ -71,7 +74,7 @@ def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: Fla
         raise UserError(
             f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
         )
-    return flat.views(weights.float())  # θ may have 16 bits
+    return flat.views(weights)
 
 
 def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:

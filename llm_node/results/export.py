@@ -15,7 +15,7 @@ from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE, write_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import model_card
 from llm_node.results.trained_model import TrainedModel
-from model.architectures.lora import AdaptedLinear, MergedWeights, adapters_of
+from model.architectures.lora import AdaptedLinear, adapters_of
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.chat_files import check_template, with_chat_format
 from model.formats.huggingface_export import (
@@ -25,6 +25,7 @@ from model.formats.huggingface_export import (
     kept_files,
     model_settings,
 )
+from model.formats.merged_weights import OnProgress, merged_weights
 from model.formats.published_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
 from model.formats.wrapped_export import adapted_names, export_weights
 from protocol.errors import NoGgufError, UserError
@@ -32,7 +33,12 @@ from protocol.run.manifest import HUB_NAME, Dtype, Manifest
 
 
 def export_model(
-    trained: TrainedModel, folder: Path, options: ExportOptions, *, warn: Callable[[str], None] = lambda _: None
+    trained: TrainedModel,
+    folder: Path,
+    options: ExportOptions,
+    *,
+    warn: Callable[[str], None] = lambda _: None,
+    on_progress: OnProgress | None = None,
 ) -> list[str]:
     """Write an export, and return the names of its files. After an error, `folder` is as it was before.
 
@@ -53,15 +59,16 @@ def export_model(
     def write(new: Path) -> None:
         if options.format == "gguf":
             with _naming_the_converter():
-                for warning in _write_for_llama_cpp(new, trained, options):
+                for warning in _write_for_llama_cpp(new, trained, options, on_progress):
                     warn(warning)
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
             export_adapters(new, _adapters(trained), base=base, files=files, dtype=dtype)
         elif isinstance(trained.model, WrappedModel):
-            _write_wrapped(new, trained, trained.model, dtype)
+            _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:
-            export_huggingface(new, weights=MergedWeights(trained.model), files=_files(trained, dtype), dtype=dtype)
+            weights = merged_weights(trained.model)
+            export_huggingface(new, weights=weights, files=_files(trained, dtype), dtype=dtype, on_progress=on_progress)
         card = model_card(trained, options, base=public_base(trained, options), precision=options.quantize or dtype)
         (new / CARD_FILE).write_text(card, encoding="utf-8")
 
@@ -78,13 +85,20 @@ def _adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
     return {names[f"{name}.weight"].removesuffix(".weight"): each for name, each in adapters_of(model.network).items()}
 
 
-def _write_wrapped(folder: Path, trained: TrainedModel, model: WrappedModel, dtype: Dtype) -> None:
+def _write_wrapped(
+    folder: Path, trained: TrainedModel, model: WrappedModel, dtype: Dtype, on_progress: OnProgress | None
+) -> None:
     files = _files(trained, dtype)
     if not trained.manifest.is_fine_tuning:  # other programs choose their code by this name
         settings = json.loads(files["config.json"]) | {"architectures": [type(model.network).__name__]}
         files["config.json"] = json_file(settings)
     export_weights(
-        folder, model, settings=json.loads(files["config.json"]), others=trained.read_other_parts(), dtype=dtype
+        folder,
+        model,
+        settings=json.loads(files["config.json"]),
+        others=trained.read_other_parts(),
+        dtype=dtype,
+        on_progress=on_progress,
     )
     for name, data in files.items():
         (folder / name).write_bytes(data)
@@ -157,7 +171,9 @@ def _naming_the_converter() -> Iterator[None]:
         ) from None
 
 
-def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOptions) -> list[str]:
+def _write_for_llama_cpp(
+    folder: Path, trained: TrainedModel, options: ExportOptions, on_progress: OnProgress | None
+) -> list[str]:
     """Returns the warnings about Ollama."""
     from model.formats.gguf_architectures import gguf_architecture  # other formats do not need the package gguf
     from model.formats.gguf_export import write_gguf
@@ -195,9 +211,10 @@ def _write_for_llama_cpp(folder: Path, trained: TrainedModel, options: ExportOpt
     write_gguf(
         folder / GGUF_FILE,
         settings=settings,
-        weights=MergedWeights(model.network if isinstance(model, WrappedModel) else model),
+        weights=merged_weights(model.network if isinstance(model, WrappedModel) else model),
         tokenizer=tokenizer,
         precision=options.quantize or _dtype(manifest, options),
         texts={"general.name": manifest.name, "tokenizer.chat_template": template},
+        on_progress=on_progress,
     )
     return warnings + tokenizer.ollama_warnings

@@ -13,10 +13,24 @@ import torch
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
-from model.hardware.devices import is_cpu
-from node.runtime.device_choice import run_inference
+from model.hardware.devices import all_devices, is_cpu
+from model.hardware.memory import free_memory_bytes, free_on
+from node.runtime.device_choice import INFERENCE_MARGIN, run_inference, usable_device
+from node.units import gibibytes
 from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.install_hints import require_package
+
+
+def check_memory_for_tasks(trained: TrainedModel) -> None:
+    """Raises UserError if neither the device nor main memory has room for the whole model in fp32."""
+    needed_bytes = INFERENCE_MARGIN * 4 * trained.manifest.model.num_parameters
+    main_bytes = free_memory_bytes()
+    free_bytes = max(main_bytes, free_on(all_devices(usable_device(trained.device))[0], main_bytes))
+    if needed_bytes > free_bytes:
+        raise UserError(
+            f"--tasks loads the whole model, which needs about {gibibytes(needed_bytes)} of memory, and "
+            f"{gibibytes(free_bytes)} are free; leave it out, or run lm-eval on an export on a larger machine"
+        )
 
 
 class HarnessTasks:

@@ -141,12 +141,19 @@ class _Loaded(NamedTuple):
 
 
 def load_trained(
-    home: Home, run: str | None, *, round: int | None = None, device: str = "cpu", only_trained: bool = False
+    home: Home,
+    run: str | None,
+    *,
+    round: int | None = None,
+    device: str = "cpu",
+    only_trained: bool = False,
+    keep_16_bits: bool = False,
 ) -> TrainedModel:
     """The newest model of a run, or the approved one of `round`.
 
     Args:
         only_trained: read no frozen weight. The model then cannot compute.
+        keep_16_bits: make no fp32 copy of trained weights that were saved in 16 bits. The model can then only be exported.
 
     Raises:
         UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or
@@ -161,7 +168,8 @@ def load_trained(
     else:
         loaded = _load_checkpoint(manifest, folder, store)
     model = model_shapes(manifest, None) if only_trained else untrained_parts(manifest, store)
-    model.load_state_dict(loaded.weights, strict=False, assign=True)
+    weights = {name: each if keep_16_bits else each.float() for name, each in loaded.weights.items()}
+    model.load_state_dict(weights, strict=False, assign=True)
     tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
     state = manifest.initial_state

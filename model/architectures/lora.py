@@ -5,8 +5,6 @@ the rank. B starts at zero, so the model's first outputs are those of the publis
 layers/frozen_matrix.py says how W is stored.
 """
 
-from collections.abc import Iterator, Mapping
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -69,27 +67,3 @@ def add_adapters(part: nn.Module, rank: int) -> None:
 def adapters_of(model: nn.Module) -> dict[str, AdaptedLinear]:
     """The layers that have adapters, by name."""
     return {name: module for name, module in model.named_modules() if isinstance(module, AdaptedLinear)}
-
-
-class MergedWeights(Mapping[str, Tensor]):
-    """The weights of a model by name in fp32, with the adapters added to the weights that they adapt.
-
-    Each weight is computed when it is read, because a copy of the full model may not fit into memory.
-    """
-
-    def __init__(self, model: nn.Module) -> None:
-        self._weights = {name: weight for name, weight in model.named_parameters() if ".lora_" not in name}
-        self._model = model
-
-    @torch.no_grad()
-    def __getitem__(self, name: str) -> Tensor:
-        module = self._model.get_submodule(name.rpartition(".")[0])
-        if isinstance(module, AdaptedLinear) and name.endswith(".weight"):
-            return module.frozen.restored(torch.float32) + SCALE * module.lora_B @ module.lora_A
-        return self._weights[name].detach().float()
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._weights)
-
-    def __len__(self) -> int:
-        return len(self._weights)

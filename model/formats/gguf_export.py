@@ -1,7 +1,7 @@
 """Writes a model as a GGUF file, which llama.cpp and Ollama load.
 
 The `gguf` package writes the container and quantises. llama.cpp's own converter is not used: it is not installable as a
-package, and it refuses every vocabulary that it has not seen before. One tensor at a time is converted and written.
+package, and it refuses every vocabulary that it has not seen before. Tensors are converted and written in pieces.
 gguf_architectures.py lists the kinds of model that can be written.
 """
 
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from model.formats.gguf_architectures import Settings, gguf_architecture, head_dim, rope_tensors
 from model.formats.gguf_tokenizer import GgufTokenizer
+from model.formats.merged_weights import MergedWeight, OnProgress
 from model.formats.weights import in_dtype
 from protocol.errors import NoGgufError
 from protocol.run.manifest import Dtype
@@ -29,23 +30,23 @@ _ALWAYS_FP32 = "position_embd.weight", "ffn_gate_inp.weight"
 _VALUE_TYPES = {int: gguf.GGUFValueType.UINT32, float: gguf.GGUFValueType.FLOAT32, str: gguf.GGUFValueType.STRING}
 _BLOCK = 32
 """Values of a row that share a scale in q8_0 and q4_0."""
-_ROWS_PER_STEP = 1024
 
 
 def write_gguf(
     path: Path,
     *,
     settings: Settings,
-    weights: Mapping[str, Tensor],
+    weights: Mapping[str, MergedWeight],
     tokenizer: GgufTokenizer,
     precision: TensorType,
     texts: Mapping[str, str],
+    on_progress: OnProgress | None = None,
 ) -> None:
     """Write the file.
 
     Args:
         settings: the configuration of the text model, as `to_dict` of transformers returns it.
-        weights: by their names in `transformers`, without a tied head. Matrices are [outputs, inputs]. Each is read twice.
+        weights: by their names in `transformers`, without a tied head. Matrices are [outputs, inputs].
         precision: of the matrices. Norms and biases stay in fp32.
         texts: further keys, such as `general.name` and `tokenizer.chat_template`. Empty ones are left out.
 
@@ -66,39 +67,54 @@ def write_gguf(
         )
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         tokenizer.add_to(writer)
-        for name, tensor in _tensors(settings, weights):
-            _announce(writer, name, tensor.shape, _precision_of(name, tensor.shape, precision))
+        tensors = [
+            (name, each, _precision_of(name, each.shape, precision)) for name, each in _tensors(settings, weights)
+        ]
+        total_bytes = sum(_announce(writer, name, weight.shape, kind) for name, weight, kind in tensors)
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
-        for name, tensor in _tensors(settings, weights):
-            writer.write_tensor_data(_encoded(name, tensor, _precision_of(name, tensor.shape, precision)))
+    written_bytes = 0
+    with path.open("ab") as file:  # the writer accepts only whole tensors
+        writer.write_padding(file, file.tell())
+        for name, weight, kind in tensors:
+            for piece in _pieces(settings, name, weight):
+                written_bytes += file.write(_encoded(name, piece, kind).data)
+                if on_progress:
+                    on_progress(written_bytes, total_bytes)
+            writer.write_padding(file, file.tell())
 
 
-def _tensors(settings: Settings, weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """The tensors of the file in fp32, with llama.cpp's names and in its layout."""
+def _tensors(settings: Settings, weights: Mapping[str, MergedWeight]) -> Iterator[tuple[str, MergedWeight]]:
+    """The tensors of the file, with llama.cpp's names."""
     architecture = gguf_architecture(settings)
     kind = next(kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name)
     names = gguf.get_tensor_name_map(kind, int(architecture.keys(settings)["block_count"]))
-    yield from rope_tensors(settings).items()
+    yield from ((name, MergedWeight(each)) for name, each in rope_tensors(settings).items())
     for source, weight in _with_split_experts(weights):
         name = names.get_name(source, try_suffixes=(".weight", ".bias"))
         if name is None:
             raise NoGgufError(f"GGUF has no name for the weight {source}")
-        weight = weight.detach().to("cpu", torch.float32)
-        if architecture.rotates_neighbours and name.endswith(("attn_q.weight", "attn_k.weight")):
-            weight = _with_adjacent_pairs(weight, head_dim(settings))
-        if name.endswith("norm.weight"):
-            weight = weight + architecture.norm_offset
         yield name, weight
 
 
-def _with_split_experts(weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+def _pieces(settings: Settings, name: str, weight: MergedWeight) -> Iterator[Tensor]:
+    """The rows of a tensor in fp32, in llama.cpp's layout."""
+    architecture = gguf_architecture(settings)
+    is_rotated = architecture.rotates_neighbours and name.endswith(("attn_q.weight", "attn_k.weight"))
+    for piece in weight.pieces(row_multiple=head_dim(settings) if is_rotated else 1):
+        piece = piece.to("cpu", torch.float32)
+        if is_rotated:
+            piece = _with_adjacent_pairs(piece, head_dim(settings))
+        yield piece + architecture.norm_offset if name.endswith("norm.weight") else piece
+
+
+def _with_split_experts(weights: Mapping[str, MergedWeight]) -> Iterator[tuple[str, MergedWeight]]:
     """transformers keeps two matrices of all experts in one tensor [experts, 2 · width, inputs]. llama.cpp needs two."""
     for name, weight in weights.items():
-        if name.endswith("experts.gate_up_proj"):
-            for part, half in zip(("gate_proj", "up_proj"), weight.chunk(2, dim=1), strict=True):
-                yield name.replace("gate_up_proj", f"{part}.weight"), half
+        if name.endswith("experts.gate_up_proj") and isinstance(weight.source, Tensor):
+            for part, half in zip(("gate_proj", "up_proj"), weight.source.chunk(2, dim=1), strict=True):
+                yield name.replace("gate_up_proj", f"{part}.weight"), MergedWeight(half)
         else:
             yield f"{name}.weight" if name.endswith("experts.down_proj") else name, weight
 
@@ -113,11 +129,13 @@ def _precision_of(name: str, shape: torch.Size, wanted: TensorType) -> TensorTyp
     return wanted if name.startswith("blk.") else "q8_0"  # errors of the head change the logits directly
 
 
-def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: TensorType) -> None:
+def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: TensorType) -> int:
+    """Returns the size of the tensor in bytes."""
     kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
     block_values, block_bytes = gguf.GGML_QUANT_SIZES[kind]
     num_bytes = shape.numel() // block_values * block_bytes
     writer.add_tensor_info(name, tuple(shape), np.dtype(np.float32), num_bytes, raw_dtype=kind)
+    return int(num_bytes)
 
 
 def _with_adjacent_pairs(weight: Tensor, width: int) -> Tensor:
@@ -128,6 +146,5 @@ def _with_adjacent_pairs(weight: Tensor, width: int) -> Tensor:
 def _encoded(name: str, weight: Tensor, precision: TensorType) -> np.ndarray[Any, Any]:
     if precision == "q8_0" or precision == "q4_0":
         kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
-        steps = torch.split(weight.flatten(0, -2), _ROWS_PER_STEP)
-        return np.concatenate([gguf.quantize(rows.contiguous().numpy(), kind) for rows in steps])
+        return np.ascontiguousarray(gguf.quantize(weight.contiguous().numpy(), kind))
     return in_dtype(name, weight, precision).contiguous().view(torch.uint8).numpy()

@@ -6,19 +6,17 @@ that a run began with (`kept_files`), or are made from the manifest (`built_file
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
-
-from torch import Tensor
 
 from model.architectures.lora import SCALE, AdaptedLinear
 from model.architectures.wrapped.safe_settings import without_code
 from model.data.tokenizer import END_TOKENS, PADDING, Tokenizer
 from model.data.tokenizer_limits import checked_document
 from model.formats.huggingface import LLAMA3_ROPE, OWN_MODEL_KEY
+from model.formats.merged_weights import MergedWeight, OnProgress, write_safetensors
 from model.formats.published_files import PublishedFiles, json_file
-from model.formats.weights import encode_chunks, in_dtype
 from protocol.errors import DataError
 from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
@@ -27,7 +25,12 @@ _BYTE_FF = "ÿ"
 
 
 def export_huggingface(
-    folder: Path, *, weights: Mapping[str, Tensor], files: Mapping[str, bytes], dtype: Dtype = "float32"
+    folder: Path,
+    *,
+    weights: Mapping[str, MergedWeight],
+    files: Mapping[str, bytes],
+    dtype: Dtype = "float32",
+    on_progress: OnProgress | None = None,
 ) -> None:
     """Write model.safetensors and `files` into a new or empty folder.
 
@@ -35,7 +38,7 @@ def export_huggingface(
         DataError: a weight is too large for float16.
         OSError: the folder cannot be written.
     """
-    _write(folder, "model.safetensors", _Converted(weights, dtype), files)
+    _write(folder / "model.safetensors", weights, files, dtype, on_progress)
 
 
 def kept_files(source: PublishedFiles, *, new_dtype: Dtype | None) -> dict[str, bytes]:
@@ -119,7 +122,7 @@ def export_adapters(
         OSError: the folder cannot be written.
     """
     weights = {
-        f"base_model.model.{name}.{matrix}.weight": layer.get_parameter(matrix)
+        f"base_model.model.{name}.{matrix}.weight": MergedWeight(layer.get_parameter(matrix))
         for name, layer in adapters.items()
         for matrix in ("lora_A", "lora_B")
     }
@@ -133,33 +136,23 @@ def export_adapters(
         "target_modules": [*adapters],  # whole names, since a vision part may have layers of the same last name
     }
     files = {**files, "adapter_config.json": json_file(settings)}
-    _write(folder, "adapter_model.safetensors", _Converted(weights, dtype), files)
+    _write(folder / "adapter_model.safetensors", weights, files, dtype)
 
 
-class _Converted(Mapping[str, Tensor]):
-    """Weights in another precision. Each is converted when it is read, so that no copy of the model is needed."""
-
-    def __init__(self, weights: Mapping[str, Tensor], dtype: Dtype) -> None:
-        self._weights = weights
-        self._dtype = dtype
-
-    def __getitem__(self, name: str) -> Tensor:
-        return in_dtype(name, self._weights[name], self._dtype)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._weights)
-
-    def __len__(self) -> int:
-        return len(self._weights)
-
-
-def _write(folder: Path, name: str, weights: Mapping[str, Tensor], files: Mapping[str, bytes]) -> None:
-    """Write the weights to the file `name`, and the other files."""
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / name).open("wb") as file:
-        file.writelines(encode_chunks(weights, metadata={"format": "pt"}))
-    for other, data in files.items():
-        (folder / other).write_bytes(data)
+def _write(
+    path: Path,
+    weights: Mapping[str, MergedWeight],
+    files: Mapping[str, bytes],
+    dtype: Dtype,
+    on_progress: OnProgress | None = None,
+) -> None:
+    """Write the weights to `path`, and the other files beside it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_safetensors(
+        path, {name: weights[name].converted(name, dtype) for name in sorted(weights)}, on_progress=on_progress
+    )
+    for name, data in files.items():
+        (path.parent / name).write_bytes(data)
 
 
 def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_template: str) -> int:

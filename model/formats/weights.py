@@ -151,7 +151,7 @@ def decode_weights(
             raise CheckpointError(
                 f"weights: {name} has another shape or type than the model; use weights of the same run"
             )
-        if not bool(torch.isfinite(tensor).all()):
+        if tensor.numel() and not all(map(math.isfinite, torch.aminmax(tensor))):  # `isfinite` would need memory
             raise CheckpointError(f"weights: {name} has values that are not finite; use an earlier state")
     return tensors
 

@@ -1,29 +1,39 @@
-"""Writes the weights of a wrapped model with the names and shapes of its published files, which other programs expect."""
+"""Writes the weights of a wrapped model with the names and shapes of its published files, which other programs expect.
+
+`transformers` knows them, but its `save_pretrained` needs all weights in memory. So its conversion first runs on tensors without
+values. Those that it only renames are written in pieces. The others, such as experts, are converted layer by layer.
+"""
 
 import contextlib
+import functools
 import json
-import shutil
-import tempfile
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from model.architectures.lora import MergedWeights
 from model.architectures.wrapped.network import empty_model, parse_config, quiet_and_offline
 from model.architectures.wrapped.trial import try_building
 from model.architectures.wrapped.wrapped_model import WrappedModel
-from model.formats.weights import in_dtype
+from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress, merged_weights, write_safetensors
 from model.formats.wrapped_import import names_in_whole
-from protocol.errors import DataError, one_line
+from model.hardware.mapped_memory import release_pages
+from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.run.manifest import Dtype
 
 
 def export_weights(
-    folder: Path, model: WrappedModel, *, settings: Mapping[str, Any], others: Mapping[str, Tensor], dtype: Dtype
+    folder: Path,
+    model: WrappedModel,
+    *,
+    settings: Mapping[str, Any],
+    others: Mapping[str, Tensor],
+    dtype: Dtype,
+    on_progress: OnProgress | None = None,
 ) -> None:
-    """Write the safetensors files. Adapters are merged into the weights.
+    """Write model.safetensors. Adapters are merged into the weights.
 
     Args:
         settings: the config.json of the whole model.
@@ -33,26 +43,64 @@ def export_weights(
         DataError: the settings cannot be used, or a weight is too large for float16.
         OSError: the folder cannot be written.
     """
-    from safetensors import SafetensorError
-
     whole, names = _whole_model(model, settings)
-    state = {name: tensor.clone() for name, tensor in others.items()}  # they share the memory of one file
-    state |= {names[name]: buffer for name, buffer in model.network.named_buffers() if name in names}
-    for name, weight in MergedWeights(model.network).items():
-        state[names[name]] = in_dtype(name, weight.T if name in model.transposed else weight, dtype).contiguous()
-    with tempfile.TemporaryDirectory(dir=folder) as temporary, quiet_and_offline():
-        whole.generation_config = type(whole.generation_config)()  # it is not kept, but would be checked
-        try:
-            whole.save_pretrained(temporary, state_dict=state)
-        except SafetensorError as error:
-            raise OSError(0, str(error)) from None
-        except (OSError, MemoryError):
+    stored = {**others, **{names[name]: each for name, each in model.network.named_buffers() if name in names}}
+    state = {name: LazyTensor(each.to("meta"), MergedWeight(each).pieces()) for name, each in stored.items()}
+    for name, weight in merged_weights(model.network).items():
+        tensor = weight.converted(name, dtype)
+        stored.pop(names[name], None)
+        if name in model.transposed:
+            tensor = LazyTensor(tensor.meta.T, (each.whole().T for each in [tensor]))
+        elif isinstance(weight.source, Tensor) and weight.source.dtype == tensor.meta.dtype:
+            stored[names[name]] = weight.source.detach()
+        state[names[name]] = tensor
+    layers: dict[str, dict[str, LazyTensor]] = {}
+    for name in sorted(state.keys() - set(whole._keys_to_ignore_on_save or ())):
+        prefix = re.match(r".*?\.\d+\.", name)
+        layers.setdefault(prefix[0] if prefix else "", {})[name] = state[name]
+    published = [item for layer in layers.values() for item in _as_published(whole, layer, stored).items()]
+    if len(dict(published)) < len(published):
+        raise DataError("the model cannot be saved, because two of its tensors get the same name; tell the organiser")
+    write_safetensors(folder / "model.safetensors", dict(published), on_progress=on_progress)
+
+
+def _as_published(whole: Any, layer: Mapping[str, LazyTensor], stored: Mapping[str, Tensor]) -> dict[str, LazyTensor]:
+    """The tensors of one layer with their published names and shapes.
+
+    Args:
+        stored: the values of those tensors that need no copy before their conversion.
+    """
+    planned = _reverted(whole, {name: each.meta for name, each in layer.items()})
+    results = set(planned.values())
+    renamed = {each.meta: each for each in layer.values() if each.meta in results}
+    changed = {name: each for name, each in layer.items() if each.meta not in results}
+
+    @functools.cache
+    def unwritten() -> dict[str, Tensor]:
+        return _reverted(
+            whole, {name: stored[name] if name in stored else each.whole() for name, each in changed.items()}
+        )
+
+    def pieces(name: str) -> Iterator[Tensor]:
+        # The writer keeps its last piece. A view would keep this layer in memory while the next one is converted.
+        yield from map(Tensor.clone, MergedWeight(unwritten().pop(name)).pieces())
+        if not unwritten():
+            for source in changed.keys() & stored.keys():
+                release_pages(stored[source])
+
+    return {name: renamed.pop(meta, LazyTensor(meta, pieces(name))) for name, meta in planned.items()}
+
+
+def _reverted(whole: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    from transformers.core_model_loading import revert_weight_conversion
+
+    try:
+        with quiet_and_offline():
+            return dict(revert_weight_conversion(whole, tensors))
+    except Exception as error:  # the names and shapes of the other parts may be wrong
+        if is_out_of_memory(error):
             raise
-        except Exception as error:  # transformers converts the names and shapes of `others`, which may be wrong
-            raise DataError(f"the model cannot be saved ({one_line(error)}); tell the organiser") from None
-        for path in Path(temporary).glob("*.safetensors*"):
-            shutil.copymode(Path(temporary, "config.json"), path)  # otherwise only this user could read it
-            path.rename(folder / path.name)
+        raise DataError(f"the model cannot be saved ({one_line(error)}); tell the organiser") from None
 
 
 def adapted_names(model: WrappedModel, settings: Mapping[str, Any]) -> dict[str, str]:

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 M = TypeVar("M", bound=ModelPart)
 
-_INFERENCE_MARGIN = 1.25
+INFERENCE_MARGIN = 1.25
 """The memory for inference, relative to the weights. If the activations need more, the CPU takes over."""
 
 
@@ -96,7 +96,7 @@ def stream_inference(
 
 
 def _has_room(device: torch.device, weight_bytes: float) -> bool:
-    return _INFERENCE_MARGIN * weight_bytes <= free_on(device, free_memory_bytes())
+    return INFERENCE_MARGIN * weight_bytes <= free_on(device, free_memory_bytes())
 
 
 @contextlib.contextmanager

@@ -64,7 +64,7 @@ def evaluate(
     from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
     from llm_node.results.evaluation import compare, heldout_tokens, in_total, source_tokens, starting_model
     from llm_node.results.forgetting import ask_general_questions
-    from llm_node.results.tasks import HarnessTasks
+    from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
     from llm_node.results.trained_model import load_trained
     from model.data.reading.report import ReadReport
     from model.data.reading.sources import parse_sources
@@ -81,6 +81,8 @@ def evaluate(
     names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None
     trained = load_trained(Home.at(home), run, device=device)
+    if harness is not None:
+        check_memory_for_tasks(trained)
     store = blobs_of(Home.at(home).run(trained.manifest.run_id))
     start = starting_model(trained, store)
     others = []

@@ -58,6 +58,7 @@ def export(
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
+    from llm_node.cli.reports.data_report import export_bar
     from llm_node.results.custom_export import WEIGHTS_FILE, export_custom
     from llm_node.results.export import export_model, public_base
     from llm_node.results.export_options import ExportOptions
@@ -78,10 +79,14 @@ def export(
         if has_diverged:
             _warn_of_divergence(is_custom=True)
         return
-    trained = load_trained(place, run, round=round, only_trained=adapter)
+    trained = load_trained(place, run, round=round, only_trained=adapter, keep_16_bits=True)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
         raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")
-    names = export_model(trained, folder, options, warn=lambda line: say(f"warning: {line}"))
+    warnings: list[str] = []
+    with export_bar() as on_progress:
+        names = export_model(trained, folder, options, warn=warnings.append, on_progress=on_progress)
+    for line in warnings:
+        say(f"warning: {line}")
     advice = "AutoPeftModelForCausalLM" if adapter else "AutoModelForCausalLM"
     advice += ".from_pretrained can load this folder."
     if format == "gguf":

@@ -3,7 +3,7 @@
 import itertools
 import textwrap
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import numpy as np
@@ -57,6 +57,20 @@ def progress_bar() -> Iterator[Progress]:
             if time.monotonic() > updated_s + _UPDATE_S:
                 updated_s = time.monotonic()
                 bar.update(bar.task_ids[0], completed=report.done_bytes, total=report.total_bytes)
+
+        yield update
+
+
+@contextmanager
+def export_bar() -> Iterator[Callable[[int, int], None]]:
+    """The same bar for an export. Call it with the bytes that are written, and those of all weights."""
+    report = ReadReport()
+    with progress_bar() as progress:
+
+        def update(done_bytes: int, total_bytes: int) -> None:
+            report.done_bytes = done_bytes
+            report.total_bytes = total_bytes
+            progress("Exporting", report)
 
         yield update
 

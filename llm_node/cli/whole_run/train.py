@@ -26,6 +26,7 @@ from llm_node.cli.pasting import join_command, pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
 from llm_node.cli.reports.answers import example_lines, forgetting_lines
+from llm_node.cli.reports.data_report import export_bar
 from llm_node.cli.reports.descriptions import summary_lines
 from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
@@ -195,7 +196,8 @@ class LocalRun:
         """Write the final model, and print what it has learnt."""
         trained = self.load_final(device=device)
         self.say("", "Exporting the model, and comparing it with the initial one")
-        export_model(trained, folder, ExportOptions())
+        with export_bar() as on_progress:
+            export_model(trained, folder, ExportOptions(), on_progress=on_progress)
         self.say(*result_lines(trained, self._folder), "", f"The model is in {folder}; transformers can load it.")
 
 

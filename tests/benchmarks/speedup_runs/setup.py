@@ -17,6 +17,7 @@ from bootstrap.creation.new_run import RunRequest, make_run, planned_run
 from model.data.reading.sources import iter_stdlib
 from model.data.shards import decode_tokens
 from model.formats.huggingface_export import built_files, export_huggingface
+from model.formats.merged_weights import MergedWeight
 from model.training.recipe import Recipe
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
@@ -119,7 +120,7 @@ class Setup:
         """Write a model with these weights, which other rows can fine-tune."""
         tokenizer = self.store.read(self.manifest.tokenizer_blob)
         files = built_files(self.manifest.model, tokenizer=tokenizer, end_of_text=self.manifest.tokenizer.end_of_text)
-        export_huggingface(folder, weights=weights, files=files)
+        export_huggingface(folder, weights={name: MergedWeight(each) for name, each in weights.items()}, files=files)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -117,3 +117,11 @@ def test_a_missing_harness_is_named_with_its_extra(chat_home: Home, monkeypatch:
     assert "needs the package lm-eval; install it with: " in refused(
         "evaluate", f"--home={chat_home.root}", "--tasks=piqa"
     )
+
+
+def test_tasks_are_refused_if_the_whole_model_does_not_fit(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llm_node.results.tasks.HarnessTasks", lambda names, limit: object())
+    monkeypatch.setattr("llm_node.results.tasks.free_memory_bytes", lambda: 1000)
+    assert "--tasks loads the whole model" in refused(
+        "evaluate", f"--home={chat_home.root}", "--tasks=piqa", "--device=cpu"
+    )

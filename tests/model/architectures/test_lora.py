@@ -7,10 +7,11 @@ import torch
 
 from model.architectures.initial_weights import initialise
 from model.architectures.layers.linear import set_int8
-from model.architectures.lora import MergedWeights, adapters_of, add_adapters
+from model.architectures.lora import adapters_of, add_adapters
 from model.architectures.transformer import Transformer
 from model.formats.huggingface import read_config
 from model.formats.huggingface_export import export_adapters
+from model.formats.merged_weights import merged_weights
 from tests.model.formats.reference_models import TOKENS, difference, loaded, published
 from tests.model.shapes import quantize_frozen
 
@@ -42,7 +43,7 @@ def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
     adapted = peft.PeftModel.from_pretrained(theirs, tmp_path / "adapters")
     assert difference(ours, adapted) < 1e-4
     merged = Transformer(config)
-    merged.load_state_dict(MergedWeights(ours))
+    merged.load_state_dict(merged_state(ours))
     with torch.no_grad():
         assert float((merged.logits(TOKENS) - ours.logits(TOKENS)).abs().max()) < 1e-4
 
@@ -57,7 +58,7 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
     model.load_state_dict(weights, assign=True)
     add_adapters(model, rank=4)
     quantize_frozen(model, bits)
-    found = MergedWeights(model)
+    found = merged_state(model)
     for name in filter(is_adapted, original):
         assert float((found[name] - original[name]).norm() / original[name].norm()) < error
     reference.load_state_dict(found)
@@ -73,3 +74,7 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
     model.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
     in_int8 = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])
     assert (in_int8 - gradients[0]).norm() < 0.1 * gradients[0].norm()
+
+
+def merged_state(model: Transformer) -> dict[str, torch.Tensor]:
+    return {name: each.converted(name, "float32").whole() for name, each in merged_weights(model).items()}

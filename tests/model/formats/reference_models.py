@@ -13,6 +13,7 @@ from model.data.tokenizer import END_OF_TEXT, train_tokenizer
 from model.formats.conversion import Conversion, plan_decoder
 from model.formats.huggingface import local_sources
 from model.formats.huggingface_export import built_files, export_huggingface
+from model.formats.merged_weights import merged_weights
 from model.formats.published_tensors import PublishedTensors
 from model.formats.weights import decode_tensors
 from protocol.run.manifest import ModelSpec
@@ -99,7 +100,7 @@ DATA = train_tokenizer(TEXTS, 400)
 def export_built(folder: Path, model: Transformer, **changes: Any) -> None:
     """Export a model with files that are made from its shape. `changes` are arguments of `built_files`."""
     arguments: dict[str, Any] = {"tokenizer": DATA, "end_of_text": END_OF_TEXT} | changes
-    export_huggingface(folder, weights=model.state_dict(), files=built_files(model.config, **arguments))
+    export_huggingface(folder, weights=merged_weights(model), files=built_files(model.config, **arguments))
 
 
 def exported(folder: Path, config: ModelSpec, *, scale: float = 1.0) -> Transformer:

@@ -11,6 +11,7 @@ from model.formats.gguf_architectures import gguf_architecture
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface import read_tokenizer
+from model.formats.merged_weights import MergedWeight
 from protocol.errors import DataError, NoGgufError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, their_continuation, their_tokens
 from tests.model.formats.real_models import download
@@ -69,7 +70,8 @@ def random_model(family: str) -> Any:
 def written(folder: Path, model: Any, *, data: bytes = DATA, precision: TensorType = "float32") -> Path:
     is_transposed = model.config.model_type == "gpt2"
     weights = {
-        name: w.T if is_transposed and ".h." in name and w.ndim == 2 else w for name, w in model.named_parameters()
+        name: MergedWeight(w.T if is_transposed and ".h." in name and w.ndim == 2 else w)
+        for name, w in model.named_parameters()
     }
     tokenizer = GgufTokenizer(data, end_of_text=END_OF_TEXT, vocab_size=model.config.vocab_size, end_ids=[])
     path = folder / "model.gguf"

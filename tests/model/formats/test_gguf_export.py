@@ -13,12 +13,13 @@ import torch
 from tokenizers import Regex, normalizers, pre_tokenizers
 from tokenizers.processors import TemplateProcessing
 
-from model.architectures.lora import MergedWeights, add_adapters
+from model.architectures.lora import add_adapters
 from model.architectures.transformer import Transformer
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.gguf_export import TensorType, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface_export import model_settings
+from model.formats.merged_weights import merged_weights
 from protocol.errors import DataError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, our_choices, their_tokens
 from tests.model.formats.reference_models import DATA, TOKENS
@@ -58,7 +59,7 @@ def written(folder: Path, model: Transformer, *, data: bytes = DATA, precision: 
     write_gguf(
         path,
         settings=model_settings(model.config),
-        weights=MergedWeights(model),
+        weights=merged_weights(model),
         tokenizer=tokenizer,
         precision=precision,
         texts={},

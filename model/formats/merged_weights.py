@@ -1,0 +1,108 @@
+"""The weights that an export writes: with their adapters added, and no longer quantized.
+
+A single matrix may have gigabytes. So each is computed in pieces while it is written, and its shape is known before that.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, PIECE_VALUES
+from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
+from model.formats.weights import encode_header, in_dtype, tensor_chunks
+from model.hardware.mapped_memory import release_pages
+from protocol.run.manifest import Dtype
+
+OnProgress = Callable[[int, int], None]
+"""Called with the bytes that are written, and those of all weights."""
+
+
+class LazyTensor(NamedTuple):
+    """A tensor that is computed while it is read. It can be read once.
+
+    Attributes:
+        meta: has its shape and dtype, but no values.
+        pieces: have its values in their order.
+    """
+
+    meta: Tensor
+    pieces: Iterable[Tensor]
+
+    def whole(self) -> Tensor:
+        """The tensor in main memory."""
+        values = torch.empty(self.meta.numel(), dtype=self.meta.dtype)
+        start = 0
+        for piece in self.pieces:
+            values[start : start + piece.numel()] = piece.flatten()
+            start += piece.numel()
+        return values.view(self.meta.shape)
+
+
+@dataclass(frozen=True, slots=True)
+class MergedWeight:
+    """A tensor, which may be in a mapped file, or the weight of a layer plus its adapter."""
+
+    source: Tensor | AdaptedLinear
+
+    @property
+    def shape(self) -> torch.Size:
+        """That of the result."""
+        source = self.source
+        return source.shape if isinstance(source, Tensor) else torch.Size((source.out_features, source.in_features))
+
+    def pieces(self, *, row_multiple: int = 1) -> Iterator[Tensor]:
+        """Consecutive rows, cut only at multiples of `row_multiple`. They must not be changed. A vector is one piece."""
+        source = self.source
+        if not isinstance(source, Tensor):
+            yield from _merged_rows(source, self._num_rows(math.lcm(row_multiple, NF4_BLOCK)))
+        elif source.ndim > 2 and source.numel() > PIECE_VALUES:
+            for part in source.detach():
+                yield from MergedWeight(part).pieces(row_multiple=row_multiple)
+        else:
+            for piece in torch.split(source, self._num_rows(row_multiple)) if source.ndim == 2 else [source]:
+                yield piece.detach()
+                release_pages(piece)
+
+    def _num_rows(self, multiple: int) -> int:
+        return multiple * max(1, PIECE_VALUES // max(1, multiple * self.shape[1]))
+
+    def converted(self, name: str, dtype: Dtype) -> LazyTensor:
+        """The weight `name` in a precision. Reading it raises DataError if it is too large for float16."""
+        meta = torch.empty(self.shape, dtype=getattr(torch, dtype), device="meta")
+        return LazyTensor(meta, (in_dtype(name, piece, dtype) for piece in self.pieces()))
+
+
+def _merged_rows(layer: AdaptedLinear, num_rows: int) -> Iterator[Tensor]:
+    frozen = layer.frozen.pieces(num_rows * layer.in_features)
+    for piece, rows in zip(frozen, torch.split(layer.lora_B.detach(), num_rows), strict=True):
+        yield torch.addmm(piece.restored(torch.float32), rows, layer.lora_A.detach(), alpha=SCALE)
+        release_pages(piece.values)
+    if layer.weight_scales is not None:
+        release_pages(layer.weight_scales)
+
+
+def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
+    """The weights of a model by name. Tied ones appear once."""
+    adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
+    return {
+        name: MergedWeight(adapted.get(name, each)) for name, each in model.named_parameters() if ".lora_" not in name
+    }
+
+
+def write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], *, on_progress: OnProgress | None = None) -> None:
+    """Write a file for `transformers`. Tensors of one dtype are read in the given order. Raises OSError."""
+    aligned = dict(sorted(tensors.items(), key=lambda item: -item[1].meta.element_size()))
+    total_bytes = sum(each.meta.nbytes for each in aligned.values())
+    with path.open("wb") as file:
+        start = file.write(
+            encode_header({name: each.meta for name, each in aligned.items()}, metadata={"format": "pt"})
+        )
+        for piece in (piece for each in aligned.values() for piece in each.pieces):
+            file.writelines(tensor_chunks(piece))
+            if on_progress:
+                on_progress(file.tell() - start, total_bytes)
