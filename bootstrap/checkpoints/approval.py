@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from bootstrap.checkpoints.model_check import full_model_loss
+from bootstrap.checkpoints.model_check import full_model_loss, initial_loss
 from model.data.shards import Tokens
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
@@ -94,6 +94,8 @@ class Approval:
         num_targets = int((tokens >= 0).sum())
         self._noise_nats = 1 / math.sqrt(num_targets) if 0 < num_targets < FEW_TOKENS else 0.0
         self._budget_bytes = budget_bytes
+        self._initial_loss = 0.0
+        """A published model that expects other answers can be worse than random guessing. 0 until that is suspected."""
         self._unapproved: Approved | None = None
         """The newest good snapshot of an unverified peer."""
         self._control_file = ControlFile(folder, self._manifest)
@@ -309,6 +311,13 @@ class Approval:
         started_s = loop.time()
         try:
             loss = await self._compute.run(full_model_loss, self._manifest, node.store, parts, self._tokens)
+            if (
+                loss
+                and loss > self._manifest.guessing_loss
+                and self._manifest.inner.lora_rank
+                and not self._initial_loss
+            ):
+                self._initial_loss = await self._compute.run(initial_loss, self._manifest, node.store, self._tokens)
             problem = self._objection(parts, loss, source=source)
         except CheckpointError as error:
             loss, problem = None, str(error).removeprefix("weights: ").partition(";")[0]
@@ -428,7 +437,9 @@ class Approval:
             return "it is from a public peer, and this node cannot measure its loss"
         kept = read_approved(self._folder)
         if loss is not None and best(kept) is None:
-            limit = (1.0 + MAX_RISE) * self._manifest.guessing_loss + self._noise_nats * is_trusted
+            limit = (1.0 + MAX_RISE) * max(
+                self._manifest.guessing_loss, self._initial_loss
+            ) + self._noise_nats * is_trusted
             if not loss <= limit:  # true for NaN
                 return f"its loss is {loss:.3f}, but random guessing has {self._manifest.guessing_loss:.3f}"
         new = self._measured(parts, loss, noise=self._noise_nats * is_trusted)

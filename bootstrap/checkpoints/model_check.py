@@ -16,7 +16,7 @@ from model.data.batches import heldout_batches
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.hardware.mapped_memory import map_file
-from model.training.initial_model import untrained_parts
+from model.training.initial_model import unplaced_initial_model, untrained_parts
 from model.training.memory_estimate import CHECKED_BATCH_TOKENS
 from node.checkpoints.stage_backup import decode_stage
 from node.learners.script.custom_weights import decode_snapshot
@@ -41,16 +41,9 @@ def full_model_loss(manifest: Manifest, store: BlobStore, parts: Sequence[Snapsh
     if manifest.custom:  # without its code, only names, shapes and finite values can be checked
         decode_snapshot(manifest, store, store.read(BlobId(parts[0].root)))
         return None
-    length = manifest.inner.sequence_tokens
-    # Whole sequences are counted, because the first tokens alone may have no answer of a conversation.
-    sequences = islice(heldout_batches(tokens, sequence_tokens=length, num_sequences=1), max(1, MAX_TOKENS // length))
-    batches = torch.split(torch.cat([*sequences]), max(1, CHECKED_BATCH_TOKENS // length))
-
+    batches = _batches(manifest, tokens)
     if len(parts) == 1:
-        whole = full_model(manifest, store, parts)
-        return run_inference(
-            lambda device: _mean_loss(copy_to(whole, device), batches), weight_bytes=least_gpu_bytes(whole)
-        )
+        return _mean_loss(full_model(manifest, store, parts), batches)
     first_stage = _stage(manifest, store, 0, parts[0])
 
     def measure(device: torch.device) -> float:
@@ -65,8 +58,25 @@ def full_model_loss(manifest: Manifest, store: BlobStore, parts: Sequence[Snapsh
     return run_inference(measure, weight_bytes=2 * least_gpu_bytes(first_stage))
 
 
-def _mean_loss(model: LanguageModel, batches: Iterable[torch.Tensor]) -> float:
-    return LossSum.total(LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in batches).mean
+@torch.no_grad()
+def initial_loss(manifest: Manifest, store: BlobStore, tokens: Tokens) -> float:
+    """Like `full_model_loss`, before any training. This needs memory for the weights that are trained."""
+    return _mean_loss(unplaced_initial_model(manifest, None, store), _batches(manifest, tokens))
+
+
+def _batches(manifest: Manifest, tokens: Tokens) -> Sequence[torch.Tensor]:
+    length = manifest.inner.sequence_tokens
+    # Whole sequences are counted, because the first tokens alone may have no answer of a conversation.
+    sequences = islice(heldout_batches(tokens, sequence_tokens=length, num_sequences=1), max(1, MAX_TOKENS // length))
+    return torch.split(torch.cat([*sequences]), max(1, CHECKED_BATCH_TOKENS // length))
+
+
+def _mean_loss(model: LanguageModel, batches: Sequence[torch.Tensor]) -> float:
+    def measure(device: torch.device) -> float:
+        placed = copy_to(model, device)
+        return LossSum.total(LossSum.of_batch(placed.loss(batch.to(device)), batch) for batch in batches).mean
+
+    return run_inference(measure, weight_bytes=least_gpu_bytes(model))
 
 
 def full_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> LanguageModel:

@@ -166,6 +166,5 @@ def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> 
         data = map_file(store.path(blob))
         stored_bytes += len(data)
         matrices = [each for name, each in decode_tensors(data).items() if name in adapted and each.is_floating_point()]
-        if matrices:  # a peer copies the whole file, with one byte per value of these and one scale per row
-            quantized_bytes += len(data) + sum(each.numel() + 4 * len(each) - each.nbytes for each in matrices)
+        quantized_bytes += sum(each.numel() + 4 * len(each) for each in matrices)  # in int8, with a scale for each row
     return {"stored_bytes": stored_bytes, "quantized_bytes": quantized_bytes}

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -118,13 +119,19 @@ class RunRequest:
 
 
 def make_run(
-    request: RunRequest, store: BlobStore, *, data: RunData | None = None, private: Path | None = None
+    request: RunRequest,
+    store: BlobStore,
+    *,
+    data: RunData | None = None,
+    private: Path | None = None,
+    check_draft: Callable[[Manifest], None] | None = None,
 ) -> Manifest:
     """Create and store the blobs of a run; returns its manifest, which is not signed yet.
 
     Args:
         data: the result of `run_data`, if the caller wants to see the progress or what was read.
         private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
+        check_draft: can refuse the run before any weights are downloaded.
 
     Raises:
         UserError: unknown or unusable model, unusable data, or settings that contradict each other.
@@ -148,23 +155,24 @@ def make_run(
         if longest := _longest_sequence_to_choose(request, config, weights):
             encoder = replace(encoder, sequence_tokens=longest)
         data.check(encoder)
+        if longest:
+            earlier = draft.inner.sequence_tokens if weights and is_own_model(weights) else 0
+            length = data.sequence_tokens(encoder, is_from_scratch=weights is None, earlier_tokens=earlier)
+            draft = _draft(_with_override(request, "inner.sequence_tokens", length), config, weights=weights)
+            encoder = replace(encoder, sequence_tokens=length)
+        if check_draft:
+            check_draft(draft)
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
             weights = _model_folder(request.model, with_weights=True)
             base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
             blobs, dtype = base.store()
             draft = _with_published(_with_files(draft, blobs, store), dtype=dtype)
+            draft = _with_published_files(draft, model=request.model, folder=weights, store=store, private=private)
         elif draft.transformers:
             draft = _with_files(draft, [*map(store.put_pieces, random_files(draft.transformers, request.seed))], store)
         if draft.inner.lora_rank and (head := _stored_head(draft, store)) is not None:
             encoder, data.notes = for_frozen_head(encoder, head)
             del head
-        if longest:
-            earlier = draft.inner.sequence_tokens if weights and is_own_model(weights) else 0
-            length = data.sequence_tokens(encoder, is_from_scratch=weights is None, earlier_tokens=earlier)
-            draft = _with_sequence_tokens(draft, length, request=request, config=config, weights=weights)
-            encoder = replace(encoder, sequence_tokens=length)
-        if weights:  # only now, because the context may have grown
-            draft = _with_published_files(draft, model=request.model, folder=weights, store=store, private=private)
         stored = data.store(draft, encoder, store, private=private)
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
@@ -366,14 +374,6 @@ def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | Transfo
         is_fixed = "model.max_sequence_tokens" in overrides or config.max_sequence_tokens >= MAX_CHOSEN_SEQUENCE_TOKENS
         return 0 if is_fixed else MAX_CHOSEN_SEQUENCE_TOKENS
     return min(int(overrides.get("model.max_sequence_tokens", config.max_sequence_tokens)), MAX_CHOSEN_SEQUENCE_TOKENS)
-
-
-def _with_sequence_tokens(
-    draft: Manifest, length: int, *, request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None
-) -> Manifest:
-    """The draft as if the organiser had set this sequence length."""
-    changed = _draft(_with_override(request, "inner.sequence_tokens", length), config, weights=weights)
-    return changed.model_copy(update={"initial_state": draft.initial_state})
 
 
 def _with_override(request: RunRequest, name: str, value: int) -> RunRequest:

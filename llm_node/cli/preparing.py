@@ -1,5 +1,7 @@
 """Prepares a run for `llm-node init` and `llm-node train`, with a progress bar and a report."""
 
+from collections.abc import Callable
+
 from bootstrap.creation.new_run import RunRequest, make_run, run_data
 from llm_node.cli.reports.data_report import data_lines, loss_warnings, progress_bar
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
@@ -8,12 +10,14 @@ from protocol.blobs.store import BlobStore
 from protocol.run.manifest import Manifest
 
 
-def prepare_run(request: RunRequest, home: Home) -> tuple[Manifest, list[str], list[str]]:
+def prepare_run(
+    request: RunRequest, home: Home, check_draft: Callable[[Manifest], None] | None = None
+) -> tuple[Manifest, list[str], list[str]]:
     """Store the run's data in the home; returns its manifest, a report, and the warnings that end it. See `make_run`."""
     store = BlobStore(home.prepared)
     with progress_bar() as progress:
         data = run_data(request, progress)
-        manifest = make_run(request, store, data=data, private=home.organiser_folder())
+        manifest = make_run(request, store, data=data, private=home.organiser_folder(), check_draft=check_draft)
     report = [
         *data_lines(manifest, data.results, store),
         *data.notes,

@@ -394,6 +394,11 @@ class MemoryEstimate:
         needed_bytes, free_bytes, kind = min(filter(None, found))
         needed = math.ceil(100 * needed_bytes / 2**30) / 100  # so that --memory accepts it
         remedy = "use a machine with more memory" if kind == "memory on the GPU" else main_memory_remedy()
+        if self.has_bootstrap_node and self.manifest.is_fine_tuning:  # the organiser can change the run
+            cheaper = (
+                "a lower --lora or --set inner.sequence_tokens=N" if self.manifest.inner.lora_rank else "--lora 16"
+            )
+            remedy += f"; {cheaper} needs less"
         return UserError(
             f"training {f'a stage of {name}' if num_stages > 1 else name} needs about {needed:.2f} GiB of "
             f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or {remedy}"

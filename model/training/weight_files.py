@@ -4,13 +4,13 @@ The files are mapped, and frozen matrices stay views of them. So they need no me
 (model/architectures/streaming.py), and the processes of a machine share what they read. All other weights are copied, in fp32.
 
 A file has the weight `NAME` of a linear layer in 16 or 32 bits, or quantized and with `NAME_scales` (see `FrozenMatrix`). A peer
-that uses fewer bits than the run's files quantizes each of them once, and keeps the result as `<blob>.<bits>bit-<SHA-256>`.
+that uses fewer bits than the run's files quantizes these weights once, and keeps them as `<blob>.<bits>bit-<SHA-256>`.
 """
 
 import functools
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import torch
@@ -23,7 +23,7 @@ from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.weights import decode_tensors, encode_chunks, file_number
 from model.hardware.mapped_memory import map_file, release_pages
-from protocol.blobs.store import BlobStore
+from protocol.blobs.store import BlobStore, file_stamp
 from protocol.errors import CheckpointError, UserError
 from protocol.helpers.atomic_files import HASH, write_atomically
 from protocol.helpers.state_files import report_damage
@@ -90,8 +90,15 @@ class WeightFiles:
         self._model.load_state_dict(weights, strict=False, assign=True)
 
     def _tensors(self, file: BlobId) -> dict[str, Tensor]:
+        tensors = stored_tensors(self._store, file)
+        if name := _first_not_finite(self._store.path(file), file_stamp(self._store.path(file))):
+            raise CheckpointError(f"the run's initial weight {name!a:.100} is not finite; tell the organiser")
+        others = dict(tensors)
+        matrices = {name: _take_matrix(others, name, self._adapted[name]) for name in tensors if name in self._adapted}
+        if not (too_precise := {name: each for name, each in matrices.items() if each.can_quantize(self._bits)}):
+            return tensors
         try:
-            return self._quantized_copy(file) or self._quantized(file)
+            return tensors | (self._quantized_copy(file) or self._quantize(file, too_precise))
         except OSError as error:
             raise UserError(
                 f"cannot keep the model's weights in {self._store.root}: {error.strerror}; free some space there, or "
@@ -100,27 +107,21 @@ class WeightFiles:
 
     def _quantized_copy(self, file: BlobId) -> dict[str, Tensor] | None:
         for path in self._store.root.glob(f"{file}.{self._bits}bit-*"):
-            if path.name.endswith(_sha256(path, _stamp(path))):
+            if path.name.endswith(_sha256(path, file_stamp(path))):
                 return decode_tensors(map_file(path))
             path.unlink()
             report_damage(path, "the weights are quantized again")
         return None
 
-    def _quantized(self, file: BlobId) -> dict[str, Tensor]:
-        tensors = stored_tensors(self._store, file)
-        if name := _first_not_finite(self._store.path(file), _stamp(self._store.path(file))):
-            raise CheckpointError(f"the run's initial weight {name!a:.100} is not finite; tell the organiser")
-        others = dict(tensors)
-        matrices = {name: _take_matrix(others, name, self._adapted[name]) for name in tensors if name in self._adapted}
-        if not any(each.can_quantize(self._bits) for each in matrices.values()):
-            return tensors
+    def _quantize(self, file: BlobId, matrices: Mapping[str, FrozenMatrix]) -> dict[str, Tensor]:
         for other_bits in self._store.root.glob(f"{file}.?bit-*"):
             other_bits.unlink()
+        tensors: dict[str, Tensor] = {}
         for name, matrix in matrices.items():
-            others |= named_tensors(name, matrix.quantized(self._bits, device=self._device))
+            tensors |= named_tensors(name, matrix.quantized(self._bits, device=self._device))
         path = self._store.root / f"{file}.{self._bits}bit-{HASH}"
         return decode_tensors(
-            map_file(write_atomically(path, encode_chunks(others), temporary=path.with_suffix(".tmp")))
+            map_file(write_atomically(path, encode_chunks(tensors), temporary=path.with_suffix(".tmp")))
         )
 
 
@@ -157,23 +158,11 @@ def stored_tensors(store: BlobStore, file: str) -> dict[str, Tensor]:
         BlobDamagedError: the blob is missing or damaged.
         CheckpointError: it is no safetensors file.
     """
-    path = store.path(BlobId(file))
-    _check_blob(path, _stamp(path))
-    return decode_tensors(map_file(path))
+    return decode_tensors(map_file(store.checked_path(BlobId(file))))
 
 
 # A bootstrap node loads the model for every checkpoint, and reading 100 GB takes minutes. So a process checks a file again
 # only if its stamp has changed.
-
-
-def _stamp(path: Path) -> object:
-    status = path.stat() if path.exists() else None
-    return status and (status.st_ino, status.st_size, status.st_mtime_ns)
-
-
-@functools.cache
-def _check_blob(path: Path, stamp: object) -> None:
-    BlobStore(path.parent).mapped(BlobId(path.name))
 
 
 @functools.cache

@@ -37,9 +37,9 @@ async def check_blobs(store: BlobStore, blobs: Iterable[str]) -> None:
     """Read those of these blobs that are here. The store reports damaged ones, and no longer has them afterwards."""
     for blob in map(BlobId, blobs):
         with contextlib.suppress(UserError):
-            leaves = await asyncio.to_thread(store.leaves, blob)
-            for index in range(leaves.num_leaves):
-                await asyncio.to_thread(store.read_leaf, blob, leaves, index)
+            leaves = store.check(blob)
+            while await asyncio.to_thread(next, leaves, False):  # leaf by leaf, so that this can be cancelled
+                pass
 
 
 async def check_large_files(store: BlobStore, folder: Path, *, checked: Iterable[str]) -> None:

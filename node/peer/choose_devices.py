@@ -8,6 +8,7 @@ from dataclasses import replace
 from model.hardware.devices import all_devices, all_gpus, best_device, can_form_cluster, gpu_model, is_cpu
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.local import LocalCluster
+from node.learners.cluster.memory import ClusterEstimate
 from node.learners.cluster.torchrun import torchrun_place
 from node.peer.memory_budget import fits_when_idle
 from node.peer.options import PeerOptions
@@ -95,6 +96,20 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     if has_choice and not is_cpu(choices[name].device):
         _name_unused_gpus(choices[name])
     return choices[name]
+
+
+def check_memory(manifest: Manifest, *, options: PeerOptions) -> None:
+    """Raise UserError if nothing that `choose_devices` could choose has enough memory."""
+    if torchrun_place() is not None:  # the other machines are not known yet
+        return
+    alone = replace(options, device=usable_device(options.device)).estimate_memory(manifest)
+    estimates = [alone]
+    if (num_gpus := len(_gpus(options.device))) > 1:
+        estimates.append(ClusterEstimate.of(alone, num_ranks=num_gpus, num_local_ranks=num_gpus))
+    if options.device == "auto":
+        estimates.append(replace(options, device="cpu").estimate_memory(manifest))
+    if not any(map(fits_when_idle, estimates)) and (problem := alone.problem()):
+        raise problem
 
 
 def _name_unused_gpus(options: PeerOptions) -> None:

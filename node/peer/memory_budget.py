@@ -14,7 +14,7 @@ import psutil
 
 from model.hardware.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
 from model.hardware.wsl import main_memory_remedy
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_estimate import MemoryEstimate
 from node.limits.monitor import Pause
 from node.peer.options import PeerOptions
 from node.runtime.compute import Compute, release_freed_memory
@@ -38,17 +38,11 @@ _MOST_FREE_SHARE = 0.9
 def fits_when_idle(estimate: MemoryEstimate) -> bool:
     """Whether the model or one of its stages fits, at least when no other program uses the GPU's own memory."""
 
-    def fits(stage: int | None) -> bool:
-        if (shortage := estimate.shortage(stage)) is None:
-            return True
-        return (
-            has_own_memory(estimate.device)
-            and MEMORY_MARGIN * estimate.least_bytes_beside_gpu(stage) <= estimate.free_bytes
-            and shortage.needed_bytes <= _MOST_FREE_SHARE * total_bytes(estimate.device)
-        )
-
-    num_stages = estimate.manifest.pipeline.stages
-    return any(map(fits, range(num_stages))) if num_stages > 1 else fits(None)
+    if estimate.problem() is None:
+        return True
+    if not has_own_memory(estimate.device):
+        return False
+    return replace(estimate, assumed_gpu_bytes=int(_MOST_FREE_SHARE * total_bytes(estimate.device))).problem() is None
 
 
 class MemoryBudget:

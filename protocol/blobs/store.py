@@ -150,6 +150,8 @@ class BlobStore:
         self.root = root
         self.fetch_locks: dict[BlobId, asyncio.Lock] = defaultdict(asyncio.Lock)
         """To be held while a blob is fetched, so that two tasks never write the same partial file."""
+        self._intact: dict[BlobId, object] = {}
+        """The `file_stamp` that each blob had when it was last found intact."""
         with _disk_errors("keep blobs", root):
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -259,6 +261,9 @@ class BlobStore:
                 shutil.copyfile(source.path(blob), temporary)
                 rename_durably(temporary, self.path(blob))
             self.partial_path(blob).unlink(missing_ok=True)
+        with suppress(OSError, ProtocolError):  # otherwise the list is computed from the whole blob
+            hashes = source._leaves_path(blob).read_bytes()
+            self._cache(LeafList.checked(blob, size_bytes=self.path(blob).stat().st_size, hashes=hashes))
 
     def _cache(self, leaves: LeafList) -> None:
         """Store the leaf list beside its blob. A failure does no harm: a missing or damaged list is computed again."""
@@ -291,6 +296,21 @@ class BlobStore:
             if leaves.blob != blob:
                 raise self._damaged(blob)
             return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if leaves.size_bytes else b"")
+
+    def check(self, blob: BlobId) -> Iterator[bool]:
+        """Check a blob, and yield True after each leaf. Raises like `read`."""
+        stamp = file_stamp(self.path(blob))
+        leaves = self.leaves(blob)
+        for index in range(leaves.num_leaves):
+            self.read_leaf(blob, leaves, index)
+            yield True
+        self._intact[blob] = stamp
+
+    def checked_path(self, blob: BlobId) -> Path:
+        """Like `path`, but the blob is checked if that has not been done since its file last changed. Raises like `read`."""
+        if (blob, file_stamp(self.path(blob))) not in self._intact.items():
+            all(self.check(blob))
+        return self.path(blob)
 
     def leaves(self, blob: BlobId) -> LeafList:
         """The leaf list of a complete blob. If no valid list is stored, it is computed from the blob.
@@ -420,6 +440,14 @@ class PartialBlob:
             if self._descriptor >= 0:
                 os.close(self._descriptor)
                 self._descriptor = -1
+
+
+def file_stamp(path: Path) -> object:
+    """A value that changes whenever the file is written, replaced or deleted."""
+    with suppress(OSError):
+        status = path.stat()
+        return status.st_ino, status.st_size, status.st_mtime_ns
+    return None
 
 
 @contextmanager

@@ -58,11 +58,6 @@ _TRAIN = "train", *_TASK, "--output=model", "--http=127.0.0.1:0", *NETWORK
 _NUM_GRADIENTS = 3
 
 
-def model_folder(name: str) -> Path:
-    """Download a model, so that the commands find it in the cache."""
-    return download(name)
-
-
 def run(meter: MachineMeter, home: Path, *arguments: str) -> Command:
     """Run a command to its end, and print its output."""
     with Command(home.name, arguments, folder=home.parent, one_thread=False) as command:
@@ -83,7 +78,7 @@ def right_answers(folder: Path) -> Line:
 
 
 def alone(folder: Path, *, memory_gib: float) -> Line:
-    model_folder(LARGE)
+    download(LARGE)
     home = folder / "organiser"
     with MachineMeter() as meter:
         peer = run(meter, home, *_TRAIN, f"--model={LARGE}", "--epochs=1", f"--memory={memory_gib}")
@@ -92,7 +87,7 @@ def alone(folder: Path, *, memory_gib: float) -> Line:
 
 
 def rival(folder: Path) -> Line:
-    model = model_folder(LARGE)
+    model = download(LARGE)
     command = [sys.executable, "-m", "tests.benchmarks.size_runs.rival", str(model), str(TABLE), str(folder / "model")]
     variables = os.environ | {"HF_HUB_DISABLE_TELEMETRY": "1"}
     with MachineMeter() as meter, subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
@@ -102,7 +97,7 @@ def rival(folder: Path) -> Line:
 
 
 def mixed(folder: Path) -> Line:
-    model_folder(MEDIUM)
+    download(MEDIUM)
     with Command("organiser", [*_TRAIN, f"--model={MEDIUM}", "--threads=1"], folder=folder) as organiser:
         link = organiser.wait_for_link()
         with MachineMeter() as meter:
@@ -114,7 +109,7 @@ def mixed(folder: Path) -> Line:
 
 
 def streaming(folder: Path) -> Line:
-    model_folder(LARGE)
+    download(LARGE)
     home = run(MachineMeter(), folder / "organiser", "init", "run.toml", f"--model={LARGE}", *_TASK).home
     manifest, store = Manifest.from_toml((folder / "run.toml").read_text()), BlobStore(home / "prepared")
     tokens = torch.randint(manifest.model.vocab_size, (1, 257), generator=torch.Generator().manual_seed(0))
@@ -165,7 +160,7 @@ def empty_page_cache(store: BlobStore) -> None:
 def llama_8b(folder: Path) -> Line:
     from tests.benchmarks.size_runs.random_llama import write_random_llama  # slow
 
-    model = write_random_llama(folder / "llama", tokenizer=model_folder(MEDIUM))
+    model = write_random_llama(folder / "llama", tokenizer=download(MEDIUM))
     home = folder / "friend"
     short = "--tokens=128", "--heldout-tokens=65", "--set=inner.sequence_tokens=64", "--set=inner.step_sequences=1"
     with MachineMeter() as organisers, MachineMeter() as meter:

@@ -10,10 +10,11 @@ and what a chat model has forgotten.
 from __future__ import annotations
 
 import contextlib
+import functools
 import shlex
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -40,6 +41,7 @@ from llm_node.results.forgetting import ask_general_questions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from node.data.disk_estimate import checkpoints_bytes
 from node.events import NodeEvent, divergence_remedy
+from node.peer.choose_devices import check_memory
 from node.peer.little_change import little_change_warning
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
@@ -89,7 +91,16 @@ class LocalRun:
     The methods raise the same UserErrors as `init`, `bootstrap`, `join` and `export`.
     """
 
-    def __init__(self, home: Home, request: RunRequest, *, hosting: Hosting, if_changed: IfChanged = "stop") -> None:
+    def __init__(
+        self,
+        home: Home,
+        request: RunRequest,
+        *,
+        hosting: Hosting,
+        if_changed: IfChanged = "stop",
+        check_draft: Callable[[Manifest], None] | None = None,
+    ) -> None:
+        self._check_draft = check_draft
         self._home = home
         self._hosting = hosting
         self._console = Console(file=safe_stream(sys.stdout))
@@ -113,7 +124,7 @@ class LocalRun:
                 "press Ctrl-C now, change it with `llm-node amend`, and add --if-changed resume."
             )
         self.say(f"Preparing the run {request.name}")
-        manifest, report, warnings = prepare_run(request, self._home)
+        manifest, report, warnings = prepare_run(request, self._home, self._check_draft)
         self.report = [*report, *warnings]
         self._saved.save(manifest)
         return manifest
@@ -138,6 +149,7 @@ class LocalRun:
             *([f"--wandb={hosting.wandb}"] if hosting.wandb else []),
             *([f"--tensorboard={hosting.tensorboard}"] if hosting.tensorboard else []),
         ]
+        release_freed_memory()
         self.say("Starting the bootstrap node")
         node = ChildNode(arguments, listener=self._show)
         published = node.wait_for("serving")
@@ -208,7 +220,8 @@ def run_training(
     usable_device(peer.device)
     wanted = output or Path(f"{request.name}-model")
     folder_for_run(wanted, None, may_rename=output is None)  # preparing the data can take hours
-    run = LocalRun(home, request, hosting=hosting, if_changed=if_changed)
+    check = functools.partial(check_memory, options=replace(peer, is_organisers_own=True))
+    run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, check_draft=check)
     run.say(*run.report, "")
     folder = folder_for_run(wanted, run.manifest.run_id, may_rename=output is None)
     home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)

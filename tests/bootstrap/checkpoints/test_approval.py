@@ -7,6 +7,7 @@ import pytest
 from protocol.run.amendments import DataNote, LengthChange
 from protocol.run.model_version import MAX_AMENDED_RISE
 from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
+from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, virtual
 from tests.waiting import eventually
@@ -47,3 +48,18 @@ async def test_the_loss_may_rise_further_after_new_data_or_a_new_warmup(
         )
         swarm.stop()
     assert kept(swarm)[-1].approved.loss == pytest.approx(risen if is_approved else BEST_LOSS)
+
+
+@pytest.mark.parametrize(("loss", "event"), [(11.0, "approved"), (13.0, "not_approved")])
+@virtual
+async def test_first_adapters_may_be_worse_than_guessing_only_if_the_base_model_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loss: float, event: str
+) -> None:
+    swarm = swarm_of(run_from(tmp_path, inner__lora_rank=2), tmp_path / "swarm", sync__snapshot_rounds=1)
+    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: loss)
+    monkeypatch.setattr("bootstrap.checkpoints.approval.initial_loss", lambda *_: 12.0)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=STEP_S)
+        await eventually(lambda: swarm.events("organiser", "approved") + swarm.events("organiser", "not_approved"))
+        swarm.stop()
+    assert swarm.events("organiser", event)

@@ -11,6 +11,7 @@ from llm_node.results.export_folder import folder_for_run, write_folder
 from protocol.errors import UserError
 from protocol.identity import hold_identity
 from tests.llm_node.cli.runner import done, refused
+from tests.node.peer.test_published_models import published
 
 
 @pytest.mark.parametrize(
@@ -103,3 +104,11 @@ def test_curves_inside_the_output_are_refused_at_the_first_start(
     monkeypatch.setattr("llm_node.cli.whole_run.train.run_training", Mock())
     folders = f"--output={tmp_path / 'model'}", f"--tensorboard={tmp_path / curves}", f"--home={tmp_path}"
     assert "outside it with --tensorboard" in refused("train", "--model=1m", "--data=stdlib", *folders)
+
+
+def test_a_model_that_cannot_fit_is_refused_before_its_weights_are_needed(tmp_path: Path) -> None:
+    (published(tmp_path) / "model.safetensors").unlink()
+    folders = {"model": "model", "data": "corpus", "home": "home", "output": "output"}
+    line = refused("train", "--memory=0.5", *(f"--{option}={tmp_path / name}" for option, name in folders.items()))
+    assert "and 0.50 GiB are free" in line
+    assert "--lora 16 needs less" in line
