@@ -26,6 +26,7 @@ from model.formats.weights import Buffer, decode_tensors
 from model.formats.wrapped_import import plan_wrapped
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import on_meta_device
+from model.training.weight_files import int8_bytes
 from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -166,5 +167,5 @@ def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> 
         data = map_file(store.path(blob))
         stored_bytes += len(data)
         matrices = [each for name, each in decode_tensors(data).items() if name in adapted and each.is_floating_point()]
-        quantized_bytes += sum(each.numel() + 4 * len(each) for each in matrices)  # in int8, with a scale for each row
+        quantized_bytes += sum(map(int8_bytes, matrices))
     return {"stored_bytes": stored_bytes, "quantized_bytes": quantized_bytes}

@@ -53,6 +53,8 @@ class WeightFiles:
         self._store = store
         self._bits = bits
         self._device = device
+        self._max_quantized_bytes = manifest.initial_state.quantized_bytes
+        self._quantized_bytes: dict[BlobId, int] = {}
         self._adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
         self._parameters = {name: each for name, each in model.named_parameters() if ".lora_" not in name}
         files = [*map(BlobId, manifest.initial_state.files)]
@@ -97,6 +99,11 @@ class WeightFiles:
         matrices = {name: _take_matrix(others, name, self._adapted[name]) for name in tensors if name in self._adapted}
         if not (too_precise := {name: each for name, each in matrices.items() if each.can_quantize(self._bits)}):
             return tensors
+        self._quantized_bytes[file] = sum(int8_bytes(each.values) for each in too_precise.values())
+        if sum(self._quantized_bytes.values()) > self._max_quantized_bytes:  # `join` has announced this disk space
+            raise CheckpointError(
+                "the quantized weights need more disk space than the run states; ask the organiser to create it again"
+            )
         try:
             return tensors | (self._quantized_copy(file) or self._quantize(file, too_precise))
         except OSError as error:
@@ -123,6 +130,11 @@ class WeightFiles:
         return decode_tensors(
             map_file(write_atomically(path, encode_chunks(tensors), temporary=path.with_suffix(".tmp")))
         )
+
+
+def int8_bytes(matrix: Tensor) -> int:
+    """The size of a matrix in int8, with a scale for each row. In 4 bits it is smaller."""
+    return matrix.numel() + 4 * len(matrix)
 
 
 def _take_matrix(tensors: dict[str, Tensor], name: str, layer: AdaptedLinear) -> FrozenMatrix:

@@ -1,8 +1,7 @@
 """What a peer downloads at the start of a run, and how much disk space it needs.
 
 Everything follows from the manifest, so it is known before anything is downloaded. The upper bound also holds for a hostile
-organiser, because the code that downloads the data and the weights enforces the same limits. The exception is
-`initial_state.quantized_bytes`: if it is understated, the quantized copy can take as much space as the weights.
+organiser, because the code that downloads the data and that stores the weights enforces the same limits.
 """
 
 import shutil

@@ -470,7 +470,8 @@ class Manifest(Section):
     @property
     def has_4_bit_base(self) -> bool:
         """Whether the frozen weights were published in 4 bits, so that all peers use them in that form."""
-        return self.initial_state.published is not None and self.initial_state.published.is_4_bit
+        published = self.initial_state.published
+        return published is not None and published.is_4_bit and not self.custom and self.inner.lora_rank > 0
 
     @property
     def unit(self) -> str:

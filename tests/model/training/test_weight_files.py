@@ -13,6 +13,7 @@ from torch import Tensor
 from model.architectures.layers.frozen_matrix import FrozenMatrix
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model, model_shapes, weight_files
+from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.savings import Savings
 from model.training.weight_files import stored_tensors
@@ -100,3 +101,19 @@ def test_a_crafted_file_is_refused(manifest: Manifest, store: BlobStore, changes
     crafted = manifest.model_copy(update={"initial_state": manifest.initial_state.model_copy(update={"files": files})})
     with pytest.raises(CheckpointError, match="organiser"):
         loss_in_4_bits(crafted, store)
+
+
+def test_the_quantized_copy_takes_no_more_disk_space_than_the_run_states(manifest: Manifest, store: BlobStore) -> None:
+    state = manifest.initial_state.model_copy(update={"quantized_bytes": manifest.initial_state.quantized_bytes // 4})
+    with pytest.raises(CheckpointError, match="more disk space than the run states"):
+        loss_in_4_bits(manifest.model_copy(update={"initial_state": state}), store)
+    assert sum(path.stat().st_size for path in store.root.glob("*.4bit-*")) <= state.quantized_bytes
+
+
+def test_a_false_claim_of_a_4_bit_base_does_not_round_trained_weights(manifest: Manifest) -> None:
+    state = manifest.initial_state
+    assert state.published
+    state = state.model_copy(update={"published": state.published.model_copy(update={"is_4_bit": True})})
+    inner = manifest.inner.model_copy(update={"lora_rank": 0})
+    crafted = manifest.model_copy(update={"initial_state": state, "optional_inner": inner})
+    assert not any(each.small_weights for each in MemoryEstimate(crafted).possible_savings(None))
