@@ -15,6 +15,7 @@ from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
+from model.hardware.memory import free_memory_bytes
 from model.training.initial_model import unplaced_initial_model
 from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
 from protocol.blobs.store import BlobStore
@@ -67,11 +68,13 @@ def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
     """The model before the first round.
 
     Raises:
-        UserError: this home lacks the published weights.
+        UserError: this home lacks the published weights, or the trained weights do not fit into memory.
     """
     manifest = trained.manifest
     if not all(store.has(BlobId(file)) for file in manifest.initial_state.files):
         raise UserError("this home lacks the weights that the run started from; use the --home of the bootstrap node")
+    if 4 * manifest.num_trained > free_memory_bytes():  # only frozen weights stay in their files
+        raise UserError("there is too little memory for the starting model; close other programs")
     return replace(trained, model=unplaced_initial_model(manifest, None, store), round=0)
 
 

@@ -125,3 +125,8 @@ def test_tasks_are_refused_if_the_whole_model_does_not_fit(chat_home: Home, monk
     assert "--tasks loads the whole model" in refused(
         "evaluate", f"--home={chat_home.root}", "--tasks=piqa", "--device=cpu"
     )
+
+
+def test_a_starting_model_that_does_not_fit_is_refused(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llm_node.results.evaluation.free_memory_bytes", lambda: 1000)
+    assert "too little memory for the starting model" in refused("evaluate", f"--home={chat_home.root}")
