@@ -179,14 +179,18 @@ class _GpuLayerStream:
         """Wait until a layer is on the GPU. See `_CpuLayerStream.prepare`."""
         self._start_copy(number)
         self._start_copy(number + direction)
-        if pending := self._copy_to_buffer.get(number % _NUM_BUFFERS):
+        buffer = number % _NUM_BUFFERS
+        if pending := self._copy_to_buffer.pop(buffer, None):
+            del self._layer_in_buffer[buffer]  # if the copy has failed, the next pass must repeat it
             pending.result()
+            self._layer_in_buffer[buffer] = number
 
     def _start_copy(self, number: int) -> None:
         buffer = number % _NUM_BUFFERS
         if not 0 <= number < len(self._copies) or self._layer_in_buffer.get(buffer) == number:
             return
         if self._copy_stream is None:
+            self._layer_in_buffer.pop(buffer, None)  # a failed copy leaves parts of two layers
             self._copy(number)
         else:
             buffer_is_free = self._gpu.current_stream(self._device).record_event()

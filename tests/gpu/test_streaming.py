@@ -100,6 +100,17 @@ def test_copies_overlap_with_computing_and_wait_for_the_last_use_of_their_buffer
         assert min(nums_overlapping[1:]) > 20, "a layer has more launches"
 
 
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_a_failed_copy_is_repeated_in_the_next_pass(gpu: Gpu, four_layers: Run) -> None:
+    recipe = recipe_for(gpu.device, "bf16", saves_memory=False)
+    resident, streamed = (backend_of(four_layers, recipe, num_streamed=each).model for each in (0, 1))
+    tokens = TOKENS.to(gpu.device)
+    with mock.patch("model.architectures.streaming.release_pages", side_effect=MemoryError), pytest.raises(MemoryError):
+        streamed.loss(tokens)
+    assert streamed.loss(tokens).item() == resident.loss(tokens).item()
+
+
 def address(tensor: Tensor) -> int:
     return host_of(tensor).untyped_storage().data_ptr()
 
