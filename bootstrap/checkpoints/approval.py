@@ -95,7 +95,7 @@ class Approval:
         self._noise_nats = 1 / math.sqrt(num_targets) if 0 < num_targets < FEW_TOKENS else 0.0
         self._budget_bytes = budget_bytes
         self._initial_loss = 0.0
-        """A published model that expects other answers can be worse than random guessing. 0 until that is suspected."""
+        """The published model's loss, which can exceed that of random guessing. 0 until a snapshot's loss does so."""
         self._unapproved: Approved | None = None
         """The newest good snapshot of an unverified peer."""
         self._control_file = ControlFile(folder, self._manifest)
@@ -311,12 +311,8 @@ class Approval:
         started_s = loop.time()
         try:
             loss = await self._compute.run(full_model_loss, self._manifest, node.store, parts, self._tokens)
-            if (
-                loss
-                and loss > self._manifest.guessing_loss
-                and self._manifest.inner.lora_rank
-                and not self._initial_loss
-            ):
+            is_worse_than_guessing = loss is not None and loss > self._manifest.guessing_loss
+            if is_worse_than_guessing and self._manifest.inner.lora_rank and not self._initial_loss:
                 self._initial_loss = await self._compute.run(initial_loss, self._manifest, node.store, self._tokens)
             problem = self._objection(parts, loss, source=source)
         except CheckpointError as error:
@@ -437,9 +433,8 @@ class Approval:
             return "it is from a public peer, and this node cannot measure its loss"
         kept = read_approved(self._folder)
         if loss is not None and best(kept) is None:
-            limit = (1.0 + MAX_RISE) * max(
-                self._manifest.guessing_loss, self._initial_loss
-            ) + self._noise_nats * is_trusted
+            untrained_loss = max(self._manifest.guessing_loss, self._initial_loss)
+            limit = (1.0 + MAX_RISE) * untrained_loss + self._noise_nats * is_trusted
             if not loss <= limit:  # true for NaN
                 return f"its loss is {loss:.3f}, but random guessing has {self._manifest.guessing_loss:.3f}"
         new = self._measured(parts, loss, noise=self._noise_nats * is_trusted)

@@ -383,7 +383,7 @@ def _with_override(request: RunRequest, name: str, value: int) -> RunRequest:
 def _planned_state(
     model: ModelSpec | TransformersSpec, *, seed: int, weights: Path | None, is_frozen: bool
 ) -> InitialStateSpec:
-    """Its sizes are estimates."""
+    """The initial state of a draft, with placeholders for its hashes and estimates for its sizes."""
     if weights is None and isinstance(model, ModelSpec):
         return InitialStateSpec(seed=seed, sha256=NO_HASH)
     has_4_bits = weights is not None and is_4_bit(weights)

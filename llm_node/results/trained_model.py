@@ -156,8 +156,7 @@ def load_trained(
         keep_16_bits: make no fp32 copy of trained weights that were saved in 16 bits. The model can then only be exported.
 
     Raises:
-        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or
-            torch cannot use the device.
+        UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or torch cannot use the device.
     """
     usable_device(device)  # before any output
     manifest, folder = load_run(home, run)

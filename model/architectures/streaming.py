@@ -33,7 +33,7 @@ _NUM_BUFFERS = 2
 
 
 def frozen_matrices(model: ModelPart) -> set[Tensor]:
-    """The large frozen tensors, which are used as they are stored. The code of other parameters needs them in fp32."""
+    """The large frozen tensors, which are used as they are stored. All other parameters are converted to fp32."""
     in_layers = [each for layer in model.layers for each in _layer_matrices(layer).values()]
     embeddings = [each.get_parameter("weight") for each in model.embeddings]
     return {*in_layers, *(each for each in embeddings if not each.requires_grad)}
@@ -166,7 +166,7 @@ class _GpuLayerStream:
 
     def __init__(self, stored: Sequence[Sequence[Tensor]], placed: dict[Tensor, Tensor], device: torch.device) -> None:
         self.keeps_inputs_on_device = not has_own_memory(device)
-        # Through `data`, a copy is no change for autograd. A layer is back in its buffer before its backward pass.
+        # Autograd does not see writes to `data`. That is safe, because a layer is copied again for its backward pass.
         self._copies = [[(each, placed[each].data) for each in layer] for layer in stored]
         self._device = device
         self._gpu = torch.get_device_module(device)

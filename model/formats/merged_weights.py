@@ -51,7 +51,7 @@ class MergedWeight:
 
     @property
     def shape(self) -> torch.Size:
-        """That of the result."""
+        """The shape of the weight when it is not quantized."""
         source = self.source
         return source.shape if isinstance(source, Tensor) else torch.Size((source.out_features, source.in_features))
 

@@ -18,7 +18,7 @@ from protocol.errors import UserError
 
 _CHUNK_BYTES = 4 << 20
 _read_only_maps = weakref.WeakKeyDictionary[mmap.mmap, int]()
-"""With their addresses."""
+"""The start address of each mapping of `map_file`."""
 _maps_lock = threading.Lock()
 
 

@@ -48,7 +48,8 @@ CHECKED_BATCH_TOKENS = 256
 PROGRAM_BYTES = 360 << 20
 """The memory of a node without its model: Python, torch and the network daemon."""
 _TOKENIZER_BYTES_PER_TOKEN = 700
-_BITSANDBYTES_BYTES, _TRANSFORMERS_BYTES = 150 << 20, 150 << 20
+_BITSANDBYTES_BYTES = 150 << 20
+_TRANSFORMERS_BYTES = 150 << 20
 """The main memory that these libraries need once they are loaded."""
 _GPU_LIBRARIES_BYTES = 1 << 30
 """A guess for the driver, its libraries and the compiler. It has not been measured with a real GPU."""
@@ -116,9 +117,8 @@ class MemoryEstimate:
 
     @property
     def _node_bytes(self) -> int:
-        libraries = _TRANSFORMERS_BYTES * bool(self.manifest.transformers) + _GPU_LIBRARIES_BYTES * (
-            not is_cpu(self.device)
-        )
+        libraries = _TRANSFORMERS_BYTES * bool(self.manifest.transformers)
+        libraries += 0 if is_cpu(self.device) else _GPU_LIBRARIES_BYTES
         return PROGRAM_BYTES + libraries + _TOKENIZER_BYTES_PER_TOKEN * self.manifest.model.vocab_size
 
     @property
@@ -129,7 +129,7 @@ class MemoryEstimate:
         return int(num_sequences * layer + 2 * 4 * CHECKED_BATCH_TOKENS * self.manifest.model.vocab_size)
 
     def within(self, limit_bytes: int) -> Self:
-        """With at most the memory that the owner's limit for the whole command leaves; 0 is no limit. That may be negative."""
+        """A copy that obeys `--memory` (0 for no limit). Its `free_bytes` are negative if the program alone needs more."""
         return replace(self, free_bytes=min(self.free_bytes, limit_bytes - self.program_bytes)) if limit_bytes else self
 
     @functools.cached_property
@@ -323,9 +323,8 @@ class MemoryEstimate:
         if has_adapters and stage is None:
             num_layers = len(self._shapes(None).layers)
             streaming = [replace(each, num_streamed_layers=num_layers) for each in possible if each.checkpointing]
-            if is_cpu(
-                self.device
-            ):  # it computes much more slowly than a disk reads, so 4 bits cost more than streaming
+            # A CPU computes much more slowly than a disk reads, so 4 bits cost it more than streaming.
+            if is_cpu(self.device):
                 possible = sorted([*possible, *streaming], key=lambda each: each.small_weights)
             else:
                 possible += [each for each in streaming if each.small_weights]
@@ -341,7 +340,7 @@ class MemoryEstimate:
         return min(small or possible, key=lambda savings: self.needed_bytes(stage, savings=savings))
 
     def least_bytes(self, stage: int | None = None) -> float:
-        """`needed_bytes` with the `most_savings`."""
+        """The lowest `needed_bytes` of all `possible_savings`."""
         return min(self.needed_bytes(stage, savings=savings) for savings in self.possible_savings(stage))
 
     def cheapest_savings(self, stage: int | None) -> Savings:

@@ -37,7 +37,6 @@ _MOST_FREE_SHARE = 0.9
 
 def fits_when_idle(estimate: MemoryEstimate) -> bool:
     """Whether the model or one of its stages fits, at least when no other program uses the GPU's own memory."""
-
     if estimate.problem() is None:
         return True
     if not has_own_memory(estimate.device):

@@ -138,7 +138,7 @@ class SwarmStatus(_Strict):
     lowest_trusted_loss: Loss | None
     """The lowest held-out loss of a trusted peer in that round. The notice about overfitting compares these."""
     frozen_bits: FrozenBits = 16
-    """Those that most peers use. Only these peers count for the losses, unless the run has diverged."""
+    """The bits that most peers use. Only these peers count for the losses, unless the run has diverged."""
     has_diverged: bool
     """Whether most trusted peers say so. The losses are then their medians, however high."""
     exchanges_ok: Count

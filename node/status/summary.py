@@ -249,7 +249,10 @@ class _DocumentBuilder:
         return max(shares, default=None)
 
     def _usual_frozen_bits(self) -> int:
-        """Those of most up-to-date peers with a loss; in a tie, the most bits. Peers still count after the run has ended."""
+        """The most common `FrozenBits`, and in a tie the highest.
+
+        Trusted peers and recent losses are preferred. Peers that have left count too, so a finished run keeps its losses.
+        """
         measured = [seen.record for seen in self._seen if seen.losses]
         recent = [each for each in measured if each.round >= self._round - _MEASURING_FACTOR * self._usual_lag_rounds]
         trusted = [each for each in self._training if each.is_trusted]

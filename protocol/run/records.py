@@ -235,7 +235,7 @@ class PeerRecord(Message):
     """Loss on the held-out data after `heldout_round` rounds, in nats per token."""
     heldout_round: Round | None = None
     frozen_bits: FrozenBits = 16
-    """Those with which both losses were measured."""
+    """The bits with which `train_loss` and `heldout_loss` were measured."""
     has_diverged: bool = False
     """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
     sent_bytes: Count = 0

@@ -1,8 +1,11 @@
 """A matrix that is not trained, and products with it.
 
 It has 16 bits per value, 8 if the peer computes in int8 (kernels/int8.py), or 4 (NF4 of QLoRA, arXiv 2305.14314). For a
-product in another dtype it is converted, and the result is then discarded. A CPU converts only a few rows at a time, which stay
-in its cache. No tensor outlives its piece: glibc could then not reuse the piece's memory, and would take that of the whole matrix.
+product in another dtype it is converted, and the result is then discarded. A CPU converts it in pieces
+of a few rows, which stay in its cache.
+
+The result of a product is allocated before the first piece. Small results between the pieces would fragment
+glibc's heap, which would then grow by the size of the whole converted matrix.
 """
 
 from __future__ import annotations
