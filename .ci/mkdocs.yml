@@ -20,6 +20,7 @@ nav:
       - docs/troubleshooting.md
   - Organiser:
       - Fine-tuning: docs/fine-tuning.md
+      - docs/large-models.md
       - docs/organising.md
       - docs/models.md
       - docs/data.md

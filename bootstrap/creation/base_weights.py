@@ -13,6 +13,7 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
+import psutil
 from pydantic import BaseModel
 
 from bootstrap.creation.source_reader import Progress
@@ -96,6 +97,11 @@ class BaseWeights:
 
     def _convert(self, key: str) -> Dtype:
         scratch = self._store.root / f"download-{key}"
+        for path in scratch.glob("*"):
+            if (
+                path.stat().st_mtime < psutil.boot_time()
+            ):  # a power cut can leave holes, and parts of files have no hash
+                path.unlink()
         sources = local_sources(self._folder) if os.path.isdir(self._model) else hub_sources(self._model, self._folder)
         tensors = PublishedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
         conversion = Conversion(tensors, is_frozen=self._is_frozen)

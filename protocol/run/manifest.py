@@ -490,8 +490,9 @@ class Manifest(Section):
 
     @property
     def stored_bits(self) -> int:
-        """The `FrozenBits` of the run's files, which the bootstrap node and exports use."""
-        return 4 if self.has_4_bit_base else 16
+        """The `FrozenBits` of the run's files, which the bootstrap node and exports use. It is 4 only if no linear layer
+        was left in 16 bits, because peers quantize those."""
+        return 4 if self.has_4_bit_base and not self.initial_state.quantized_bytes else 16
 
     def loss_margin(self, nats: float, *, at: float) -> float:
         """A tolerance for comparing with the loss `at`. A custom loss may have any size, so the tolerance grows with it."""

@@ -1,6 +1,7 @@
 """The organiser downloads and stores a model's weights once."""
 
 import errno
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -120,3 +121,17 @@ def test_a_full_disk_and_a_cut_file_are_named(hub: FakeHub, tmp_path: Path) -> N
     hub.files[WEIGHTS] = hub.files[WEIGHTS][:-1]
     with pytest.raises(UserError, match=f"{WEIGHTS} is damaged or cut off; download"):
         stored(hub, tmp_path)
+
+
+def test_a_download_from_before_a_power_cut_is_not_continued(hub: FakeHub, tmp_path: Path) -> None:
+    def stop_downloading(doing: str, report: ReadReport) -> None:
+        if report.total_bytes and report.done_bytes > report.total_bytes / 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        stored(hub, tmp_path, progress=stop_downloading)
+    assert (partial := [*tmp_path.glob("prepared/download-*/*")])
+    for path in partial:
+        path.write_bytes(bytes(path.stat().st_size))
+        os.utime(path, (0, 0))
+    assert [path.name for path in stored(hub, tmp_path)] == [path.name for path in stored(hub, tmp_path / "other")]

@@ -59,6 +59,7 @@ def test_the_run_and_its_export_have_the_logits_of_bitsandbytes(
     trained = started(tmp_path, model=str(tmp_path / "model"), rank=2)
     assert trained.manifest.has_4_bit_base
     assert bool(trained.manifest.initial_state.quantized_bytes) == bool(skipped)
+    assert trained.manifest.stored_bits == (16 if skipped else 4)
     for name, layer in adapters_of(trained.model).items():
         assert layer.weight.dtype == (torch.bfloat16 if name.startswith(tuple(skipped)) else torch.uint8)
     torch.testing.assert_close(trained.model.reader(32)(TOKENS[0].tolist()), expected, atol=1e-5, rtol=0)
