@@ -28,10 +28,9 @@ LOADED_LATER_BYTES = 205 << 20
 """Size of the program parts that torch loads only when training begins. Its optimizers load its compiler."""
 
 
-def memory_for_training(limit_bytes: int = 0) -> int:
-    """The free memory without what the program itself still needs, but at most `limit_bytes` unless that is 0."""
-    free_bytes = max(0, free_memory_bytes() - LOADED_LATER_BYTES)
-    return min(free_bytes, limit_bytes) if limit_bytes else free_bytes
+def memory_for_training() -> int:
+    """The free memory without what the program itself still needs."""
+    return max(0, free_memory_bytes() - LOADED_LATER_BYTES)
 
 
 def free_on(device: torch.device | str, main_memory_bytes: int) -> int:

@@ -55,7 +55,7 @@ async def test_the_loss_may_rise_further_after_new_data_or_a_new_warmup(
 async def test_first_adapters_may_be_worse_than_guessing_only_if_the_base_model_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loss: float, event: str
 ) -> None:
-    swarm = swarm_of(run_from(tmp_path, inner__lora_rank=2), tmp_path / "swarm", sync__snapshot_rounds=1)
+    swarm = swarm_of(run_from(tmp_path, inner__lora_rank=2), tmp_path, sync__snapshot_rounds=1)
     monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: loss)
     monkeypatch.setattr("bootstrap.checkpoints.approval.initial_loss", lambda *_: 12.0)
     async with swarm.organiser(), story() as tasks:

@@ -130,7 +130,8 @@ def test_a_download_from_before_a_power_cut_is_not_continued(hub: FakeHub, tmp_p
 
     with pytest.raises(KeyboardInterrupt):
         stored(hub, tmp_path, progress=stop_downloading)
-    assert (partial := [*tmp_path.glob("prepared/download-*/*")])
+    partial = [*tmp_path.glob("prepared/download-*/*")]
+    assert partial
     for path in partial:
         path.write_bytes(bytes(path.stat().st_size))
         os.utime(path, (0, 0))

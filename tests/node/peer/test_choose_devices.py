@@ -21,7 +21,7 @@ AUTO = PeerOptions(device="auto", precision="bf16")
 def pretend_gpus(monkeypatch: pytest.MonkeyPatch, *gpus: FakeGpu) -> None:
     plug_in(monkeypatch, *gpus)
     refuse_tensors(monkeypatch)
-    monkeypatch.setattr("node.peer.options.memory_for_training", lambda limit_bytes: 1 << 40)
+    monkeypatch.setattr("node.peer.options.memory_for_training", lambda: 1 << 40)
 
 
 def choice(manifest: Manifest, options: PeerOptions = AUTO) -> tuple[str, int]:

@@ -199,7 +199,7 @@ async def test_free_memory_is_measured_again_after_a_pause(
         await swarm.until("a", "step")
         own_pause.pause(home.pause)
         await swarm.until("a", "paused", reason="owner")
-        monkeypatch.setattr("node.peer.options.memory_for_training", lambda limit_bytes: -GIB)
+        monkeypatch.setattr("node.peer.options.memory_for_training", lambda: -GIB)
         home.pause.unlink()
         await swarm.until("a", "paused", reason="load")
         swarm.stop()

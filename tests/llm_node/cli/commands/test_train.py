@@ -10,7 +10,7 @@ import pytest
 from llm_node.results.export_folder import folder_for_run, write_folder
 from protocol.errors import UserError
 from protocol.identity import hold_identity
-from tests.llm_node.cli.runner import done, refused
+from tests.llm_node.cli.runner import done, invoke, refused
 from tests.node.peer.test_published_models import published
 
 
@@ -109,6 +109,7 @@ def test_curves_inside_the_output_are_refused_at_the_first_start(
 def test_a_model_that_cannot_fit_is_refused_before_its_weights_are_needed(tmp_path: Path) -> None:
     (published(tmp_path) / "model.safetensors").unlink()
     folders = {"model": "model", "data": "corpus", "home": "home", "output": "output"}
-    line = refused("train", "--memory=0.5", *(f"--{option}={tmp_path / name}" for option, name in folders.items()))
+    options = (f"--{option}={tmp_path / name}" for option, name in folders.items())
+    line = str(invoke("train", "--memory=0.5", "--listen=/ip4/127.0.0.1/tcp/0", *options).exception)
     assert "and 0.50 GiB are free" in line
     assert "--lora 16 needs less" in line
