@@ -325,7 +325,8 @@ class MemoryEstimate:
             streaming = [replace(each, num_streamed_layers=num_layers) for each in possible if each.checkpointing]
             # A CPU computes much more slowly than a disk reads, so 4 bits cost it more than streaming.
             if is_cpu(self.device):
-                possible = sorted([*possible, *streaming], key=lambda each: each.small_weights)
+                # Checkpointing without streaming would fragment the heap (see `_CpuLayerStream`).
+                possible = [*(each for each in possible if not each.checkpointing), *streaming]
             else:
                 possible += [each for each in streaming if each.small_weights]
         if self.manifest.has_4_bit_base:

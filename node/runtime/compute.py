@@ -16,6 +16,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from protocol.errors import OutOfMemoryError, first_leaf, is_out_of_memory
 from protocol.helpers.child_process import Child
+from protocol.helpers.heap import trim_heap
 
 NICENESS = 10
 """Unix niceness of the compute threads and of the processes of `run_in_process`. Higher values mean lower priority."""
@@ -204,8 +205,7 @@ def release_freed_memory() -> None:
     torch = sys.modules["torch"]  # this module is also used without torch
     if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is not None:
         torch.get_device_module(accelerator).empty_cache()  # does nothing if no GPU was used
-    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-        trim(0)
+    trim_heap()
 
 
 def _with_seconds(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -69,3 +70,11 @@ def test_a_streamed_wrapped_model_has_the_same_gradient_and_the_loss_of_transfor
     logits = load(tmp_path / "model")(input_ids=TOKENS[:, :-1]).logits
     expected = torch.nn.functional.cross_entropy(logits.flatten(0, 1), TOKENS[:, 1:].flatten())
     assert streamed.loss([TOKENS]).mean == pytest.approx(expected.item(), abs=1e-4)
+
+
+def test_freed_memory_is_given_back_before_each_layer_of_both_passes(tmp_path: Path) -> None:
+    """Otherwise a gradient of 1.7B takes a gigabyte more. That needs wide layers, so only the benchmark `size` shows it."""
+    backend = backend_of(run_from(tmp_path, inner__lora_rank=4), Recipe(), num_streamed=4)
+    with mock.patch("model.architectures.streaming.trim_heap") as trim:
+        gradient_of(backend)
+    assert trim.call_count == 2 * 4 * len(TOKENS)
