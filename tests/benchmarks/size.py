@@ -128,8 +128,7 @@ def streaming(folder: Path) -> Line:
     with mock.patch.object(
         _CpuLayerStream, "_move_on", partial(move_on_without_cache, store, _CpuLayerStream._move_on)
     ):
-        with MachineMeter() as meter:
-            meter.pids.append(os.getpid())
+        with MachineMeter(os.getpid()) as meter:
             seconds(streamed := backend(manifest.model.num_layers))
         resident = backend(0)
         read_bytes = psutil.Process().io_counters().read_bytes

@@ -129,8 +129,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     sequences = torch.zeros(2 * size - 1 if case.is_uneven else size, manifest.inner.sequence_tokens + 1).long()
     if case.is_packed:
         sequences[:, ::300] = ~START
-    with _watching_layers(backend.model.layers) as are_compiled, MachineMeter() as meter:
-        meter.pids.append(os.getpid())
+    with _watching_layers(backend.model.layers) as are_compiled, MachineMeter(os.getpid()) as meter:
         for _ in range(2):
             list(trainer.step(sequences, factors=RateFactors()))
     statistics = torch.cuda.memory_stats()

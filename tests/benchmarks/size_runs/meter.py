@@ -18,8 +18,8 @@ _POLLS_PER_SCAN = 20
 class MachineMeter:
     """Inside its block, it samples the anonymous memory of the processes in `pids` and of all their children."""
 
-    def __init__(self) -> None:
-        self.pids: list[int] = []
+    def __init__(self, *pids: int) -> None:
+        self.pids = [*pids]
         self.peak_bytes = 0
         self._seconds = 0.0
         self._stop = threading.Event()
