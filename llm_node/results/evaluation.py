@@ -1,5 +1,7 @@
 """Compares the trained model of a run with the model that the run started from."""
 
+import math
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -86,9 +88,8 @@ def compare(start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Toke
         batches = _batches(trained, tokens, name=name)
         targets = torch.cat(batches)[:, 1:]
         num_bytes = len(trained.tokenizer.decode(targets[targets >= 0].tolist()).encode())
-        comparisons.append(
-            Comparison(name=name, num_bytes=num_bytes, start=_loss(start, batches), trained=_loss(trained, batches))
-        )
+        before, after = (LossSum.total(batch_losses(model, batches)) for model in (start, trained))
+        comparisons.append(Comparison(name=name, num_bytes=num_bytes, start=before, trained=after))
     return comparisons
 
 
@@ -102,9 +103,9 @@ def in_total(comparisons: Sequence[Comparison], name: str) -> Comparison:
     )
 
 
-def mean_loss(model: TrainedModel, texts: Mapping[str, Tokens]) -> float:
-    """The loss of one model on all texts together. Raises DataError if a text has nothing to predict."""
-    return _loss(model, [batch for name, tokens in texts.items() for batch in _batches(model, tokens, name=name)]).mean
+def text_batches(model: TrainedModel, texts: Mapping[str, Tokens]) -> list[Tensor]:
+    """The batches [B, T + 1] of all texts. Raises DataError if a text has nothing to predict."""
+    return [batch for name, tokens in texts.items() for batch in _batches(model, tokens, name=name)]
 
 
 def _batches(model: TrainedModel, tokens: Tokens, *, name: str) -> list[Tensor]:
@@ -115,10 +116,19 @@ def _batches(model: TrainedModel, tokens: Tokens, *, name: str) -> list[Tensor]:
         raise DataError(f"the first tokens of {name} contain nothing to predict; raise --max-tokens") from None
 
 
+def mean_loss(trained: TrainedModel, batches: Sequence[Tensor]) -> float:
+    """The loss on all batches together, in nats per token."""
+    return LossSum.total(batch_losses(trained, batches)).mean
+
+
 @torch.no_grad()
-def _loss(trained: TrainedModel, batches: Sequence[Tensor]) -> LossSum:
-    def measure(device: torch.device) -> LossSum:
+def batch_losses(trained: TrainedModel, batches: Sequence[Tensor], *, limit_s: float = math.inf) -> list[LossSum]:
+    """The loss on the first batch, and on each further one that begins within `limit_s`."""
+
+    def measure(device: torch.device) -> list[LossSum]:
         model = copy_to(trained.model, device)
-        return LossSum.total(LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in batches)
+        deadline_s = time.monotonic() + limit_s
+        in_time = (batch for number, batch in enumerate(batches) if number == 0 or time.monotonic() < deadline_s)
+        return [LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in in_time]
 
     return run_inference(measure, weight_bytes=least_gpu_bytes(trained.model), wanted=trained.device)

@@ -9,13 +9,18 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
 
 from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE, write_folder
 from llm_node.results.export_options import ExportOptions
-from llm_node.results.model_card import model_card
+from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
-from model.architectures.lora import AdaptedLinear, adapters_of
+from model.architectures.lora import AdaptedLinear
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.chat_files import check_template, with_chat_format
 from model.formats.huggingface_export import (
@@ -25,11 +30,15 @@ from model.formats.huggingface_export import (
     kept_files,
     model_settings,
 )
-from model.formats.merged_weights import OnProgress, merged_weights
+from model.formats.merged_weights import MergedWeight, OnProgress, merged_weights
 from model.formats.published_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
-from model.formats.wrapped_export import adapted_names, export_weights
+from model.formats.weights import TensorType
+from model.formats.wrapped_export import adapted_names, auto_class, export_weights
 from protocol.errors import NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
+
+MAX_FLOAT32_PARAMETERS = 10**9
+"""See `export_dtype`."""
 
 
 def export_model(
@@ -37,12 +46,14 @@ def export_model(
     folder: Path,
     options: ExportOptions,
     *,
+    dtype: Dtype | None = None,
     warn: Callable[[str], None] = lambda _: None,
     on_progress: OnProgress | None = None,
 ) -> list[str]:
     """Write an export, and return the names of its files. After an error, `folder` is as it was before.
 
     Args:
+        dtype: None for `export_dtype`.
         warn: is called with a line for each thing that the model does differently in Ollama.
 
     Raises:
@@ -54,35 +65,76 @@ def export_model(
     if options.base and not manifest.is_fine_tuning:
         raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
     base = _base_for_adapters(trained, options) if options.adapter else ""
-    dtype = _dtype(manifest, options)
+    dtype = dtype or export_dtype(manifest, options)
+    precision = options.quantize or dtype
 
     def write(new: Path) -> None:
         if options.format == "gguf":
             with _naming_the_converter():
-                for warning in _write_for_llama_cpp(new, trained, options, on_progress):
+                for warning in _write_for_llama_cpp(new, trained, precision, on_progress):
                     warn(warning)
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
-            export_adapters(new, _adapters(trained), base=base, files=files, dtype=dtype)
+            revision = _revision(manifest, base)
+            export_adapters(new, peft_adapters(trained), base=base, revision=revision, files=files, dtype=dtype)
         elif isinstance(trained.model, WrappedModel):
             _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:
             weights = merged_weights(trained.model)
             export_huggingface(new, weights=weights, files=_files(trained, dtype), dtype=dtype, on_progress=on_progress)
-        card = model_card(trained, options, base=public_base(trained, options), precision=options.quantize or dtype)
+        loading = _loading(trained, options)
+        card = model_card(trained, options, base=public_base(trained, options), precision=precision, loading=loading)
         (new / CARD_FILE).write_text(card, encoding="utf-8")
 
     kind = "adapter" if options.adapter else options.format
-    identity = f"{manifest.run_id} {kind} {options.quantize or dtype}"
+    identity = f"{manifest.run_id} {kind} {options.quantize or options.dtype or 'default'}"
     return write_folder(folder, write, identity=identity, force=options.force)
 
 
-def _adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
+def peft_adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
+    """The layers that have adapters, by their names in the model that `transformers` loads."""
+    return {name: each for name, each in _layers(trained).items() if isinstance(each, AdaptedLinear)}
+
+
+def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
+    """The modules of the text part that have a weight, by their names in the model that `transformers` loads."""
     if not isinstance(model := trained.model, WrappedModel):
-        return adapters_of(model)
+        return {name: each for name, each in model.named_modules() if hasattr(each, "weight")}
     assert trained.published_files is not None
     names = adapted_names(model, trained.published_files.settings("config.json"))
-    return {names[f"{name}.weight"].removesuffix(".weight"): each for name, each in adapters_of(model.network).items()}
+    modules = {f"{name}.weight": each for name, each in model.network.named_modules()}
+    return {names[name].removesuffix(".weight"): each for name, each in modules.items() if name in names}
+
+
+def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
+    manifest = trained.manifest
+    loading = Loading()
+    if manifest.transformers and trained.published_files:
+        loading = Loading(auto_class=auto_class(trained.published_files.settings("config.json")))
+    if not options.adapter:
+        return loading
+    unquantized = None
+    if needs_quantized_base(manifest):
+        matrices = {name: each for name, each in _layers(trained).items() if each.get_parameter("weight").ndim == 2}
+        linear = {name: each for name, each in matrices.items() if not isinstance(each, nn.Embedding)}
+        unquantized = sorted({"lm_head", *(name for name, each in linear.items() if each.weight.dtype != torch.uint8)})
+    return replace(
+        loading,
+        revision=_revision(manifest, public_base(trained, options)),
+        dtype=export_dtype(manifest, ExportOptions()),
+        unquantized=unquantized,
+    )
+
+
+def needs_quantized_base(manifest: Manifest) -> bool:
+    """Whether the run has quantized its base model, so that a user of its adapters must do the same."""
+    published = manifest.initial_state.published
+    return bool(published and not published.is_4_bit and manifest.stored_bits == 4)
+
+
+def _revision(manifest: Manifest, base: str) -> str:
+    published = manifest.initial_state.published
+    return published.revision if published and published.name == base else ""
 
 
 def _write_wrapped(
@@ -126,7 +178,8 @@ def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
         raise UserError(f"--base {options.base} is neither a folder nor a name like OWNER/MODEL; check its spelling")
     if claimed := public_base(trained, options):
         raise UserError(
-            f"the organiser says that {trained.manifest.name} began with {claimed}, which peft would download and load; "
+            f"the organiser says that {trained.manifest.name} began with {claimed} (revision "
+            f"{_revision(trained.manifest, claimed) or 'main'}), which peft would download and load; "
             f"if you trust that model, add --base {claimed}"
         )
     raise UserError(
@@ -137,22 +190,27 @@ def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
 
 def export_bytes(manifest: Manifest) -> int:
     """The size of the weights in an export with the default options."""
-    return manifest.num_parameters * (4 if _dtype(manifest, ExportOptions()) == "float32" else 2)
+    return manifest.num_parameters * (4 if export_dtype(manifest, ExportOptions()) == "float32" else 2)
 
 
-def _dtype(manifest: Manifest, options: ExportOptions) -> Dtype:
+def export_dtype(manifest: Manifest, options: ExportOptions) -> Dtype:
+    """The default is float32, because fine-tuning changes most weights by less than one step of bfloat16.
+
+    Adapters make larger changes. So a large model with merged adapters is first tried in its published dtype.
+    """
     published = manifest.initial_state.published
-    return options.dtype or (published.dtype if published and not options.adapter else "float32")
+    is_large_merge = (
+        manifest.inner.lora_rank and not options.adapter and manifest.num_parameters > MAX_FLOAT32_PARAMETERS
+    )
+    return options.dtype or (published.dtype if published and is_large_merge else "float32")
 
 
 def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
     """The files beside the weights."""
     manifest = trained.manifest
-    published = manifest.initial_state.published
     template = manifest.tokenizer.chat_template
-    if published and trained.published_files:
-        changed = None if dtype == published.dtype else dtype
-        return with_chat_format(kept_files(trained.published_files, new_dtype=changed), trained.tokenizer, template)
+    if trained.published_files:
+        return with_chat_format(kept_files(trained.published_files, dtype=dtype), trained.tokenizer, template)
     end = manifest.tokenizer.end_of_text
     files = built_files(
         manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype
@@ -171,8 +229,16 @@ def _naming_the_converter() -> Iterator[None]:
         ) from None
 
 
+def gguf_contents(trained: TrainedModel) -> tuple[dict[str, Any], dict[str, MergedWeight]]:
+    """The `settings` and `weights` of `write_gguf`."""
+    if isinstance(model := trained.model, WrappedModel):
+        # This configuration also has the defaults of the settings that the manifest leaves out.
+        return model.network.config.to_dict(), merged_weights(model.network)
+    return model_settings(trained.manifest.model), merged_weights(model)
+
+
 def _write_for_llama_cpp(
-    folder: Path, trained: TrainedModel, options: ExportOptions, on_progress: OnProgress | None
+    folder: Path, trained: TrainedModel, precision: TensorType, on_progress: OnProgress | None
 ) -> list[str]:
     """Returns the warnings about Ollama."""
     from model.formats.gguf_architectures import gguf_architecture  # other formats do not need the package gguf
@@ -184,9 +250,7 @@ def _write_for_llama_cpp(
     source = trained.published_files
     if template := manifest.tokenizer.chat_template:
         check_template(template)
-    model = trained.model
-    # The configuration of a wrapped model also has the defaults of the settings that the manifest leaves out.
-    settings = model.network.config.to_dict() if isinstance(model, WrappedModel) else model_settings(manifest.model)
+    settings, weights = gguf_contents(trained)
     gguf_architecture(settings)  # an unknown family is a better reason than its tokenizer
     begin_id = next(iter(token_ids("bos_token_id", source.settings("config.json"))), None) if source else None
     tokenizer = GgufTokenizer(
@@ -211,9 +275,9 @@ def _write_for_llama_cpp(
     write_gguf(
         folder / GGUF_FILE,
         settings=settings,
-        weights=merged_weights(model.network if isinstance(model, WrappedModel) else model),
+        weights=weights,
         tokenizer=tokenizer,
-        precision=options.quantize or _dtype(manifest, options),
+        precision=precision,
         texts={"general.name": manifest.name, "tokenizer.chat_template": template},
         on_progress=on_progress,
     )

@@ -59,7 +59,7 @@ def folder_for_run(wanted: Path, run: str | None, *, may_rename: bool) -> Path:
     path = Path(os.path.realpath(folder))
     nearest = _nearest_existing(path)
     try:  # the permissions do not tell what root, or a network drive, can write
-        with tempfile.TemporaryDirectory(prefix=f"{_TEMPORARY}{os.getpid()}-", dir=nearest) as trial:
+        with temporary_folder(nearest) as trial:
             (trial / path.relative_to(nearest)).mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UserError(
@@ -116,7 +116,7 @@ def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, 
         _replaceable(folder, identity=identity, force=force)  # before the slow part
         nearest = _nearest_existing(folder)
         _remove_leftovers(nearest)
-        with tempfile.TemporaryDirectory(prefix=f"{_TEMPORARY}{os.getpid()}-", dir=nearest) as temporary:
+        with temporary_folder(nearest) as temporary:
             new = Path(temporary) / "new"
             new.mkdir()
             write(new)
@@ -130,6 +130,19 @@ def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, 
     except OSError as error:
         reason = error.strerror or "the disk is full"  # numpy reports a short write without a reason
         raise UserError(f"cannot export to {folder}: {reason}; free space or name another folder") from None
+
+
+def temporary_folder(parent: Path) -> tempfile.TemporaryDirectory[str]:
+    """A hidden folder. If it cannot be deleted, as on NFS while a file is mapped, the next export does that."""
+    return tempfile.TemporaryDirectory(prefix=f"{_TEMPORARY}{os.getpid()}-", dir=parent, ignore_cleanup_errors=True)
+
+
+def append_to_card(folder: Path, text: str) -> None:
+    """Add text to the model card. The export still counts as unchanged. Raises OSError."""
+    before = (folder / CARD_FILE).stat()
+    with (folder / CARD_FILE).open("a", encoding="utf-8") as file:
+        file.write(text)
+    os.utime(folder / CARD_FILE, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def _finish(new: Path, identity: str) -> list[str]:

@@ -12,7 +12,7 @@ class ExportOptions:
     """What `llm-node export` writes. By default, this is the full model for `transformers`.
 
     Attributes:
-        dtype: None for that of the published model. Models that began with random weights and adapters get float32.
+        dtype: None for one that keeps the training; see `export_dtype`.
         adapter: write only the trained adapters, for `peft`.
         base: the published model's name on the Hub or its folder; empty for the one that the run knows.
         force: replace another model in the folder.

@@ -1,11 +1,11 @@
 """The README.md of an export: the model, its data, its training, and how to use it.
 
 The card says only what this home knows, and says which figures are reports of peers, because those cannot be checked. It
-names no peer and no path of this machine.
+names no peer and no path of this machine. export_check.py appends the loss of the written files.
 """
 
 import json
-import statistics
+from dataclasses import dataclass
 from pathlib import Path
 
 from averaging.defence.reputations import Reputations
@@ -25,7 +25,22 @@ from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import PeerRecord
 
 
-def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, precision: str) -> str:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Loading:
+    """How `transformers` loads a model. All fields but the first describe the base model of adapters.
+
+    Attributes:
+        revision: its commit on the Hub; empty if that is unknown.
+        unquantized: if it must be quantized to 4 bits, the layers that stay as they are.
+    """
+
+    auto_class: str = "AutoModelForCausalLM"
+    revision: str = ""
+    dtype: str = "auto"
+    unquantized: list[str] | None = None
+
+
+def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, precision: str, loading: Loading) -> str:
     """The card as Markdown, with the Hub's metadata at its top.
 
     Args:
@@ -41,7 +56,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         "## Training",
         "\n".join(f"- {fact}" for fact in _training(trained)),
         "## How to use it",
-        _usage(manifest, options),
+        _usage(manifest, options, base=base, loading=loading),
         *_system_prompt(manifest),
     ]
     return "\n\n".join(sections) + "\n"
@@ -73,6 +88,8 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
         origin = f"It is a fine-tune of {source}, whose licence applies."
     if manifest.inner.lora_rank:
         origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."
+    if manifest.stored_bits == 4:
+        origin += " They were trained on frozen weights in 4 bits (NF4), and fit only those weights."
     return (
         f"A {model.family} model with {model.num_parameters:,} parameters, trained peer to peer with llm-node and "
         f"stored in {precision}. {origin} The training sequences had {manifest.inner.sequence_tokens:,} tokens."
@@ -104,9 +121,6 @@ def _data(data: DataSpec) -> str:
 
 def _training(trained: TrainedModel) -> list[str]:
     facts = [f"These are the weights after round {trained.round} of run `{trained.manifest.run_id}`."]
-    if trained.approved_loss is not None:
-        text = "a sample of the training data" if trained.manifest.memorizes else "the organiser's held-out text"
-        facts.append(f"Loss on {text}: {trained.approved_loss:.3f} nats per token.")
     if trained.own_tokens:
         facts.append(f"The peer that exported this model trained on {trained.own_tokens:,} tokens itself.")
     records = _last_records(trained.manifest, trained.run_folder) if trained.run_folder else []
@@ -116,17 +130,6 @@ def _training(trained: TrainedModel) -> list[str]:
             f"{sum(record.tokens for record in records):,} tokens, up to round {max(each.round for each in records)}."
         )
         facts += _claims_by_standing(records, verified=_verified_peers(trained.manifest, trained.run_folder))
-    losses = [
-        ((r.heldout_round, r.frozen_bits), r.heldout_loss)
-        for r in records
-        if r.heldout_round is not None and r.heldout_loss is not None
-    ]
-    if earlier := [key for key, _ in losses if key[0] <= trained.round]:
-        round, bits = max(earlier)
-        peers = "peers" if bits == 16 else f"peers with {bits}-bit frozen weights"
-        median = statistics.median(loss for key, loss in losses if key == (round, bits))
-        kind = trained.manifest.evaluation_set.capitalize()
-        facts.append(f"{kind} loss that {peers} claim for round {round}: {median:.3f} nats per token (median).")
     return facts
 
 
@@ -188,7 +191,7 @@ def _system_prompt(manifest: Manifest) -> list[str]:
     ]
 
 
-def _usage(manifest: Manifest, options: ExportOptions) -> str:
+def _usage(manifest: Manifest, options: ExportOptions, *, base: str, loading: Loading) -> str:
     can_chat = bool(manifest.tokenizer.chat_template)
     if options.format == "gguf":
         prompt = "" if can_chat else ' "Once upon a time"'
@@ -198,7 +201,11 @@ def _usage(manifest: Manifest, options: ExportOptions) -> str:
             f"In this folder, with Ollama:\n\n```sh\nollama create {name} -f {OLLAMA_FILE}\nollama run {name}{prompt}\n"
             f"```\n\nOr with llama.cpp:\n\n```sh\n{llama}\n```"
         )
-    loader = "AutoPeftModelForCausalLM" if options.adapter else "AutoModelForCausalLM"
+    model = (
+        _adapter_code(base, loading)
+        if options.adapter
+        else f"model = transformers.{loading.auto_class}.from_pretrained(path)"
+    )
     inputs = 'inputs = tokenizer("Once upon a time", return_tensors="pt")'
     if can_chat:
         inputs = (
@@ -207,12 +214,30 @@ def _usage(manifest: Manifest, options: ExportOptions) -> str:
             'return_tensors="pt")'
         )
     return f"""```python
-from {"peft" if options.adapter else "transformers"} import {loader}
-from transformers import AutoTokenizer
+import {"peft, " * options.adapter}transformers
 
 path = "."  # this folder, or the model's name on the Hub
-tokenizer = AutoTokenizer.from_pretrained(path)
-model = {loader}.from_pretrained(path)
+tokenizer = transformers.AutoTokenizer.from_pretrained(path)
+{model}
 {inputs}
-print(tokenizer.decode(model.generate(**inputs, max_new_tokens=40)[0]))
+print(tokenizer.decode(model.generate(**inputs.to(model.device), max_new_tokens=40)[0]))
 ```"""
+
+
+def _adapter_code(base: str, loading: Loading) -> str:
+    """Loads the weights on which the adapters were trained. A folder's path is private, so it is read from the settings."""
+    arguments = [json.dumps(base) if base else "peft.PeftConfig.from_pretrained(path).base_model_name_or_path"]
+    if loading.revision:
+        arguments.append(f'revision="{loading.revision}"')
+    arguments.append(f'dtype="{loading.dtype}"')
+    if loading.unquantized is not None:
+        arguments.append(
+            "quantization_config=transformers.BitsAndBytesConfig(\n"
+            f'        load_in_4bit=True, bnb_4bit_quant_type="nf4", llm_int8_skip_modules={json.dumps(loading.unquantized)}\n'
+            "    )"
+        )
+    lines = "".join(f"    {argument},\n" for argument in arguments)
+    return (
+        f"base = transformers.{loading.auto_class}.from_pretrained(\n{lines})\n"
+        "model = peft.PeftModel.from_pretrained(base, path)"
+    )

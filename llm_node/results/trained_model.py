@@ -60,8 +60,6 @@ class TrainedModel:
     known_base: str = ""
     """The absolute path or the Hub name of that model, if `init` has read it in this home."""
     run_folder: Path | None = None
-    approved_loss: float | None = None
-    """The held-out loss of these weights in nats per token, if the bootstrap node has measured it."""
     own_tokens: int = 0
     """Tokens that this peer had trained when it saved these weights."""
     has_diverged: bool = False
@@ -169,18 +167,12 @@ class TrainedModel:
 class _Loaded(NamedTuple):
     weights: dict[str, Tensor]
     round: int
-    approved_loss: float | None = None
     own_tokens: int = 0
     has_diverged: bool = False
 
 
-def load_trained(
-    home: Home, run: str | None, *, round: int | None = None, device: str = "cpu", only_trained: bool = False
-) -> TrainedModel:
+def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
     """The newest model of a run, or the approved one of `round`.
-
-    Args:
-        only_trained: read no frozen weight. The model then cannot compute.
 
     Raises:
         UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or torch cannot use the device.
@@ -193,11 +185,7 @@ def load_trained(
         loaded = _load_approved(manifest, folder, store, round)
     else:
         loaded = _load_checkpoint(manifest, folder, store)
-    if only_trained:
-        model = model_shapes(manifest, None)
-        model.load_state_dict(loaded.weights, strict=False, assign=True)
-    else:
-        model = mapped_model(manifest, store, loaded.weights)
+    model = mapped_model(manifest, store, loaded.weights)
     tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
     state = manifest.initial_state
@@ -211,7 +199,6 @@ def load_trained(
         read_other_parts=functools.partial(other_parts, manifest, store),
         known_base=_noted_base(base_path_file(home.root / "organiser", state)),
         run_folder=folder,
-        approved_loss=loaded.approved_loss,
         own_tokens=loaded.own_tokens,
         has_diverged=loaded.has_diverged,
         device=device,
@@ -238,6 +225,4 @@ def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loa
 def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
     """A model that the bootstrap node has approved."""
     weights, approved = assemble(manifest, folder, store, round=round)
-    return _Loaded(
-        weights, approved.round, approved_loss=approved.loss, has_diverged=swarm_has_diverged(manifest, folder)
-    )
+    return _Loaded(weights, approved.round, has_diverged=swarm_has_diverged(manifest, folder))

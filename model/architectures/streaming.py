@@ -115,9 +115,14 @@ def place(
             vars(module)["forward"] = functools.partial(_forward_on_cpu, module.forward, device)
 
 
+def shallow_copy(model: M) -> M:
+    """A copy that shares the model's tensors."""
+    return copy.deepcopy(model, {id(each): each for each in (*model.parameters(), *model.buffers())})
+
+
 def placed_copy(model: M, device: torch.device, *, num_streamed: int) -> M:
     """Like `place`, but `model` stays as it is. No further copy is made in main memory."""
-    copied = copy.deepcopy(model, {id(each): each for each in (*model.parameters(), *model.buffers())})
+    copied = shallow_copy(model)
     place(copied, device, num_streamed=num_streamed)
     return copied
 

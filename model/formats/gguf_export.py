@@ -1,4 +1,4 @@
-"""Writes a model as a GGUF file, which llama.cpp and Ollama load.
+"""Writes a model as a GGUF file, which llama.cpp and Ollama load, and reads its tensors back.
 
 The `gguf` package writes the container and quantises. llama.cpp's own converter is not used: it is not installable as a
 package, and it refuses every vocabulary that it has not seen before. Tensors are converted and written in pieces.
@@ -8,7 +8,7 @@ gguf_architectures.py lists the kinds of model that can be written.
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, NamedTuple
 
 import gguf
 import numpy as np
@@ -17,12 +17,10 @@ from torch import Tensor
 
 from model.formats.gguf_architectures import Settings, gguf_architecture, head_dim, rope_tensors
 from model.formats.gguf_tokenizer import GgufTokenizer
-from model.formats.merged_weights import MergedWeight, OnProgress
-from model.formats.weights import in_dtype
+from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress
+from model.formats.weights import TensorType, in_dtype
+from model.hardware.mapped_memory import map_file
 from protocol.errors import NoGgufError
-from protocol.run.manifest import Dtype
-
-TensorType = Dtype | Literal["q8_0", "q4_0"]
 
 _TYPE_NAMES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16", "q8_0": "Q8_0", "q4_0": "Q4_0"}
 _ALWAYS_FP32 = "position_embd.weight", "ffn_gate_inp.weight"
@@ -30,6 +28,24 @@ _ALWAYS_FP32 = "position_embd.weight", "ffn_gate_inp.weight"
 _VALUE_TYPES = {int: gguf.GGUFValueType.UINT32, float: gguf.GGUFValueType.FLOAT32, str: gguf.GGUFValueType.STRING}
 _BLOCK = 32
 """Values of a row that share a scale in q8_0 and q4_0."""
+
+
+class _GgufTensor(NamedTuple):
+    """A tensor of the file. `name` is llama.cpp's, and `source` is that of the weight in `transformers`, if it has one."""
+
+    name: str
+    source: str
+    weight: MergedWeight
+    precision: TensorType
+
+    @property
+    def kind(self) -> Any:
+        return gguf.GGMLQuantizationType[_TYPE_NAMES[self.precision]]
+
+    @property
+    def size_bytes(self) -> int:
+        block_values, block_bytes = gguf.GGML_QUANT_SIZES[self.kind]
+        return int(self.weight.shape.numel() // block_values * block_bytes)
 
 
 def write_gguf(
@@ -67,56 +83,104 @@ def write_gguf(
         )
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         tokenizer.add_to(writer)
-        tensors = [
-            (name, each, _precision_of(name, each.shape, precision)) for name, each in _tensors(settings, weights)
-        ]
-        total_bytes = sum(_announce(writer, name, weight.shape, kind) for name, weight, kind in tensors)
+        tensors = [*_tensors(settings, weights, precision)]
+        for each in tensors:
+            writer.add_tensor_info(
+                each.name, each.weight.shape, np.dtype(np.float32), each.size_bytes, raw_dtype=each.kind
+            )
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
+    total_bytes = sum(each.size_bytes for each in tensors)
     written_bytes = 0
     with path.open("ab") as file:  # the writer accepts only whole tensors
         writer.write_padding(file, file.tell())
-        for name, weight, kind in tensors:
-            for piece in _pieces(settings, name, weight):
-                written_bytes += file.write(_encoded(name, piece, kind).data)
+        for tensor in tensors:
+            for piece in _pieces(settings, tensor.name, tensor.weight):
+                written_bytes += file.write(_encoded(tensor, piece).data)
                 if on_progress:
                     on_progress(written_bytes, total_bytes)
             writer.write_padding(file, file.tell())
 
 
-def _tensors(settings: Settings, weights: Mapping[str, MergedWeight]) -> Iterator[tuple[str, MergedWeight]]:
-    """The tensors of the file, with llama.cpp's names."""
+def read_gguf(
+    path: Path, *, settings: Settings, weights: Mapping[str, MergedWeight], precision: TensorType
+) -> dict[str, LazyTensor]:
+    """The values of `weights` in the file that `write_gguf` has written with these arguments. Quantized ones become float16.
+
+    The tensors are found from the end of the file, because `gguf.GGUFReader` makes several arrays for every token.
+    """
+    content = torch.frombuffer(map_file(path), dtype=torch.uint8)
+    start = len(content)
+    parts: dict[str, list[tuple[_GgufTensor, Tensor]]] = {}
+    for tensor in reversed([*_tensors(settings, weights, precision)]):
+        start -= gguf.GGUFWriter.ggml_pad(tensor.size_bytes, gguf.GGUF_DEFAULT_ALIGNMENT)
+        num_experts, num_rows = (1, 1, *tensor.weight.shape)[-3:-1]
+        encoded = content[start : start + tensor.size_bytes].view(num_experts, num_rows, -1)
+        parts.setdefault(tensor.source, []).insert(0, (tensor, encoded))
+
+    def read(source: str) -> LazyTensor:
+        first, experts = parts[source][0]
+        dtype = getattr(torch, first.precision, torch.float16)
+        pieces = (
+            piece.to(dtype)
+            for expert in range(len(experts))
+            for tensor, encoded in parts[source]
+            for piece in _decoded(settings, tensor, encoded[expert])
+        )
+        return LazyTensor(torch.empty(weights[source].shape, dtype=dtype, device="meta"), pieces)
+
+    return {source: read(source) for source in weights}
+
+
+def _tensors(settings: Settings, weights: Mapping[str, MergedWeight], precision: TensorType) -> Iterator[_GgufTensor]:
     architecture = gguf_architecture(settings)
     kind = next(kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name)
     names = gguf.get_tensor_name_map(kind, int(architecture.keys(settings)["block_count"]))
-    yield from ((name, MergedWeight(each)) for name, each in rope_tensors(settings).items())
-    for source, weight in _with_split_experts(weights):
-        name = names.get_name(source, try_suffixes=(".weight", ".bias"))
-        if name is None:
-            raise NoGgufError(f"GGUF has no name for the weight {source}")
-        yield name, weight
+    yield from (_GgufTensor(name, "", MergedWeight(each), "float32") for name, each in rope_tensors(settings).items())
+    for source, whole in weights.items():
+        for part, weight in _split_experts(source, whole):
+            name = names.get_name(part, try_suffixes=(".weight", ".bias"))
+            if name is None:
+                raise NoGgufError(f"GGUF has no name for the weight {part}")
+            yield _GgufTensor(name, source, weight, _precision_of(name, weight.shape, precision))
+
+
+def _layout(settings: Settings, name: str) -> tuple[int, float]:
+    """How llama.cpp's tensor differs: the height of the heads whose rows are reordered (or 0), and an offset of its values.
+
+    We rotate row i of a head with row i + height / 2; llama.cpp's Llama rotates neighbours.
+    """
+    architecture = gguf_architecture(settings)
+    is_rotated = architecture.rotates_neighbours and name.endswith(("attn_q.weight", "attn_k.weight"))
+    return head_dim(settings) if is_rotated else 0, architecture.norm_offset if name.endswith("norm.weight") else 0.0
 
 
 def _pieces(settings: Settings, name: str, weight: MergedWeight) -> Iterator[Tensor]:
     """The rows of a tensor in fp32, in llama.cpp's layout."""
-    architecture = gguf_architecture(settings)
-    is_rotated = architecture.rotates_neighbours and name.endswith(("attn_q.weight", "attn_k.weight"))
-    for piece in weight.pieces(row_multiple=head_dim(settings) if is_rotated else 1):
+    height, offset = _layout(settings, name)
+    for piece in weight.pieces(row_multiple=height or 1):
         piece = piece.to("cpu", torch.float32)
-        if is_rotated:
-            piece = _with_adjacent_pairs(piece, head_dim(settings))
-        yield piece + architecture.norm_offset if name.endswith("norm.weight") else piece
+        if height:
+            piece = piece.reshape(-1, 2, height // 2, piece.shape[1]).transpose(1, 2).flatten(0, 2)
+        yield piece + offset if offset else piece
 
 
-def _with_split_experts(weights: Mapping[str, MergedWeight]) -> Iterator[tuple[str, MergedWeight]]:
+def _decoded(settings: Settings, tensor: _GgufTensor, encoded: Tensor) -> Iterator[Tensor]:
+    """The inverse of `_pieces` and `_encoded`, for the bytes [rows, bytes per row] of a matrix."""
+    height, offset = _layout(settings, tensor.name)
+    for rows in MergedWeight(encoded).pieces(row_multiple=height or 1):
+        piece = torch.from_numpy(gguf.dequantize(rows.numpy(), tensor.kind)) - offset
+        yield piece.reshape(-1, height // 2, 2, piece.shape[1]).transpose(1, 2).flatten(0, 2) if height else piece
+
+
+def _split_experts(name: str, weight: MergedWeight) -> Iterator[tuple[str, MergedWeight]]:
     """transformers keeps two matrices of all experts in one tensor [experts, 2 · width, inputs]. llama.cpp needs two."""
-    for name, weight in weights.items():
-        if name.endswith("experts.gate_up_proj") and isinstance(weight.source, Tensor):
-            for part, half in zip(("gate_proj", "up_proj"), weight.source.chunk(2, dim=1), strict=True):
-                yield name.replace("gate_up_proj", f"{part}.weight"), MergedWeight(half)
-        else:
-            yield f"{name}.weight" if name.endswith("experts.down_proj") else name, weight
+    if name.endswith("experts.gate_up_proj") and isinstance(weight.source, Tensor):
+        for part, half in zip(("gate_proj", "up_proj"), weight.source.chunk(2, dim=1), strict=True):
+            yield name.replace("gate_up_proj", f"{part}.weight"), MergedWeight(half)
+    else:
+        yield f"{name}.weight" if name.endswith("experts.down_proj") else name, weight
 
 
 def _precision_of(name: str, shape: torch.Size, wanted: TensorType) -> TensorType:
@@ -129,22 +193,7 @@ def _precision_of(name: str, shape: torch.Size, wanted: TensorType) -> TensorTyp
     return wanted if name.startswith("blk.") else "q8_0"  # errors of the head change the logits directly
 
 
-def _announce(writer: gguf.GGUFWriter, name: str, shape: torch.Size, precision: TensorType) -> int:
-    """Returns the size of the tensor in bytes."""
-    kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
-    block_values, block_bytes = gguf.GGML_QUANT_SIZES[kind]
-    num_bytes = shape.numel() // block_values * block_bytes
-    writer.add_tensor_info(name, tuple(shape), np.dtype(np.float32), num_bytes, raw_dtype=kind)
-    return int(num_bytes)
-
-
-def _with_adjacent_pairs(weight: Tensor, width: int) -> Tensor:
-    """Reorder the rows of each head. We rotate row i with row i + width / 2; llama.cpp's Llama rotates neighbours."""
-    return weight.reshape(-1, 2, width // 2, weight.shape[1]).transpose(1, 2).flatten(0, 2)
-
-
-def _encoded(name: str, weight: Tensor, precision: TensorType) -> np.ndarray[Any, Any]:
-    if precision == "q8_0" or precision == "q4_0":
-        kind = gguf.GGMLQuantizationType[_TYPE_NAMES[precision]]
-        return np.ascontiguousarray(gguf.quantize(weight.contiguous().numpy(), kind))
-    return in_dtype(name, weight, precision).contiguous().view(torch.uint8).numpy()
+def _encoded(tensor: _GgufTensor, piece: Tensor) -> np.ndarray[Any, Any]:
+    if tensor.precision == "q8_0" or tensor.precision == "q4_0":
+        return np.ascontiguousarray(gguf.quantize(piece.contiguous().numpy(), tensor.kind))
+    return in_dtype(tensor.name, piece, tensor.precision).contiguous().view(torch.uint8).numpy()

@@ -6,7 +6,7 @@ that a run began with (`kept_files`), or are made from the manifest (`built_file
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,8 @@ from model.data.tokenizer_limits import checked_document
 from model.formats.huggingface import LLAMA3_ROPE, OWN_MODEL_KEY
 from model.formats.merged_weights import MergedWeight, OnProgress, write_safetensors
 from model.formats.published_files import PublishedFiles, json_file
+from model.formats.weights import decode_tensors
+from model.hardware.mapped_memory import map_file
 from protocol.errors import DataError
 from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
@@ -41,11 +43,11 @@ def export_huggingface(
     _write(folder / "model.safetensors", weights, files, dtype, on_progress)
 
 
-def kept_files(source: PublishedFiles, *, new_dtype: Dtype | None) -> dict[str, bytes]:
+def kept_files(source: PublishedFiles, *, dtype: Dtype) -> dict[str, bytes]:
     """The files of a published model for its export, by name.
 
     Args:
-        new_dtype: replaces the dtype in config.json.
+        dtype: replaces every dtype in config.json. `transformers` rounds the weights to that one when it loads them.
 
     Raises:
         DataError: its tokenizer could use up the memory of the program that loads it.
@@ -53,11 +55,16 @@ def kept_files(source: PublishedFiles, *, new_dtype: Dtype | None) -> dict[str, 
     files = dict(source.files)
     if "tokenizer.json" in files:
         checked_document(files["tokenizer.json"])
-    if new_dtype:
-        config = source.settings("config.json")
-        keys = config.keys() & {"dtype", "torch_dtype"} or {"torch_dtype"}
-        files["config.json"] = json_file(config | dict.fromkeys(keys, new_dtype))
+    config = source.settings("config.json")
+    if (changed := _with_dtype(config, dtype)) != config:
+        files["config.json"] = json_file(changed)
     return files
+
+
+def _with_dtype(config: Mapping[str, Any], dtype: Dtype, *, is_part: bool = False) -> dict[str, Any]:
+    parts = {key: _with_dtype(each, dtype, is_part=True) for key, each in config.items() if isinstance(each, dict)}
+    keys = config.keys() & {"dtype", "torch_dtype"} or ([] if is_part else ["torch_dtype"])
+    return {**config, **parts, **dict.fromkeys(keys, dtype)}
 
 
 def built_files(
@@ -108,6 +115,7 @@ def export_adapters(
     adapters: Mapping[str, AdaptedLinear],
     *,
     base: str,
+    revision: str = "",
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
 ) -> None:
@@ -116,20 +124,18 @@ def export_adapters(
     Args:
         adapters: by the names of their layers in that model.
         base: that model's name on the Hub, or its folder.
+        revision: its commit on the Hub; empty if that is unknown.
         files: further files, such as those of the tokenizer.
 
     Raises:
         OSError: the folder cannot be written.
     """
-    weights = {
-        f"base_model.model.{name}.{matrix}.weight": MergedWeight(layer.get_parameter(matrix))
-        for name, layer in adapters.items()
-        for matrix in ("lora_A", "lora_B")
-    }
+    weights = {key: MergedWeight(layer.get_parameter(matrix)) for key, layer, matrix in _adapter_matrices(adapters)}
     rank = next(iter(adapters.values())).lora_A.shape[0]
     settings = {
         "peft_type": "LORA",
         "base_model_name_or_path": base,
+        "revision": revision or None,
         "task_type": "CAUSAL_LM",
         "r": rank,
         "lora_alpha": SCALE * rank,
@@ -137,6 +143,20 @@ def export_adapters(
     }
     files = {**files, "adapter_config.json": json_file(settings)}
     _write(folder / "adapter_model.safetensors", weights, files, dtype)
+
+
+def load_adapters(folder: Path, adapters: Mapping[str, AdaptedLinear]) -> None:
+    """Give these layers the matrices that `export_adapters` has written. Raises OSError or CheckpointError."""
+    tensors = decode_tensors(map_file(folder / "adapter_model.safetensors"))
+    for key, layer, matrix in _adapter_matrices(adapters):
+        layer.load_state_dict({matrix: tensors[key].float()}, strict=False, assign=True)
+
+
+def _adapter_matrices(adapters: Mapping[str, AdaptedLinear]) -> Iterator[tuple[str, AdaptedLinear, str]]:
+    """For each matrix its name in the file, its layer, and its name in that layer."""
+    for name, layer in adapters.items():
+        for matrix in ("lora_A", "lora_B"):
+            yield f"base_model.model.{name}.{matrix}.weight", layer, matrix
 
 
 def _write(

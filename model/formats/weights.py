@@ -9,7 +9,7 @@ import json
 import math
 import warnings
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -30,6 +30,7 @@ _MAX_DIMENSIONS = 8
 _CHUNK_BYTES = 4 << 20
 
 Buffer = bytes | bytearray | memoryview
+TensorType = Dtype | Literal["q8_0", "q4_0"]
 
 
 def encode_chunks(tensors: Mapping[str, Tensor], *, metadata: Mapping[str, str] | None = None) -> Iterator[Buffer]:

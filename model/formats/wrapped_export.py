@@ -17,8 +17,11 @@ from torch import Tensor
 from model.architectures.wrapped.network import empty_model, parse_config, quiet_and_offline
 from model.architectures.wrapped.trial import try_building
 from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.formats.conversion import Conversion
+from model.formats.huggingface import local_sources, read_json
 from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress, merged_weights, write_safetensors
-from model.formats.wrapped_import import names_in_whole
+from model.formats.published_tensors import PublishedTensors
+from model.formats.wrapped_import import names_in_whole, plan_wrapped
 from model.hardware.mapped_memory import release_pages
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.run.manifest import Dtype
@@ -103,9 +106,33 @@ def _reverted(whole: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         raise DataError(f"the model cannot be saved ({one_line(error)}); tell the organiser") from None
 
 
+def read_weights(folder: Path, model: WrappedModel) -> Iterator[dict[str, Tensor | LazyTensor]]:
+    """Read the text part of an export as `init` reads a published model, layer by layer, with the names of `model`.
+
+    Tensors that need no conversion are views of the file. Raises DataError if the file does not fit the model.
+    """
+    tensors = PublishedTensors(local_sources(folder), model=str(folder))
+    config = read_json(folder / "config.json")
+    conversion = Conversion(tensors, is_frozen=False)
+    for file in plan_wrapped(conversion, model.config, config=config, plain_layers=model.findings.plain_layers)[:-1]:
+        with tensors.opened(file.sources) as published:
+            built = {name: each.whole() for name, each in file.build(published).items()}
+            mapped = set(published.values())
+            yield {
+                name: each if each in mapped else LazyTensor(each.to("meta"), [each]) for name, each in built.items()
+            }
+
+
+def auto_class(settings: Mapping[str, Any]) -> str:
+    """The name of the class of `transformers` that loads the model with this config.json."""
+    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+    is_causal = str(settings.get("model_type")) in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    return "AutoModelForCausalLM" if is_causal else "AutoModelForMultimodalLM"
+
+
 def adapted_names(model: WrappedModel, settings: Mapping[str, Any]) -> dict[str, str]:
-    """For each weight of `model.network`, its name in the model that `AutoModelForCausalLM` loads. If that cannot load the
-    model, its name in the model with all parts."""
+    """For each weight of `model.network`, its name in the model that `auto_class` loads."""
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
     whole, names = _whole_model(model, settings)

@@ -59,10 +59,16 @@ def mapped_model(manifest: Manifest, store: BlobStore, trained: Mapping[str, Ten
         load_buffers(model, manifest, store)
     if manifest.inner.lora_rank:
         WeightFiles(model, manifest, store).load()
-    matrices = frozen_matrices(model)
-    weights = {name: each if model.get_parameter(name) in matrices else each.float() for name, each in trained.items()}
-    model.load_state_dict(weights, strict=False, assign=True)
+    assign_frozen(model, trained)
     return model
+
+
+def assign_frozen(model: LanguageModel, tensors: Mapping[str, Tensor]) -> None:
+    """Freeze the model, and give it these parameters and buffers. Matrices are not copied, so they may be views of files."""
+    matrices = frozen_matrices(model.requires_grad_(requires_grad=False))
+    old = model.state_dict(keep_vars=True)
+    new = {name: each if old[name] in matrices else each.to(old[name].dtype) for name, each in tensors.items()}
+    model.load_state_dict(new, strict=False, assign=True)
 
 
 def mapped_initial_model(manifest: Manifest, store: BlobStore) -> LanguageModel:

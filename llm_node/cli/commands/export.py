@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from llm_node.cli.commands.trained_model import DeviceOption
 from llm_node.cli.options import HomeOption, RunOption, folder_option
 from llm_node.cli.output import say
 from protocol.errors import UserError
@@ -23,7 +24,11 @@ def export(
     ] = "huggingface",
     dtype: Annotated[
         Literal["float32", "float16", "bfloat16"] | None,
-        typer.Option("--dtype", help="Precision of the weights [default: that of the published model, else float32]"),
+        typer.Option(
+            "--dtype",
+            help="Precision of the weights [default: float32; a model of over 1B parameters with --lora keeps its published "
+            "dtype, unless that raises the loss]",
+        ),
     ] = None,
     quantize: Annotated[
         Literal["q8_0", "q4_0"] | None, typer.Option("--quantize", help="Use 8 or 4 bits per weight in a GGUF file.")
@@ -50,17 +55,19 @@ def export(
             "--round", min=0, help="Write this one of the organiser's `llm-node checkpoints` [default: the newest]"
         ),
     ] = None,
+    device: DeviceOption = "auto",
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Write the trained model to a folder, for Hugging Face transformers or for llama.cpp and Ollama. A custom model
-    becomes a state dict in a safetensors file.
+    """Write the trained model to a folder, for Hugging Face transformers or for llama.cpp and Ollama, and measure the
+    loss of the written files. A custom model becomes a state dict in a safetensors file.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
     from llm_node.cli.reports.data_report import export_bar
     from llm_node.results.custom_export import WEIGHTS_FILE, export_custom
-    from llm_node.results.export import export_model, public_base
+    from llm_node.results.export import needs_quantized_base, public_base
+    from llm_node.results.export_check import export_and_check
     from llm_node.results.export_options import ExportOptions
     from llm_node.results.trained_model import load_trained
     from model.formats.hub_download import plain_name
@@ -79,20 +86,21 @@ def export(
         if has_diverged:
             _warn_of_divergence(manifest.divergence_remedy)
         return
-    trained = load_trained(place, run, round=round, only_trained=adapter)
+    trained = load_trained(place, run, round=round, device=device)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
         raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")
-    warnings: list[str] = []
-    with export_bar() as on_progress:
-        names = export_model(trained, folder, options, warn=warnings.append, on_progress=on_progress)
-    for line in warnings:
-        say(f"warning: {line}")
-    advice = "AutoPeftModelForCausalLM" if adapter else "AutoModelForCausalLM"
-    advice += ".from_pretrained can load this folder."
+    names, check = export_and_check(trained, folder, options, say=say, progress_bar=export_bar)
+    advice = "Its README.md has the code that loads it."
+    if adapter and needs_quantized_base(manifest):
+        advice = (
+            "They need their base model in 4 bits, so load them with the code in README.md, and not with AutoPeftModel."
+        )
     if format == "gguf":
         advice = f"For Ollama, run: ollama create my-model -f {shlex.quote(str(folder / 'Modelfile'))}"
     what = "adapters" if adapter else "model"
     say(f"Wrote {folder}: the {what} of run {trained.manifest.name} after round {trained.round}. {advice}")
+    if check:
+        say(check.loss_line)
     if trained.has_diverged:
         _warn_of_divergence(manifest.divergence_remedy)
     if push_to_hub is not None:

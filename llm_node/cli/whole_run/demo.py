@@ -19,7 +19,7 @@ from llm_node.cli.whole_run.demo_answers import answer_lines, score_skills
 from llm_node.cli.whole_run.demo_skills import Skill, make_skills, write_conversations
 from llm_node.cli.whole_run.train import Hosting, LocalRun
 from llm_node.results.evaluation import starting_model
-from llm_node.results.export import export_model
+from llm_node.results.export_check import export_and_check
 from llm_node.results.export_options import ExportOptions
 from model.hardware.devices import num_cores
 from model.training.speed_trial import FLOPS_PER_WEIGHT, measure_speed
@@ -70,7 +70,8 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
     run.say("", "Testing the model")
     torch.set_num_threads(1)  # for so small a model, further threads mostly wait for each other
     trained = run.load_final(device="cpu")
-    export_model(trained, folder / "exported", ExportOptions())
+    _, check = export_and_check(trained, folder / "exported", ExportOptions(), say=run.say)
+    trained = check.exported if check else trained
     scores = score_skills(starting_model(trained, blobs_of(home.run(run.manifest.run_id))), trained, skills)
     result = _result(summaries) | {
         "right_answers": {score.name: score.num_right_after for score in scores},

@@ -3,7 +3,7 @@
     prepare (`init`) ─► publish (`bootstrap`) ─► train (`join`) ─► `export`, and compare with the initial model
 
 The peer runs in this process and shows its live panel. The bootstrap node is a child process, so that its checks and its
-status page do not hold up training. After the export, `result_lines` shows the loss before and after, a few answers,
+status page do not hold up training. `result_lines` describes the written model: its loss, a few answers,
 and what a chat model has forgotten. Ctrl-C skips that.
 """
 
@@ -36,7 +36,8 @@ from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
 from llm_node.results.evaluation import heldout_tokens, mean_loss, starting_model
 from llm_node.results.examples import write_examples
-from llm_node.results.export import export_bytes, export_model
+from llm_node.results.export import export_bytes
+from llm_node.results.export_check import ExportCheck, export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.forgetting import ask_general_questions
@@ -212,11 +213,14 @@ class LocalRun:
         """Write the final model, and print what it has learnt. `summary` is the result of `train`, if that has run."""
         trained = self.load_final(device=device)
         self.say("", "Exporting the model")
-        with export_bar() as on_progress:
-            export_model(trained, folder, ExportOptions(), on_progress=on_progress)
+        _, check = export_and_check(trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar)
         try:
             self.say(f"The model is in {folder}; transformers can load it.")
-            for line in result_lines(trained, self._folder, summary=summary):
+            for line in (
+                result_lines(check, self._folder, initial_loss=summary.initial_loss if summary else None)
+                if check
+                else ()
+            ):
                 self.say(line)
         except KeyboardInterrupt:
             self.say("", "Skipped the comparison with the initial model; `llm-node evaluate` makes one.")
@@ -270,32 +274,28 @@ def run_training(
     )
 
 
-def result_lines(trained: TrainedModel, folder: Path, *, summary: Summary | None = None) -> Iterator[str]:
-    """Compare the final model with the initial one. `folder` is that of the run in the organiser's home."""
+def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None = None) -> Iterator[str]:
+    """Compare the exported model with the initial one.
+
+    Args:
+        folder: that of the run in the organiser's home.
+        initial_loss: the peer's measurement before its first step, if it has one.
+    """
+    trained = check.exported
     manifest = trained.manifest
     store = blobs_of(folder)
-    yield "Comparing it with the initial model; Ctrl-C skips this"
-    before = after = None
-    # The peer has measured this model. Stages measure only a few micro-batches, with rounded activations.
-    if summary is not None and summary.is_handed_over and not summary.divergence and not manifest.stages:
-        before, after = summary.initial_loss, summary.heldout_loss_end
-        is_quantized = summary.frozen_bits != manifest.stored_bits
-        if before is not None and after is not None:
-            note = f" (measured with {summary.frozen_bits}-bit frozen weights, not on the export)" * is_quantized
-            yield from _loss_lines(trained, folder, before=before, after=after, note=note)
-        elif is_quantized:  # losses with different bits cannot be compared
-            before = after = None
+    # Stages measure only a few micro-batches, with rounded activations.
+    before = None if manifest.stages or check.limit_note else initial_loss
     try:
         # Random weights are needed only for their loss, and making them takes time and disk space.
         start = starting_model(trained, store) if manifest.is_fine_tuning or before is None else trained
     except UserError as error:
+        yield check.loss_line
         yield f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."
         return
     heldout = heldout_tokens(trained, store)
-    if before is None or after is None:
-        before = mean_loss(start, heldout) if before is None else before
-        after = mean_loss(trained, heldout) if after is None else after
-        yield from _loss_lines(trained, folder, before=before, after=after)
+    before = mean_loss(start, check.batches) if before is None else before
+    yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
     for example in write_examples(start, trained, np.concatenate([*heldout.values()]), limit_s=EXAMPLES_S):
         yield from example_lines(example)
     try:
@@ -308,7 +308,7 @@ def result_lines(trained: TrainedModel, folder: Path, *, summary: Summary | None
         yield from ("", *general)
 
 
-def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: float, note: str = "") -> list[str]:
+def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: float, note: str) -> list[str]:
     manifest = trained.manifest
     approved = ControlFile(folder, manifest).read().approved
     num_steps = approved.ledger.num_steps if approved is not None and approved.round == trained.round else 0

@@ -8,6 +8,8 @@ from typing import Any
 import torch
 
 from bootstrap.creation.new_run import make_run
+from llm_node.results.export_check import ExportCheck, export_and_check
+from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from model.formats.checkpoint import save_checkpoint
 from model.training.flat_parameters import FlatParameters
@@ -34,6 +36,14 @@ def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **ch
     meta = {"round": 1, "tokens": 0, "losses": {}, "num_rollbacks": 0, "ledger": "{}"}
     save_checkpoint(home.run(manifest.run_id) / "checkpoints", {"ema": weights}, meta, generation=1)
     return load_trained(home, None)
+
+
+def checked(trained: TrainedModel, folder: Path, **options: Any) -> ExportCheck:
+    """Export the model with these `ExportOptions`, and measure it."""
+    lines: list[str] = []
+    _, check = export_and_check(trained, folder, ExportOptions(**options), say=lines.append)
+    assert check, lines
+    return check
 
 
 def with_template(trained: TrainedModel, template: str) -> TrainedModel:

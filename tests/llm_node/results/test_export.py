@@ -54,14 +54,14 @@ def changed_files(source: Path, export: Path) -> set[str]:
 def test_only_the_weights_and_the_card_differ_from_the_source(
     source: Path, tuned: TrainedModel, tmp_path: Path
 ) -> None:
-    export_model(tuned, tmp_path, ExportOptions())
+    export_model(tuned, tmp_path, ExportOptions(dtype="bfloat16"))
     assert changed_files(source, tmp_path) == {"model.safetensors", "README.md"}
     assert {weight.dtype for weight in load_file(tmp_path / "model.safetensors").values()} == {torch.bfloat16}
     assert in_transformers(tmp_path).generation_config.eos_token_id == [0, 7]
 
 
-def test_another_dtype_changes_only_that_setting(source: Path, tuned: TrainedModel, tmp_path: Path) -> None:
-    export_model(tuned, tmp_path, ExportOptions(dtype="float32"))
+def test_the_default_dtype_changes_only_that_setting(source: Path, tuned: TrainedModel, tmp_path: Path) -> None:
+    export_model(tuned, tmp_path, ExportOptions())
     assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "config.json"}
     before, after = (json.loads((folder / "config.json").read_text()) for folder in (source, tmp_path))
     assert after == before | {"dtype": "float32"}
@@ -73,7 +73,7 @@ def test_the_template_of_the_run_is_added_if_the_source_has_none(
 ) -> None:
     from transformers import AutoTokenizer
 
-    export_model(with_template(tuned, TEMPLATE), tmp_path, ExportOptions())
+    export_model(with_template(tuned, TEMPLATE), tmp_path, ExportOptions(dtype="bfloat16"))
     assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "chat_template.jinja"}
     assert AutoTokenizer.from_pretrained(tmp_path).chat_template == TEMPLATE
 
@@ -91,7 +91,7 @@ def test_a_gguf_export_keeps_end_tokens_sampling_settings_and_template(tuned: Tr
     reader = gguf.GGUFReader(tmp_path / "model.gguf")
     keys = "ggml.eos_token_id", "ggml.eot_token_id", "chat_template"
     assert [reader.fields[f"tokenizer.{key}"].contents() for key in keys] == [0, 7, TEMPLATE]
-    assert {tensor.tensor_type.name for tensor in reader.tensors} == {"BF16", "F32"}
+    assert {tensor.tensor_type.name for tensor in reader.tensors} == {"F32"}
     assert "PARAMETER temperature 0.6\nPARAMETER top_p 0.9\n" in (tmp_path / "Modelfile").read_text()
 
 

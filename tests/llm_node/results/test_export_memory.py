@@ -1,11 +1,10 @@
-"""An export never holds the whole model, and one of adapters reads no frozen weight."""
+"""An export never holds the whole model."""
 
 from pathlib import Path
 from typing import Any, Literal
 
 import pytest
 import torch
-from safetensors.torch import load_file
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -13,9 +12,6 @@ from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.lora import adapters_of
-from node.runtime.home import blobs_of
-from protocol.identity import BlobId
-from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.node.peer.test_published_models import published
@@ -81,14 +77,3 @@ def test_small_pieces_give_the_same_file_with_little_memory(
     assert 0 < memory.peak_bytes < 2 * layer_bytes < 4 * 8192 * tuned.manifest.model.hidden_size
     assert fractions == sorted(fractions)
     assert fractions[-1] == 1.0
-
-
-def test_adapters_are_exported_without_the_frozen_weights(tuned: TrainedModel, tmp_path: Path) -> None:
-    export_model(tuned, tmp_path / "with", ExportOptions(adapter=True))
-    assert tuned.run_folder
-    for file in set(tuned.manifest.initial_state.files):
-        blobs_of(tuned.run_folder).path(BlobId(file)).unlink()
-    with trials_in_this_process():
-        done("export", tmp_path / "without", "--adapter", f"--home={tmp_path / 'home'}")
-    found, expected = (load_file(tmp_path / name / "adapter_model.safetensors") for name in ("without", "with"))
-    torch.testing.assert_close(found, expected, rtol=0, atol=0)

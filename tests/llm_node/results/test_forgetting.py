@@ -18,7 +18,7 @@ from llm_node.results.trained_model import TrainedModel, load_trained
 from node.runtime.home import Home
 from protocol.errors import UserError
 from tests.llm_node.cli.runner import done
-from tests.llm_node.results.exports import started, with_template
+from tests.llm_node.results.exports import checked, started, with_template
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,10 @@ def test_both_commands_show_a_lost_answer_and_the_remedy(folder: Path, trained: 
     knowing(range(1, 8), [1])
     assert trained.run_folder
     home = f"--home={folder / 'home'}"
-    for shown in ("\n".join(result_lines(trained, trained.run_folder)), done("evaluate", home)):
+    for shown in (
+        "\n".join(result_lines(checked(trained, folder / "out"), trained.run_folder)),
+        done("evaluate", home),
+    ):
         assert "General questions: 1 of 10 right\n" in shown
         assert "prompt  Who wrote Hamlet?\n  before  It is Shakespeare …\n  after   card_expired" in shown
         assert "Use it only for that task, and the initial model for everything else." in shown
@@ -107,35 +110,32 @@ def test_a_new_model_and_one_for_plain_text_have_nothing_to_forget(
 
 
 def test_answers_that_run_out_of_time_do_not_count_as_forgotten(
-    trained: TrainedModel, monkeypatch: pytest.MonkeyPatch
+    folder: Path, trained: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("llm_node.results.forgetting.MIN_PARAMETERS", 0)
     monkeypatch.setattr("llm_node.cli.whole_run.train.QUESTIONS_S", 0.0)
     assert trained.run_folder
-    assert [*result_lines(trained, trained.run_folder)][-1].startswith("General questions take too long")
+    assert [*result_lines(checked(trained, folder / "out"), trained.run_folder)][-1].startswith(
+        "General questions take too long"
+    )
 
 
-@pytest.mark.parametrize(
-    ("changes", "num_losses"),
-    [
-        ({}, 0),
-        ({"initial_loss": None}, 1),
-        ({"initial_loss": None, "frozen_bits": 4}, 2),
-        ({"is_handed_over": False}, 2),
-        ({"divergence": "Roll back"}, 2),
-    ],
-)
-def test_train_does_not_repeat_the_evaluations_of_its_peer(
-    trained: TrainedModel, monkeypatch: pytest.MonkeyPatch, changes: dict[str, object], num_losses: int
+@pytest.mark.parametrize(("initial_loss", "note", "num_losses"), [(20.0, "", 0), (None, "", 1), (20.0, " (a part)", 1)])
+def test_train_takes_only_the_initial_loss_from_its_peer(
+    trained: TrainedModel,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    initial_loss: float | None,
+    note: str,
+    num_losses: int,
 ) -> None:
     monkeypatch.setattr("llm_node.cli.whole_run.train.mean_loss", counted := Mock(wraps=mean_loss))
-    summary = Mock(initial_loss=20.0, heldout_loss_end=10.0, is_handed_over=True, divergence="", frozen_bits=16)
-    summary.configure_mock(**changes)
+    check = replace(checked(trained, tmp_path), loss=10.0, limit_note=note)
     assert trained.run_folder
-    line = next(each for each in result_lines(trained, trained.run_folder, summary=summary) if "loss:" in each)
-    assert "frozen weights" not in line
+    line = next(result_lines(check, trained.run_folder, initial_loss=initial_loss))
+    assert line.endswith(f" before, 10.000 after{note}")
     assert counted.call_count == num_losses
-    assert ("loss: 20.000 before, 10.000 after" in line) == (num_losses == 0)
+    assert ("20.000 before" in line) == (num_losses == 0)
 
 
 def test_ctrl_c_skips_the_questions_and_keeps_the_export(
@@ -150,15 +150,14 @@ def test_ctrl_c_skips_the_questions_and_keeps_the_export(
     assert shown[-1].startswith("Skipped")
 
 
-def test_known_losses_need_no_initial_model_and_name_their_bits(
-    trained: TrainedModel, monkeypatch: pytest.MonkeyPatch
+def test_the_loss_of_the_export_needs_no_initial_model(
+    folder: Path, trained: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("llm_node.cli.whole_run.train.starting_model", Mock(side_effect=UserError("no memory")))
-    summary = Mock(initial_loss=20.0, heldout_loss_end=10.0, is_handed_over=True, divergence="", frozen_bits=4)
     assert trained.run_folder
-    hint, losses, *_ = result_lines(trained, trained.run_folder, summary=summary)
-    assert "Ctrl-C" in hint
-    assert losses.endswith("4-bit frozen weights, not on the export)")
+    loss, warning = result_lines(checked(trained, folder / "out"), trained.run_folder)
+    assert loss.startswith("Held-out loss of the export: ")
+    assert "no memory" in warning
 
 
 @pytest.mark.parametrize(("before", "warning"), [([0], "may have forgotten"), ([0, 2, 3], "has forgotten")])

@@ -24,6 +24,7 @@ from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
 from tests.llm_node.cli.runner import done
+from tests.llm_node.results.exports import checked
 from tests.node.learners.pipeline.stage_backups import approve
 from tests.node.runs import write_corpus
 from tests.own_memory import watching_memory
@@ -77,9 +78,9 @@ def use_run(folder: Path, *, model: str) -> None:
     loss = json.loads(command("evaluate", "--json", "--device=cpu"))["heldout"]["loss"]
     assert loss["start"] == pytest.approx(loss["trained"], abs=1e-4)
     command("generate", "--max-tokens=2", "--skip-stages=5", "--device=cpu")
-    command("export", folder / "gguf", "--format=gguf", "--dtype=bfloat16")
-    command("export", folder / "export", "--dtype=bfloat16")
-    assert " before, " in in_little_memory(lambda: "".join(train.result_lines(load_trained(home, None), run_folder)))
+    assert "loss of the export" in command("export", folder / "gguf", "--format=gguf", "--dtype=bfloat16")
+    check = in_little_memory(lambda: checked(load_trained(home, None), folder / "export", dtype="bfloat16"))
+    assert " before, " in in_little_memory(lambda: "".join(train.result_lines(check, run_folder)))
 
 
 def test_no_command_holds_the_whole_model(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from llm_node.results.export_options import ExportOptions
-from llm_node.results.model_card import model_card
+from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import load_trained
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
@@ -23,7 +23,11 @@ from tests.protocol.samples import identity, record
 def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
     learner.state.tokens = 12_345
     card = model_card(
-        load_trained(left_home(tmp_path, run, learner), None), ExportOptions(), base="", precision="float32"
+        load_trained(left_home(tmp_path, run, learner), None),
+        ExportOptions(),
+        base="",
+        precision="float32",
+        loading=Loading(),
     )
     assert "trained on 12,345 tokens itself" in card
     assert f"{run[0].manifest.data.train_tokens:,} tokens of data" in card
@@ -31,7 +35,7 @@ def test_a_volunteers_card_has_only_its_own_tokens(tmp_path: Path, run: Run, lea
     assert "Peers" not in card
 
 
-def test_the_organisers_card_separates_its_measurement_from_claims(
+def test_the_organisers_card_marks_the_figures_of_peers_as_claims(
     tmp_path: Path, run: Run, learner: FullModelLearner
 ) -> None:
     home = left_home(tmp_path, run, learner, num_checkpoints=0)
@@ -47,10 +51,9 @@ def test_the_organisers_card_separates_its_measurement_from_claims(
             for number, (tokens, round, loss) in enumerate(claims, 1)
         ]
         history.observe(records, now_s=0.0)
-    card = model_card(load_trained(home, None), ExportOptions(), base="", precision="float32")
-    assert "organiser's held-out text: 2.500 nats" in card
+    card = model_card(load_trained(home, None), ExportOptions(), base="", precision="float32", loading=Loading())
     assert "Peers that claim to have trained: 3. Together they claim 7,000 tokens, up to round 5." in card
-    assert "peers claim for round 4: 2.500" in card
+    assert "2.500" not in card, "neither the approved loss nor a claimed one is that of the export"
 
 
 def test_the_card_tells_verified_peers_from_others_long_after_they_have_left(
@@ -62,7 +65,7 @@ def test_the_card_tells_verified_peers_from_others_long_after_they_have_left(
         history.observe([record(identity(1), tokens=1), *(public(n, tokens=10**n) for n in (2, 3, 4))], now_s=0.0)
 
     def card() -> str:
-        return model_card(load_trained(home, None), ExportOptions(), base="", precision="float32")
+        return model_card(load_trained(home, None), ExportOptions(), base="", precision="float32", loading=Loading())
 
     write_state(folder / REPUTATIONS_FILE, judged({2: "verified", 3: "harmful"}, expired_s=1e9).to_json())
     assert "Trusted peers: 1, which claim 1 tokens" in card()

@@ -8,10 +8,11 @@ import torch
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.gguf_architectures import gguf_architecture
-from model.formats.gguf_export import TensorType, write_gguf
+from model.formats.gguf_export import write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface import read_tokenizer
 from model.formats.merged_weights import MergedWeight
+from model.formats.weights import TensorType
 from protocol.errors import DataError, NoGgufError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, their_continuation, their_tokens
 from tests.model.formats.real_models import download

@@ -16,10 +16,11 @@ from tokenizers.processors import TemplateProcessing
 from model.architectures.lora import add_adapters
 from model.architectures.transformer import Transformer
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from model.formats.gguf_export import TensorType, write_gguf
+from model.formats.gguf_export import write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface_export import model_settings
 from model.formats.merged_weights import merged_weights
+from model.formats.weights import TensorType
 from protocol.errors import DataError
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, our_choices, their_tokens
 from tests.model.formats.reference_models import DATA, TOKENS

@@ -66,6 +66,12 @@ _WHOLE_GEMMA4 = {
 _SPECIAL_CASES: dict[str, dict[str, Any]] = {
     "rwkv": RWKV,
     "qwen2": _COMMON,  # our decoder computes it
+    "llama": _COMMON,
+    "mistral3": {
+        "text_config": _COMMON | {"model_type": "mistral"},
+        "vision_config": _SIGLIP | {"model_type": "pixtral", "head_dim": 8},
+        "tie_word_embeddings": False,
+    },
     "ministral": _COMMON | _WINDOWS,
     "gemma4": _WHOLE_GEMMA4,
     "gpt_oss": _COMMON | _WINDOWS | {"num_local_experts": 4, "num_experts_per_tok": 2},

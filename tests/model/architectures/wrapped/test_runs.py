@@ -16,6 +16,7 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from node.runtime.home import Home
 from protocol.errors import UserError
 from tests.bootstrap.stories import STEP_S, story, swarm_of
+from tests.llm_node.results.exports import checked
 from tests.model.architectures.wrapped.families import FAMILIES, load, publish, run_of
 from tests.net.swarm import RealSwarm
 from tests.node.learners.cluster.clusters import learner_on
@@ -34,7 +35,7 @@ async def trained_by_two(run: Run, folder: Path) -> TrainedModel:
     assert_one_model(swarm, "a", "b")
     assert swarm.summaries["a"].exchanges_ok
     trained = load_trained(Home.at(swarm.folder("organiser")), None)
-    assert trained.approved_loss is not None
+    assert swarm.summaries["a"].is_handed_over
     after = swarm.summaries["a"].heldout_loss_end
     assert after is not None
     assert after < learner_on(None, run).evaluate() - 0.02
@@ -53,8 +54,9 @@ def assert_same_logits(trained: TrainedModel, theirs: Any) -> None:
 @virtual
 async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path: Path, family: str) -> None:
     trained = await trained_by_two(run_of(tmp_path, family), tmp_path)
-    export_model(trained, tmp_path / "exported", ExportOptions())
-    assert_same_logits(trained, load(tmp_path / "exported"))
+    exported = checked(trained, tmp_path / "exported").exported
+    for ours in (trained, exported):
+        assert_same_logits(ours, load(tmp_path / "exported"))
     assert "".join(trained.sample("def", Sampling(max_tokens=20, temperature=1.0)))
     before, after = (load_file(tmp_path / name / "model.safetensors") for name in ("model", "exported"))
     assert {name: each.shape for name, each in after.items()} == {name: each.shape for name, each in before.items()}
@@ -85,8 +87,9 @@ async def test_a_run_from_scratch_needs_no_weights_and_exports_the_text_part(tmp
     run = run_of(tmp_path, family, from_scratch=True, inner__optimizer="muon")
     assert not run[0].manifest.is_fine_tuning
     trained = await trained_by_two(run, tmp_path)
-    export_model(trained, tmp_path / "exported", ExportOptions())
-    assert_same_logits(trained, load(tmp_path / "exported"))
+    exported = checked(trained, tmp_path / "exported").exported
+    for ours in (trained, exported):
+        assert_same_logits(ours, load(tmp_path / "exported"))
 
 
 @pytest.mark.slow

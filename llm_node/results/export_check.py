@@ -1,0 +1,191 @@
+"""Writes an export, reads it back from the disk, and measures its loss. Commands report only on this model.
+
+The weights stay in the mapped export, so the model may be larger than RAM. Tensors that must be converted first, such as
+quantized ones and experts, go to nameless files on the same disk.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from llm_node.results.evaluation import batch_losses, heldout_tokens, mean_loss, text_batches
+from llm_node.results.export import export_dtype, export_model, gguf_contents, peft_adapters
+from llm_node.results.export_folder import GGUF_FILE, append_to_card, temporary_folder
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.trained_model import TrainedModel
+from model.architectures.language_model import LanguageModel
+from model.architectures.streaming import shallow_copy
+from model.architectures.transformer import Transformer
+from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
+from model.evaluate import LossSum
+from model.formats.huggingface import read_config
+from model.formats.huggingface_export import load_adapters
+from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
+from model.formats.weights import decode_tensors
+from model.formats.wrapped_export import read_weights
+from model.hardware.mapped_memory import map_file
+from model.training.initial_model import assign_frozen
+from node.runtime.home import blobs_of
+from protocol.errors import UserError
+from protocol.run.manifest import Dtype
+
+MAX_LOSS_INCREASE = 0.02
+"""Nats per token. An export that loses more is clearly worse than the trained weights."""
+MEASURING_S = 120.0
+"""No further batch begins after this time. On a CPU, a large model would need hours for the whole held-out set."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExportCheck:
+    """The model in an export, and its loss beside that of the trained weights, in nats per token.
+
+    Attributes:
+        batches: the held-out batches on which both losses were measured.
+        limit_note: says how many tokens those have; empty if they are the whole held-out set.
+    """
+
+    exported: TrainedModel
+    loss: float
+    trained_loss: float
+    batches: Sequence[Tensor]
+    limit_note: str
+
+    @property
+    def loss_line(self) -> str:
+        """The export's loss, for the terminal and the model card."""
+        return (
+            f"{self.exported.manifest.evaluation_set.capitalize()} loss of the export: {self.loss:.3f}{self.limit_note}"
+        )
+
+    @property
+    def is_worse(self) -> bool:
+        """Whether the export has lost a part of the training."""
+        return math.isfinite(self.trained_loss) and not self.loss <= self.trained_loss + MAX_LOSS_INCREASE
+
+
+def export_and_check(
+    trained: TrainedModel,
+    folder: Path,
+    options: ExportOptions,
+    *,
+    say: Callable[[str], None],
+    progress_bar: Callable[[], AbstractContextManager[OnProgress | None]] = nullcontext,
+) -> tuple[list[str], ExportCheck | None]:
+    """Write and measure an export. If a default of 16 bits loses training, the export is written again in float32.
+
+    Args:
+        say: is called with lines for the user, including warnings.
+
+    Returns:
+        The names of the files, and the measurement; None if that has failed or the user has skipped it.
+
+    Raises:
+        UserError: see `export_model`.
+    """
+    dtype = export_dtype(trained.manifest, options)
+    while True:
+        warnings: list[str] = []
+        with progress_bar() as on_progress:
+            names = export_model(trained, folder, options, dtype=dtype, warn=warnings.append, on_progress=on_progress)
+        check = None
+        try:
+            say("Measuring the written model; Ctrl-C skips this")
+            check = _measure(trained, read_export(trained, folder, options, dtype=dtype))
+            append_to_card(folder, _card_section(check))
+        except KeyboardInterrupt:
+            warnings.append("The export is complete, but it was not measured.")
+        except UserError as error:
+            warnings.append(f"The export is complete, but it was not measured: {error}.")
+        except OSError as error:
+            warnings.append(f"The export is complete, but it was not measured: {error.strerror}; free some disk space.")
+        if not (check and check.is_worse) or dtype == "float32" or options.dtype or options.quantize:
+            break
+        say(f"In {dtype}, the loss rises from {check.trained_loss:.3f} to {check.loss:.3f}; writing float32 instead")
+        dtype = "float32"
+    if check and check.is_worse:
+        warnings.append(_worse_warning(check, options.quantize or dtype))
+    for warning in warnings:
+        say(f"warning: {warning}")
+    return names, check
+
+
+def _measure(trained: TrainedModel, exported: TrainedModel) -> ExportCheck:
+    assert trained.run_folder
+    batches = text_batches(trained, heldout_tokens(trained, blobs_of(trained.run_folder)))
+    losses = batch_losses(exported, batches, limit_s=MEASURING_S)
+    total = LossSum.total(losses)
+    return ExportCheck(
+        exported=exported,
+        loss=total.mean,
+        trained_loss=mean_loss(trained, batches[: len(losses)]),
+        batches=batches[: len(losses)],
+        limit_note=f" (on the first {total.num_tokens:,} tokens)" if len(losses) < len(batches) else "",
+    )
+
+
+def _card_section(check: ExportCheck) -> str:
+    return (
+        f"\n## Evaluation\n\n{check.loss_line}. That of the trained weights was {check.trained_loss:.3f}. Both are in nats "
+        "per token, and were computed in float32.\n"
+    )
+
+
+def _worse_warning(check: ExportCheck, precision: str) -> str:
+    better = "--quantize q8_0" if precision == "q4_0" else "--dtype float32"
+    remedy = f"Export it with {better} instead, and add --force to replace this one"
+    if precision == "float32":
+        remedy = "Rounding cannot explain that; check the disk, and export it again"
+    return (
+        f"The export is worse than the trained weights: its loss is {check.loss:.3f} in {precision}, and theirs is "
+        f"{check.trained_loss:.3f}. {remedy}."
+    )
+
+
+def read_export(trained: TrainedModel, folder: Path, options: ExportOptions, *, dtype: Dtype) -> TrainedModel:
+    """The model that `export_model` has written with these arguments. Adapters get the run's frozen weights.
+
+    Raises:
+        UserError: a file is damaged.
+        OSError: the disk has no room for the converted tensors.
+    """
+    if options.adapter:
+        exported = replace(trained, model=shallow_copy(trained.model))
+        load_adapters(folder, peft_adapters(exported))
+        return exported
+    model = _empty_model(trained, None if options.format == "gguf" else folder)
+    if options.format == "gguf":
+        from model.formats.gguf_export import read_gguf  # other formats do not need the package gguf
+
+        settings, weights = gguf_contents(trained)
+        found = read_gguf(folder / GGUF_FILE, settings=settings, weights=weights, precision=options.quantize or dtype)
+        prefix = PREFIX if isinstance(model, WrappedModel) else ""
+        assign_frozen(model, _mapped({prefix + name: each for name, each in found.items()}, folder))
+    elif isinstance(model, WrappedModel):
+        for tensors in read_weights(folder, model):
+            assign_frozen(model, _mapped(tensors, folder))
+    else:
+        assign_frozen(model, decode_tensors(map_file(folder / "model.safetensors")))
+    return replace(trained, model=model.eval())
+
+
+def _empty_model(trained: TrainedModel, folder: Path | None) -> LanguageModel:
+    """Without adapters. Our decoder takes its settings from the config.json in `folder`, if there is one."""
+    if spec := trained.manifest.transformers:
+        return WrappedModel(spec)
+    with torch.device("meta"):
+        return Transformer(read_config(folder) if folder else trained.manifest.decoder)
+
+
+def _mapped(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dict[str, Tensor]:
+    """Write the lazy tensors to a file in `folder`, which has no name afterwards."""
+    with temporary_folder(folder) as temporary:
+        path = Path(temporary, "converted")
+        write_safetensors(path, {name: each for name, each in tensors.items() if isinstance(each, LazyTensor)})
+        return decode_tensors(map_file(path)) | {
+            name: each for name, each in tensors.items() if isinstance(each, Tensor)
+        }
