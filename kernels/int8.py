@@ -53,11 +53,6 @@ def rounded(x: Tensor) -> Rounded:
     return Rounded(*_round_rows(_rotated(x).float()))
 
 
-def restored(x: Rounded) -> Tensor:
-    """The inverse of `rounded`, fp32 [M, K]."""
-    return _rotated(x.values * x.scales[:, None])
-
-
 def times_transposed(a: Rounded, b: Rounded, *, dtype: torch.dtype) -> Tensor:
     """a [M, K] · b [N, K]ᵀ → [M, N] of the given dtype."""
     sums = integer_product(a.values, b.values.T)

@@ -57,11 +57,11 @@ class MachineUse:
             self._pause_until_s = max(self._pause_until_s, started_s) + (loop.time() - started_s) / fraction
 
     def measured_loss(self, result: SnapshotRef) -> float | None:
-        """The held-out loss of a final model, if the organiser's own peer has measured it with unquantized weights."""
+        """The held-out loss of a final model, if the organiser's own peer has measured it."""
         record = self._own_record()
         if record is None or record.result != result or record.heldout_round != result.round or record.has_diverged:
             return None
-        return record.heldout_loss if record.frozen_bits == self._node.facts.manifest.stored_bits else None
+        return record.heldout_loss
 
     def _own_record(self) -> PeerRecord | None:
         """The peer is known by its key in this home, so no other peer can pose as it."""

@@ -27,12 +27,11 @@ from model.formats.weights import Buffer, decode_tensors
 from model.formats.wrapped_import import plan_wrapped
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import on_meta_device
-from model.training.weight_files import int8_bytes
 from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from protocol.run.manifest import Dtype, Manifest
+from protocol.run.manifest import MAX_UNQUANTIZED_LAYERS, Dtype, Manifest
 from protocol.version import FORMAT
 
 
@@ -79,7 +78,13 @@ class BaseWeights:
         version: object = self._model, self._folder.name  # the cache names the folder after the commit
         if os.path.isdir(self._model):
             version = local_sources(self._folder), [path.stat().st_ctime_ns for path in weight_files(self._folder)]
-        facts = FORMAT, version, read_json(self._folder / "config.json"), self._draft.transformers
+        facts = (
+            FORMAT,
+            version,
+            read_json(self._folder / "config.json"),
+            self._draft.transformers,
+            self._draft.stored_bits,
+        )
         return hashlib.sha256(repr(facts).encode()).hexdigest()[:32]
 
     def _find_stored(self, key: str) -> _Note | None:
@@ -104,7 +109,7 @@ class BaseWeights:
                 path.unlink()
         sources = local_sources(self._folder) if os.path.isdir(self._model) else hub_sources(self._model, self._folder)
         tensors = PublishedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
-        conversion = Conversion(tensors, is_frozen=self._is_frozen)
+        conversion = Conversion.for_run(tensors, self._draft)
         plan = self._plan(conversion)
         missing = in_order({number: file for number, file in enumerate(plan) if number not in self._blobs})
         downloaded_bytes = sum(path.stat().st_size for path in scratch.glob("*"))
@@ -165,13 +170,14 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> Mapping[str, int]:
-    """`stored_bytes` and `quantized_bytes` of the `InitialStateSpec` with these files."""
-    adapted = linear_weights(on_meta_device(draft, None)) if draft.inner.lora_rank else set()
-    stored_bytes = quantized_bytes = 0
+def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> Mapping[str, object]:
+    """`stored_bytes` and `unquantized_layers` of the `InitialStateSpec` with these files."""
+    adapted = linear_weights(on_meta_device(draft, None)) if draft.stored_bits == 4 else set()
+    stored_bytes = 0
+    layers = []
     for blob in blobs:
         data = map_file(store.path(blob))
         stored_bytes += len(data)
-        matrices = [each for name, each in decode_tensors(data).items() if name in adapted and each.is_floating_point()]
-        quantized_bytes += sum(map(int8_bytes, matrices))
-    return {"stored_bytes": stored_bytes, "quantized_bytes": quantized_bytes}
+        floats = {name for name, tensor in decode_tensors(data).items() if tensor.is_floating_point()}
+        layers += sorted(name.removesuffix(".weight") for name in floats & adapted)
+    return {"stored_bytes": stored_bytes, "unquantized_layers": layers[:MAX_UNQUANTIZED_LAYERS]}

@@ -37,14 +37,16 @@ from bootstrap.creation.run_length import RunLength, default_epochs
 from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress
 from model.architectures.initial_weights import initial_sha256
-from model.architectures.layers.frozen_matrix import FROZEN_WEIGHT_BYTES
+from model.architectures.layers.frozen_matrix import NF4_BYTES
 from model.architectures.presets import PRESETS
+from model.architectures.wrapped.network import build_network
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
+from model.formats.conversion import linear_weights
 from model.formats.hub_download import download_small_files, plain_name
 from model.formats.huggingface import (
     is_4_bit,
@@ -80,6 +82,8 @@ from protocol.run.manifest import (
 )
 
 NO_HASH = "0" * 64
+MIN_QUANTIZED_WEIGHTS = 5 * 10**9
+"""A base has 4 bits by default if its linear layers have this many weights, as in dense models of 7B (docs/models.md)."""
 
 Drafts = Callable[[dict[str, Any]], Manifest]
 """Makes the draft of a run with further settings, such as {"inner.lora_rank": 16}. Raises ValueError if they are impossible."""
@@ -92,6 +96,7 @@ class RunRequest:
     Attributes:
         model: a preset, the folder of a published model, or its name or address on the Hugging Face Hub.
         from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
+        base_bits: of the frozen weights of a run with adapters, 4 or 16; None chooses by the model's size.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
         heldout: the source of the held-out set, or the name of a split of `data`.
         reading: the columns and the filter for `data` and `heldout`.
@@ -109,6 +114,7 @@ class RunRequest:
     organiser: PeerId
     model: str
     from_scratch: bool = False
+    base_bits: int | None = None
     data: list[str]
     heldout: str | None = None
     reading: ReadOptions = DEFAULT_READING
@@ -193,7 +199,9 @@ def make_run(
         raise setting_error(error) from None
 
 
-def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, Any] | None = None) -> Manifest:
+def planned_run(
+    model: str, *, from_scratch: bool = False, base_bits: int | None = None, overrides: dict[str, Any] | None = None
+) -> Manifest:
     """The manifest that `make_run` would make for a large dataset, for estimates. Its hashes are placeholders.
 
     Raises:
@@ -202,7 +210,9 @@ def planned_run(model: str, *, from_scratch: bool = False, overrides: dict[str, 
     model = plain_name(model)
     name = f"preset-{model}" if model in PRESETS else "planned"
     organiser = Identity.generate(bytes(32)).peer_id
-    request = RunRequest(name=name, organiser=organiser, model=model, data=["stdlib"], overrides=overrides)
+    request = RunRequest(
+        name=name, organiser=organiser, model=model, base_bits=base_bits, data=["stdlib"], overrides=overrides
+    )
     folder = None if model in PRESETS else _model_folder(model, with_weights=False)
     try:
         config = PRESETS[model] if folder is None else _published_spec(folder)
@@ -276,6 +286,7 @@ def _with_published_files(
     draft = _with_published(
         draft,
         name="" if is_local else model,
+        revision="" if is_local else folder.name,  # the cache names the folder after the commit
         ancestor=read_base_model(folder) if is_local else "",
         licence=read_licence(folder),
         blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
@@ -358,7 +369,7 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
         ),
         "inner": inner,
         "sync": SyncSpec(**sync),
-        "initial_state": _planned_state(model, seed=request.seed, weights=weights, is_frozen=inner.lora_rank > 0),
+        "initial_state": _planned_state(model, request=request, weights=weights, is_frozen=inner.lora_rank > 0),
     }
     draft = with_microbatches(manifest_from_fields(shared | of_kind), fixed=request.overrides or {})
     if overrides:
@@ -402,28 +413,39 @@ def _with_overrides(request: RunRequest, settings: dict[str, Any]) -> RunRequest
 
 
 def _planned_state(
-    model: ModelSpec | TransformersSpec, *, seed: int, weights: Path | None, is_frozen: bool
+    model: ModelSpec | TransformersSpec, *, request: RunRequest, weights: Path | None, is_frozen: bool
 ) -> InitialStateSpec:
-    """The initial state of a draft, with placeholders for its hashes and estimates for its sizes."""
-    if weights is None and isinstance(model, ModelSpec):
-        return InitialStateSpec(seed=seed, sha256=NO_HASH)
-    has_4_bits = weights is not None and is_4_bit(weights)
-    if has_4_bits and not is_frozen:
-        raise DataError(
-            f"{weights} has weights in 4 bits, which cannot be changed; add --lora 16, or use its version in 16 bits"
+    """The initial state of a draft, with placeholders for its hashes and an estimate of its size."""
+    if request.base_bits and not (is_frozen and weights):
+        raise UserError(
+            "--base-bits is for the frozen weights of a published model; use it with --lora, or leave it out"
         )
-    is_tied = (
-        model.tie_embeddings if isinstance(model, ModelSpec) else json.loads(model.settings).get("tie_word_embeddings")
-    )
-    num_outside = min((1 if is_tied else 2) * model.vocab_size * model.hidden_size, model.num_parameters)
-    num_in_layers = model.num_parameters - num_outside
+    if weights is None and isinstance(model, ModelSpec):
+        return InitialStateSpec(seed=request.seed, sha256=NO_HASH)
+    num_linear = _num_linear_weights(model) if is_frozen else 0
+    bits = request.base_bits or (4 if num_linear >= MIN_QUANTIZED_WEIGHTS else 16)
+    quantized_by: Literal["", "publisher", "init"] = "init" if bits == 4 else ""
+    if weights and is_4_bit(weights):
+        quantized_by = "publisher"
+        if not is_frozen or request.base_bits == 16:
+            remedy = "leave out --base-bits" if is_frozen else "add --lora 16"
+            raise DataError(
+                f"{weights} has weights in 4 bits, which cannot be changed; {remedy}, or use its version in 16 bits"
+            )
     return InitialStateSpec(
-        seed=seed,
+        seed=request.seed,
         files=[NO_HASH] * (1 + model.num_layers if isinstance(model, ModelSpec) else 3),
-        stored_bytes=round(2 * num_outside + FROZEN_WEIGHT_BYTES[4 if has_4_bits else 16] * num_in_layers),
-        quantized_bytes=num_in_layers if is_frozen and not has_4_bits else 0,
-        published=PublishedSpec(dtype="bfloat16", is_4_bit=has_4_bits, blob=NO_HASH) if weights else None,
+        stored_bytes=round(2 * model.num_parameters - ((2 - NF4_BYTES) * num_linear if quantized_by else 0)),
+        published=PublishedSpec(dtype="bfloat16", quantized_by=quantized_by, blob=NO_HASH) if weights else None,
     )
+
+
+def _num_linear_weights(model: ModelSpec | TransformersSpec) -> int:
+    """About how many weights can be quantized. Embeddings and experts cannot."""
+    if isinstance(model, ModelSpec):
+        return model.num_layers * model.layer_parameters
+    network = build_network(json.loads(model.settings)).module
+    return sum(network.get_parameter(name).numel() for name in linear_weights(network))
 
 
 def _model_spec(

@@ -243,6 +243,15 @@ LoraOption = Annotated[
         "memory and traffic.",
     ),
 ]
+BaseBitsOption = Annotated[
+    Literal[4, 16] | None,
+    typer.Option(
+        "--base-bits",
+        rich_help_panel=RUN_SECTION,
+        help="With --lora: the frozen weights of all peers and exports. 16 keeps the published ones; 4 quantizes them "
+        "(QLoRA), which needs about a third of the memory and disk space [default: 4 from about 6B parameters]",
+    ),
+]
 StagesOption = Annotated[
     int,
     typer.Option(

@@ -129,7 +129,7 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
 def needs_quantized_base(manifest: Manifest) -> bool:
     """Whether the run has quantized its base model, so that a user of its adapters must do the same."""
     published = manifest.initial_state.published
-    return bool(published and not published.is_4_bit and manifest.stored_bits == 4)
+    return bool(published and published.quantized_by == "init")
 
 
 def _revision(manifest: Manifest, base: str) -> str:

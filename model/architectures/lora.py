@@ -45,7 +45,7 @@ class AdaptedLinear(Linear):
         """See `Linear.forward`. The adapter, and frozen weights of 4 bits, never use int8."""
         adapted = F.linear(F.linear(input, self.lora_A), SCALE * self.lora_B, self.bias)
         if self.uses_int8 and self.weight.dtype != torch.uint8:
-            return adapted + self._int8_product(input, rounded, self.weight, self.weight_scales)
+            return adapted + self._int8_product(input, rounded)
         return adapted + frozen_product(input, self.weight, self.weight_scales)
 
 

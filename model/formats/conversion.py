@@ -1,41 +1,43 @@
 """Converts the weights of a published model to the files of `initial_state.files`.
 
 The organiser does this in `init`, and peers repeat it with the model on the Hub, so equal weights must give equal bytes. Each
-file is planned from the headers alone. Then its tensors are read, rounded and written in pieces of a few megabytes.
+file is planned from the headers alone. Then its tensors are read, rounded or quantized, and written in pieces of a few megabytes.
 wrapped_import.py plans the files of wrapped models.
 """
 
 import functools
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
 
-from model.architectures.layers.frozen_matrix import FROZEN_WEIGHT_BYTES, PIECE_VALUES, named_tensors
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, NF4_BYTES, PIECE_VALUES, SCALES_SUFFIX
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import Transformer
-from model.formats.published_nf4 import Nf4Weight
+from model.formats.published_nf4 import Nf4Weight, nf4_codes, nf4_scales
 from model.formats.published_tensors import FLOATS, PublishedTensors, PublishedWeight
 from model.formats.weights import Buffer, encode_header, file_number, tensor_chunks
 from model.hardware.mapped_memory import release_pages
 from protocol.errors import DataError
-from protocol.run.manifest import ModelSpec
+from protocol.run.manifest import Manifest, ModelSpec
 
 
 class StoredTensor(NamedTuple):
-    """A weight, and the dtype in which it is written."""
+    """A weight, and the dtype in which it is written. If `quantize` replaces its pieces, `shape` is that of the result."""
 
     weight: PublishedWeight
     dtype: torch.dtype
     must_be_finite: bool = True
+    quantize: Callable[[Tensor], Tensor] | None = None
+    shape: tuple[int, ...] = ()
 
     def pieces(self) -> Iterator[Tensor]:
         """Its values as consecutive vectors."""
         weight = self.weight
         for piece in weight.pieces() if isinstance(weight, Nf4Weight) else torch.split(weight.flatten(), PIECE_VALUES):
-            yield piece.to(self.dtype)
+            yield self.quantize(piece) if self.quantize else piece.to(self.dtype)
             release_pages(piece)
 
     def whole(self) -> Tensor:
@@ -65,12 +67,21 @@ class Conversion:
 
     Args:
         is_frozen: whether the run trains adapters. Then fp32 is rounded to bf16, and linear layers keep 4 bits.
+        quantizes: whether to quantize the linear layers to 4 bits.
     """
 
-    def __init__(self, tensors: PublishedTensors, *, is_frozen: bool) -> None:
+    def __init__(self, tensors: PublishedTensors, *, is_frozen: bool, quantizes: bool = False) -> None:
         self.tensors = tensors
         self._is_frozen = is_frozen
+        self._quantizes = quantizes
         self._dtype: torch.dtype = getattr(torch, tensors.dtype())
+
+    @classmethod
+    def for_run(cls, tensors: PublishedTensors, manifest: Manifest) -> Self:
+        """The rules of a run that starts from a published model."""
+        assert manifest.initial_state.published
+        quantizes = manifest.initial_state.published.quantized_by == "init"
+        return cls(tensors, is_frozen=manifest.inner.lora_rank > 0, quantizes=quantizes)
 
     def unchanged(self, weight: PublishedWeight) -> StoredTensor:
         """A weight in the model's own precision."""
@@ -82,12 +93,18 @@ class Conversion:
         return StoredTensor(weight, torch.bfloat16) if self._is_frozen and stored.dtype == torch.float32 else stored
 
     def parameter(self, name: str, weight: PublishedWeight, *, is_linear: bool) -> dict[str, StoredTensor]:
-        """The tensors that store a parameter. Only the weight of a `Linear` can stay in 4 bits."""
-        if not isinstance(weight, Nf4Weight):
-            if weight.dtype not in FLOATS:
-                raise self.tensors.wrong_type(name, weight.dtype)
-        elif is_linear and self._is_frozen and (matrix := weight.frozen()):
-            return {part: self.unchanged(each) for part, each in named_tensors(name, matrix).items()}
+        """The tensors that store a parameter. Only the weight of a `Linear` can have 4 bits."""
+        if not isinstance(weight, Nf4Weight) and weight.dtype not in FLOATS:
+            raise self.tensors.wrong_type(name, weight.dtype)
+        if is_linear and self._is_frozen and weight.shape.numel() % NF4_BLOCK == 0 and weight.shape[1] % 2 == 0:
+            shape = weight.shape[0], weight.shape[1] // 2
+            if isinstance(weight, Nf4Weight):
+                codes = self.unchanged(weight.packed.view(shape))
+                return {name: codes, name + SCALES_SUFFIX: self.unchanged(weight.scales)}
+            if self._quantizes:
+                codes = StoredTensor(weight, torch.uint8, quantize=nf4_codes, shape=shape)
+                scales = StoredTensor(weight, torch.float32, quantize=nf4_scales, shape=(weight.numel() // NF4_BLOCK,))
+                return {name: codes, name + SCALES_SUFFIX: scales}
         return {name: self.rounded(weight)}
 
     def check_shape(self, name: str, weight: PublishedWeight, expected: Tensor) -> None:
@@ -106,7 +123,9 @@ class Conversion:
         """About the size that a published weight has in the run's files."""
         factor = 0.5 if self._is_frozen and self.tensors.is_fp32(name) else 1.0
         if self.tensors.is_4_bit(name):
-            factor = 2 * FROZEN_WEIGHT_BYTES[4 if is_linear else 16]
+            factor = 2 * (NF4_BYTES if is_linear else 2)
+        elif self._quantizes and is_linear:
+            factor *= NF4_BYTES / 2
         return math.ceil(factor * self.tensors.size_bytes([name]))
 
     def chunks(self, file: PlannedFile) -> Iterator[Buffer]:
@@ -121,7 +140,10 @@ class Conversion:
                     )
             stored = dict(sorted(file.build(weights).items()))
             yield encode_header(
-                {name: torch.empty(each.weight.shape, dtype=each.dtype, device="meta") for name, each in stored.items()}
+                {
+                    name: torch.empty(each.shape or each.weight.shape, dtype=each.dtype, device="meta")
+                    for name, each in stored.items()
+                }
             )
             for name, tensor in stored.items():
                 for piece in tensor.pieces():

@@ -1,23 +1,30 @@
-"""Reads matrices that bitsandbytes has saved in NF4, with or without double quantization (QLoRA, arXiv 2305.14314).
+"""Published weights in NF4 (QLoRA, arXiv 2305.14314): reads those that bitsandbytes has saved, with or without double
+quantization, and quantizes others as bitsandbytes does without it.
 
-Every peer must get the same bytes. The kernels of bitsandbytes differ between machines, so this module uses only table lookups
-and single products and sums in fp32, whose results IEEE 754 defines.
+Every peer must get the same bytes. The kernels of bitsandbytes differ between machines, so this module uses only table lookups,
+comparisons and single operations in fp32, whose results IEEE 754 defines.
 """
 
 import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, PIECE_VALUES, FrozenMatrix
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, PIECE_VALUES
 from protocol.errors import DataError
 
 STATE_SUFFIX = ".quant_state.bitsandbytes__nf4"
 PART_SUFFIXES = STATE_SUFFIX, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map"
 """The tensors that belong to a weight have its name, followed by these."""
 _BLOCK_SIZES = 64, 128, 256, 512, 1024, 2048, 4096
+_LEVELS = np.array([
+    -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
+    -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
+    0.44070982933044434, 0.5626170039176941, 0.7229568362236023, 1.0,
+], dtype=np.float32)  # fmt: skip
 
 
 class Nf4Weight(NamedTuple):
@@ -28,12 +35,6 @@ class Nf4Weight(NamedTuple):
     levels: Tensor
     shape: torch.Size
 
-    def frozen(self) -> FrozenMatrix | None:
-        """The same values; None if a `FrozenMatrix` in 4 bits cannot have this shape."""
-        if self.shape.numel() % NF4_BLOCK or self.shape[1] % 2:
-            return None
-        return FrozenMatrix(self.packed.view(self.shape[0], -1), self.scales)
-
     def pieces(self) -> Iterator[Tensor]:
         """The dequantized values in fp32, as consecutive vectors."""
         for start in range(0, self.shape.numel(), PIECE_VALUES):
@@ -42,6 +43,22 @@ class Nf4Weight(NamedTuple):
             indices = torch.stack([packed >> 4, packed & 15], dim=1).flatten()[:num_values]
             scales = self.scales[start // NF4_BLOCK :][: PIECE_VALUES // NF4_BLOCK]
             yield self.levels[indices.int()] * scales.repeat_interleave(NF4_BLOCK)[:num_values]
+
+
+def nf4_scales(values: Tensor) -> Tensor:
+    """The fp32 scale of each block of NF4_BLOCK values."""
+    return values.view(-1, NF4_BLOCK).float().abs().amax(dim=1)
+
+
+def nf4_codes(values: Tensor) -> Tensor:
+    """For each scaled value the index of the nearest level, two per byte."""
+    # bitsandbytes multiplies by the reciprocal. A division would round some values to the other level.
+    factors = nf4_scales(values).clamp(min=torch.finfo(torch.float32).tiny).reciprocal()
+    scaled = (values.view(-1, NF4_BLOCK) * factors[:, None]).flatten().numpy()
+    indices = np.zeros(len(scaled), np.uint8)
+    for midpoint in (_LEVELS[:-1] + _LEVELS[1:]) / 2:  # faster than a binary search
+        indices += scaled > midpoint
+    return torch.from_numpy(indices[::2] << 4 | indices[1::2])
 
 
 def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weight:

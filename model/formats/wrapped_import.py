@@ -172,6 +172,13 @@ def _matches(name: str, patterns: Collection[str] | None) -> bool:
     return any(re.search(pattern, name) for pattern in patterns or ())
 
 
+def _is_quantizable(whole: Any, weight: str) -> bool:
+    """Whether `transformers` can load this linear layer in 4 bits. The user of an adapter must get the run's base."""
+    name = weight.removesuffix(".weight")
+    is_plain = type(whole.get_submodule(name)).__name__ in ("Linear", "Conv1D")
+    return is_plain and not name.endswith(tuple(whole._keep_in_fp32_modules or ()))
+
+
 class _WrappedPlan:
     """A target is the name of a tensor in the whole model. `names` is the result of `names_in_whole`."""
 
@@ -185,7 +192,7 @@ class _WrappedPlan:
                 f"{conversion.tensors.model}: the text part's {lacking[0]} is not in the whole model; use another model"
             )
         self._own_names = {target: name for name, target in names.items()}
-        self._linear = {names[name] for name in linear_weights(network.module)}
+        self._linear = {names[name] for name in linear_weights(network.module) if _is_quantizable(whole, names[name])}
         self._numbers = {names[name]: number for name, number in _file_numbers(network.module).items()}
         self._last = 1 + max(self._numbers.values())
         self._origins = _origins(whole, conversion.tensors.names)

@@ -83,14 +83,8 @@ def mapped_initial_model(manifest: Manifest, store: BlobStore) -> LanguageModel:
         model.load_state_dict(FlatWeights(shapes, values).views(values), assign=True)
     elif not manifest.inner.lora_rank:
         model.requires_grad_(requires_grad=False)  # `WeightFiles` would copy trained weights
-    _set_initial_weights(model, manifest, store, PLAIN_RECIPE)
+    _set_initial_weights(model, manifest, store)
     return model.requires_grad_(requires_grad=False)
-
-
-def weight_files(model: ModelPart, manifest: Manifest, store: BlobStore, recipe: Recipe) -> WeightFiles:
-    """The files with the bits that this machine trains with."""
-    bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
-    return WeightFiles(model, manifest, store, bits=bits, device=recipe.device)
 
 
 @overload
@@ -118,7 +112,8 @@ def initial_model(
         UserError: random weights differ from those of the organiser, or a file is damaged.
         CheckpointError: a file does not fit the model.
     """
-    model = unplaced_initial_model(manifest, stage, store, recipe=recipe)
+    model = model_shapes(manifest, stage)
+    _set_initial_weights(model, manifest, store)
     if recipe.savings.checkpointing:
         enable_activation_checkpointing(model)
     if recipe.savings.bf16_weights:
@@ -128,32 +123,20 @@ def initial_model(
     return model
 
 
-@overload
-def unplaced_initial_model(manifest: Manifest, stage: None, store: BlobStore | None) -> LanguageModel: ...
-
-
-@overload
-def unplaced_initial_model(
-    manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe
-) -> ModelPart: ...
-
-
-def unplaced_initial_model(
-    manifest: Manifest, stage: int | None, store: BlobStore | None, *, recipe: Recipe = PLAIN_RECIPE
-) -> ModelPart:
+def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> LanguageModel:
     """Like `initial_model`, but the trained weights are in main memory, and the frozen ones stay on the disk."""
-    model = model_shapes(manifest, stage)
-    _set_initial_weights(model, manifest, store, recipe)
+    model = model_shapes(manifest, None)
+    _set_initial_weights(model, manifest, store)
     return model
 
 
-def _set_initial_weights(model: ModelPart, manifest: Manifest, store: BlobStore | None, recipe: Recipe) -> None:
+def _set_initial_weights(model: ModelPart, manifest: Manifest, store: BlobStore | None) -> None:
     state = manifest.initial_state
     if state.files:
         assert store is not None
         if isinstance(model, WrappedModel):
             load_buffers(model, manifest, store)
-        weight_files(model, manifest, store, recipe).load()
+        WeightFiles(model, manifest, store).load()
     empty = {name: torch.empty(each.shape) for name, each in model.named_parameters() if each.is_meta}
     model.load_state_dict(empty, strict=False, assign=True)
     if manifest.inner.lora_rank or not state.files:

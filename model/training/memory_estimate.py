@@ -231,7 +231,7 @@ class MemoryEstimate:
         return _num_trained(part) * (self.manifest.sync.state_bytes + self._payload_bytes)
 
     def _library_bytes(self, savings: Savings) -> int:
-        uses_library = savings.quantized_state or savings.frozen_4_bit
+        uses_library = savings.quantized_state or self.manifest.stored_bits == 4
         return _BITSANDBYTES_BYTES if uses_library and not has_own_memory(self.device) else 0
 
     def _model_bytes(self, part: ModelPart, savings: Savings) -> float:
@@ -242,18 +242,29 @@ class MemoryEstimate:
         total += state_bytes(part, inner.optimizer, bits=savings.state_bits)
         on_device = set[torch.Tensor](part.parameters()) - streamed_tensors(part, savings.num_streamed_layers)
         if not is_cpu(self.device):
-            on_device |= {group[0] for group in buffer_groups(part, savings.num_streamed_layers)}
-        return total + frozen_bytes(part, on_device, bits=self._frozen_bits(savings))
+            quantized = self._quantized_weights(part)
+            for group in buffer_groups(part, savings.num_streamed_layers):  # each format has its own buffer
+                on_device.update({each in quantized: each for each in group}.values())
+        return total + self._frozen_bytes(part, on_device)
 
-    def _frozen_bits(self, savings: Savings) -> int:
-        return 4 if self.manifest.has_4_bit_base else savings.frozen_bits(int8=self.precision.int8)
+    def _quantized_weights(self, part: ModelPart) -> set[torch.Tensor]:
+        adapted = adapters_of(part) if self.manifest.stored_bits == 4 else {}
+        return {adapted[name].weight for name in adapted.keys() - self.manifest.initial_state.unquantized_layers}
+
+    @property
+    def _quantized_weight_bytes(self) -> float:
+        return frozen_matrix.NF4_BYTES
+
+    def _frozen_bytes(self, part: ModelPart, tensors: Iterable[torch.Tensor]) -> float:
+        """The size of those of these tensors that are not trained."""
+        value_bytes = dict.fromkeys(frozen_matrices(part), 2.0)
+        value_bytes |= dict.fromkeys(self._quantized_weights(part), self._quantized_weight_bytes)
+        return sum(value_bytes.get(each, 4.0) * each.numel() for each in tensors if not each.requires_grad)
 
     def streamed_bytes(self, savings: Savings) -> float:
         """The size of the weights that a forward pass streams. The backward pass reads them again."""
         model = self._shapes(None)
-        return frozen_bytes(
-            model, streamed_tensors(model, savings.num_streamed_layers), bits=self._frozen_bits(savings)
-        )
+        return self._frozen_bytes(model, streamed_tensors(model, savings.num_streamed_layers))
 
     def offloaded_bytes(self, savings: Savings, *, micro_batch_size: int = 1) -> int:
         """The size of the streamed layers' inputs, which a GPU keeps in main memory."""
@@ -315,18 +326,21 @@ class MemoryEstimate:
         converted = 0
         if self.manifest.inner.lora_rank:  # a frozen matrix is converted for its product
             largest = max((each.weight.numel() for each in adapters_of(part).values()), default=0)
+            if self.precision.int8:  # a GPU rounds the whole matrix at once, with three arrays in fp32
+                converted = largest * (1 if is_cpu(self.device) else 12)
             largest = min(largest, 2 * frozen_matrix.PIECE_VALUES) if is_cpu(self.device) else largest
-            converted = self.precision.dtype.itemsize * largest
+            converted = max(converted, self.precision.dtype.itemsize * largest)
         if savings.checkpointing:  # the gradient of a whole layer is computed before it is added
             return converted + (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.layers)
-        return 4 * largest + self._kept_weight_bytes(part, savings)
+        return max(converted, 4 * largest) + self._kept_weight_bytes(part, savings)
 
     def _kept_weight_bytes(self, part: ModelPart, savings: Savings) -> float:
         """The converted weights that one thread's forward pass keeps for the backward pass, without checkpointing."""
-        per_weight = 2 * self._converts_weights(savings)
-        if self.precision.int8:
-            per_weight = 0 if is_cpu(self.device) else 1  # compiled layers keep their rounded weights
-        return per_weight * sum(map(_num_trained, part.layers))
+        if not self.precision.int8:
+            return 2 * self._converts_weights(savings) * sum(map(_num_trained, part.layers))
+        num_rounded = sum(each.weight.numel() for each in adapters_of(part).values())
+        num_rounded += sum(map(_num_trained, part.layers))
+        return 0 if is_cpu(self.device) else num_rounded  # compiled layers keep their rounded weights
 
     def _head_bytes(self, num_tokens: int, savings: Savings) -> float:
         config = self.manifest.model
@@ -407,31 +421,19 @@ class MemoryEstimate:
         has_adapters = self.manifest.inner.lora_rank > 0
         is_bf16_gpu = has_own_memory(self.device) and self.precision.dtype == torch.bfloat16
         possible = [*CHEAPEST_FIRST]
-        if has_adapters:
-            possible += [replace(each, frozen_4_bit=True) for each in CHEAPEST_FIRST if each.checkpointing]
-        elif is_bf16_gpu and stage is None:
+        if not has_adapters and is_bf16_gpu and stage is None:
             possible += [replace(each, bf16_weights=True) for each in CHEAPEST_FIRST if each.checkpointing]
         if has_adapters and stage is None:
             num_layers = len(self._shapes(None).layers)
             streaming = [replace(each, num_streamed_layers=num_layers) for each in possible if each.checkpointing]
-            # A CPU computes much more slowly than a disk reads, so 4 bits cost it more than streaming.
-            if is_cpu(self.device):
-                # If the frozen weights fit beside the checkpoints, the page cache keeps them.
-                possible = [*(each for each in possible if not each.checkpointing), *streaming]
-            else:
-                possible += [each for each in streaming if each.frozen_4_bit]
-        if self.manifest.has_4_bit_base:
-            possible = [*dict.fromkeys(replace(each, frozen_4_bit=True) for each in possible)]
+            if is_cpu(self.device):  # if the frozen weights fit beside the checkpoints, the page cache keeps them
+                possible = [each for each in possible if not each.checkpointing]
+            possible += streaming
         return [each for each in possible if self.has_bitsandbytes or not each.quantized_state]
 
     def most_savings(self, stage: int | None) -> Savings:
-        """The combination that needs the least memory. Weights with fewer bits come first if they fit, since streaming
-        them also needs less of the page cache."""
-        possible = self.possible_savings(stage)
-        small = [
-            each for each in possible if (each.frozen_4_bit or each.bf16_weights) and self.fits(stage, savings=each)
-        ]
-        return min(small or possible, key=lambda savings: self.needed_bytes(stage, savings=savings))
+        """The combination that needs the least memory."""
+        return min(self.possible_savings(stage), key=lambda savings: self.needed_bytes(stage, savings=savings))
 
     def least_bytes(self, stage: int | None = None) -> float:
         """The lowest `needed_bytes` of all `possible_savings`."""
@@ -554,13 +556,6 @@ def on_any_cpu(manifest: Manifest) -> list[MemoryEstimate]:
 def least_bytes_on_any_cpu(manifest: Manifest) -> float:
     """The lowest `--memory` with which every CPU can train the full model."""
     return max(each.announced_bytes(each.least_bytes()) for each in on_any_cpu(manifest))
-
-
-def frozen_bytes(part: ModelPart, tensors: Iterable[torch.Tensor], *, bits: int) -> float:
-    """The size of those of these tensors that are not trained, if the weights of linear layers have this many bits."""
-    value_bytes = dict.fromkeys(frozen_matrices(part), 2.0)
-    value_bytes |= {layer.weight: frozen_matrix.FROZEN_WEIGHT_BYTES[bits] for layer in adapters_of(part).values()}
-    return sum(value_bytes.get(each, 4.0) * each.numel() for each in tensors if not each.requires_grad)
 
 
 def _num_trained(module: torch.nn.Module) -> int:

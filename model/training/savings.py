@@ -13,7 +13,6 @@ class Savings:
         quantized_state: the optimizer's state has 8 bits. This costs hardly any speed or quality.
         checkpointing: activation checkpointing. A step takes a third longer.
         bf16_weights: weights and gradients are in bf16; only for runs without adapters. This changes the results a little.
-        frozen_4_bit: the frozen weights have 4 bits (QLoRA); only for runs with adapters. This changes the results a little.
         num_streamed_layers: the frozen weights of this many layers are not kept on the device, but read in each pass
             (model/architectures/streaming.py). The results do not change.
     """
@@ -21,7 +20,6 @@ class Savings:
     quantized_state: bool = False
     checkpointing: bool = False
     bf16_weights: bool = False
-    frozen_4_bit: bool = False
     num_streamed_layers: int = 0
 
     @property
@@ -29,17 +27,12 @@ class Savings:
         """The bits per value of the optimizer's state."""
         return 8 if self.quantized_state else 32
 
-    def frozen_bits(self, *, int8: bool) -> int:
-        """The bits per frozen weight of a linear layer, for a peer that computes in int8 or not."""
-        return 4 if self.frozen_4_bit else 8 if int8 else 16
-
     def names(self) -> list[str]:
         """The ways in use, for the owner."""
         ways = {
             "8-bit optimizer state": self.quantized_state,
             "activation checkpointing": self.checkpointing,
             "bf16 weights": self.bf16_weights,
-            "4-bit frozen weights (QLoRA)": self.frozen_4_bit,
             "layer streaming": self.num_streamed_layers > 0,
         }
         return [name for name, is_used in ways.items() if is_used]

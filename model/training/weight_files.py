@@ -3,58 +3,44 @@
 The files are mapped, and frozen matrices stay views of them. So they need no memory until `place` copies them
 (model/architectures/streaming.py), and the processes of a machine share what they read. All other weights are copied, in fp32.
 
-A file has the weight `NAME` of a linear layer in 16 or 32 bits, or quantized and with `NAME_scales` (see `FrozenMatrix`). A peer
-that uses fewer bits than the run's files quantizes these weights once, and keeps them as `<blob>.<bits>bit-<SHA-256>`.
+A file has the weight `NAME` of a linear layer in 16 or 32 bits, or in NF4 with `NAME_scales` (see `FrozenMatrix`). No node
+quantizes it further, because adapters only work with the weights on which they were trained.
 """
 
-import functools
-import hashlib
 import math
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 
 import torch
 from torch import Tensor
 
 from model.architectures.language_model import ModelPart
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, SCALES_SUFFIX, FrozenMatrix, named_tensors
+from model.architectures.layers.frozen_matrix import NF4_BLOCK, SCALES_SUFFIX, FrozenMatrix
 from model.architectures.lora import AdaptedLinear, adapters_of
 from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel
-from model.formats.weights import decode_tensors, encode_chunks, file_number
+from model.formats.weights import decode_tensors, file_number
 from model.hardware.mapped_memory import map_file, release_pages
-from protocol.blobs.store import BlobStore, file_stamp
-from protocol.errors import CheckpointError, UserError
-from protocol.helpers.atomic_files import HASH, write_atomically
-from protocol.helpers.state_files import report_damage
+from protocol.blobs.store import BlobStore
+from protocol.errors import CheckpointError
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 
 _FLOATS = torch.float32, torch.float16, torch.bfloat16
 _WRONG_FILES = "the run's initial weights do not fit its model; ask the organiser to create the run again"
-_CPU = torch.device("cpu")
 
 
 class WeightFiles:
     """The files of a full model or a stage.
 
-    The methods raise CheckpointError if the files do not fit the model, and UserError if one is damaged or the disk is full.
+    The methods raise CheckpointError if the files do not fit the model, and UserError if one is damaged.
 
     Args:
         model: is on the meta device, and has its adapters.
-        bits: of the matrices that have adapters, unless the files have fewer.
-        device: quantizes them.
     """
 
-    def __init__(
-        self, model: ModelPart, manifest: Manifest, store: BlobStore, *, bits: int = 16, device: torch.device = _CPU
-    ) -> None:
+    def __init__(self, model: ModelPart, manifest: Manifest, store: BlobStore) -> None:
         self._model = model
         self._store = store
-        self._bits = bits
-        self._device = device
-        self._max_quantized_bytes = manifest.initial_state.quantized_bytes
-        self._quantized_bytes: dict[BlobId, int] = {}
         self._adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
         self._parameters = {name: each for name, each in model.named_parameters() if ".lora_" not in name}
         files = [*map(BlobId, manifest.initial_state.files)]
@@ -63,8 +49,8 @@ class WeightFiles:
         else:
             self._files = [files[number] for number in sorted({*map(file_number, self._parameters)})]
 
-    def prepare(self) -> Iterator[float]:
-        """Do the slow part of `load` file by file: check and quantize. Yields the fraction that is done."""
+    def check(self) -> Iterator[float]:
+        """Do the slow part of `load` file by file. Yields the fraction that is done."""
         for number, file in enumerate(self._files, start=1):
             self._tensors(file)
             yield number / len(self._files)
@@ -94,46 +80,7 @@ class WeightFiles:
     def _tensors(self, file: BlobId) -> dict[str, Tensor]:
         tensors = stored_tensors(self._store, file)
         _check_finite(file, tensors)
-        others = dict(tensors)
-        matrices = {name: _take_matrix(others, name, self._adapted[name]) for name in tensors if name in self._adapted}
-        if not (too_precise := {name: each for name, each in matrices.items() if each.can_quantize(self._bits)}):
-            return tensors
-        self._quantized_bytes[file] = sum(int8_bytes(each.values) for each in too_precise.values())
-        if sum(self._quantized_bytes.values()) > self._max_quantized_bytes:  # `join` has announced this disk space
-            raise CheckpointError(
-                "the quantized weights need more disk space than the run states; ask the organiser to create it again"
-            )
-        try:
-            return tensors | (self._quantized_copy(file) or self._quantize(file, too_precise))
-        except OSError as error:
-            raise UserError(
-                f"cannot keep the model's weights in {self._store.root}: {error.strerror}; free some space there, or "
-                "choose another --home"
-            ) from None
-
-    def _quantized_copy(self, file: BlobId) -> dict[str, Tensor] | None:
-        for path in self._store.root.glob(f"{file}.{self._bits}bit-*"):
-            if path.name.endswith(_sha256(path, file_stamp(path))):
-                return decode_tensors(map_file(path))
-            path.unlink()
-            report_damage(path, "the weights are quantized again")
-        return None
-
-    def _quantize(self, file: BlobId, matrices: Mapping[str, FrozenMatrix]) -> dict[str, Tensor]:
-        for other_bits in self._store.root.glob(f"{file}.?bit-*"):
-            other_bits.unlink()
-        tensors: dict[str, Tensor] = {}
-        for name, matrix in matrices.items():
-            tensors |= named_tensors(name, matrix.quantized(self._bits, device=self._device))
-        path = self._store.root / f"{file}.{self._bits}bit-{HASH}"
-        return decode_tensors(
-            map_file(write_atomically(path, encode_chunks(tensors), temporary=path.with_suffix(".tmp")))
-        )
-
-
-def int8_bytes(matrix: Tensor) -> int:
-    """The size of a matrix in int8, with a scale for each row. In 4 bits it is smaller."""
-    return matrix.numel() + 4 * len(matrix)
+        return tensors
 
 
 def _take_matrix(tensors: dict[str, Tensor], name: str, layer: AdaptedLinear) -> FrozenMatrix:
@@ -141,7 +88,6 @@ def _take_matrix(tensors: dict[str, Tensor], name: str, layer: AdaptedLinear) ->
     values, scales = tensors.pop(name), tensors.pop(name + SCALES_SUFFIX, None)
     rows, width = layer.out_features, layer.in_features
     layouts: dict[torch.dtype, object] = dict.fromkeys(_FLOATS, ((rows, width), None))
-    layouts[torch.int8] = (rows, width), (torch.float32, rows)
     layouts[torch.uint8] = (rows, width / 2), (torch.float32, rows * width / NF4_BLOCK)
     if layouts.get(values.dtype) != (tuple(values.shape), None if scales is None else (scales.dtype, *scales.shape)):
         raise CheckpointError(_WRONG_FILES)
@@ -172,17 +118,8 @@ def stored_tensors(store: BlobStore, file: str) -> dict[str, Tensor]:
     return decode_tensors(map_file(store.checked_path(BlobId(file))))
 
 
-# A bootstrap node loads the model for every checkpoint, and reading 100 GB takes minutes. So a process checks a file again
-# only if it has changed.
-
-
-@functools.cache
-def _sha256(path: Path, stamp: object) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
 _finite_files: set[BlobId] = set()
+"""A bootstrap node loads the model for every checkpoint, and reading 100 GB takes minutes."""
 
 
 def _check_finite(file: BlobId, tensors: Mapping[str, Tensor]) -> None:

@@ -34,11 +34,9 @@ class AvailableSnapshots:
 
     Args:
         view: the peers that train this part.
-        frozen_bits: the `FrozenBits` of this peer.
     """
 
-    def __init__(self, run: RunState, view: DirectoryView, *, frozen_bits: int = 16) -> None:
-        self._frozen_bits = frozen_bits
+    def __init__(self, run: RunState, view: DirectoryView) -> None:
         self.run = run
         self.view = view
 
@@ -92,11 +90,10 @@ class AvailableSnapshots:
     def reported_loss(self) -> float:
         """The median of the held-out losses that trusted trainers report, or the loss of random guessing if there is none.
 
-        The scripts of a custom model may measure it on different data, so their reports set no limit. Neither do those of
-        peers with other `FrozenBits`.
+        The scripts of a custom model may measure it on different data, so their reports set no limit.
         """
         manifest = self.run.manifest
-        records = [each for each in self.view.trusted_trainers.values() if each.frozen_bits == self._frozen_bits]
+        records = self.view.trusted_trainers.values()
         losses = [(record.invitation, record.heldout_loss) for record in records if record.heldout_loss is not None]
         return median_per_invitation(losses) if losses and manifest.has_known_loss_scale else manifest.guessing_loss
 

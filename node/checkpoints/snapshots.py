@@ -172,10 +172,7 @@ class Snapshots:
         return Downloaded(ref, weights, loss)
 
     def _approved_loss(self, ref: SnapshotRef) -> float:
-        """The loss that the bootstrap node has measured for these exact weights; infinite if it has not.
-
-        With other `FrozenBits`, a good quantized copy may fail this comparison. That only costs a download of the exact weights.
-        """
+        """The loss that the bootstrap node has measured for these exact weights; infinite if it has not."""
         approved = self.offers.run.facts.control.approved
         return math.inf if approved is None or approved.loss is None or ref not in approved.parts else approved.loss
 

@@ -46,7 +46,7 @@ def first_download_bytes(manifest: Manifest) -> float:
     return _first_bytes(manifest, published_factor=hub_size_factor(manifest))
 
 
-def _first_bytes(manifest: Manifest, *, published_factor: int = 1) -> float:
+def _first_bytes(manifest: Manifest, *, published_factor: float = 1) -> float:
     if manifest.kind == "custom":
         return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
     model = manifest.model
@@ -68,8 +68,7 @@ def max_disk_bytes(manifest: Manifest) -> float:
         data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
     if manifest.initial_state.published:
         data += MAX_PUBLISHED_FILES_BYTES
-    # The scratch files of a conversion are deleted before the weights are quantized.
-    published = manifest.initial_files_bytes + max(manifest.initial_state.quantized_bytes, max_scratch_bytes(manifest))
+    published = manifest.initial_files_bytes + max_scratch_bytes(manifest)
     return data + published + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
 
 

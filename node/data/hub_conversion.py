@@ -45,7 +45,7 @@ def max_scratch_bytes(manifest: Manifest) -> int:
     if not (published and published.name):
         return 0
     stored_bytes = manifest.initial_files_bytes
-    return hub_size_factor(manifest) * max(stored_bytes // 16, min(stored_bytes, _LARGE_FILE_BYTES))
+    return int(hub_size_factor(manifest) * max(stored_bytes // 16, min(stored_bytes, _LARGE_FILE_BYTES)))
 
 
 async def convert_from_hub(
@@ -111,12 +111,13 @@ def _convert(
 ) -> dict[str, object]:
     manifest = manifest_from_canonical(canonical.encode())
     assert manifest.initial_state.published
-    set_limits({resource.RLIMIT_CPU: _START_S + manifest.initial_files_bytes // _SLOWEST_BYTES_PER_S})
+    published_bytes = int(hub_size_factor(manifest) * manifest.initial_files_bytes)
+    set_limits({resource.RLIMIT_CPU: _START_S + published_bytes // _SLOWEST_BYTES_PER_S})
     try:
         store = BlobStore(Path(blobs))
         downloader = Downloader(_ask_parent, Path(scratch))
         tensors = PublishedTensors([SourceFile(*each) for each in sources], model="the model", downloader=downloader)
-        conversion = Conversion(tensors, is_frozen=manifest.inner.lora_rank > 0)
+        conversion = Conversion.for_run(tensors, manifest)
         if manifest.transformers:
             small_files = PublishedFiles.unpack(store.read(BlobId(manifest.initial_state.published.blob)))
             config = small_files.settings("config.json")

@@ -18,7 +18,7 @@ from model.formats.huggingface import WEIGHT_INDEX
 from model.formats.published_tensors import MAX_JSON_BYTES
 from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, TransportError
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import Manifest, PublishedSpec
 
 _MAX_FILES = 256
 _NUM_ATTEMPTS = 3
@@ -63,14 +63,18 @@ class HubFile:
                 await asyncio.sleep(_RETRY_S)  # while the network is down, attempts fail at once
 
 
-def hub_size_factor(manifest: Manifest) -> int:
-    """2 if the run has rounded fp32 weights from the Hub to 16 bits, as runs with adapters do; otherwise 1."""
+def hub_size_factor(manifest: Manifest) -> float:
+    """About how many times as large as the run's files the weights on the Hub are. Runs with adapters round fp32 to 16
+    bits, and may quantize."""
     published = manifest.initial_state.published
-    return 2 if published and published.name and published.dtype == "float32" and manifest.inner.lora_rank else 1
+    if not (published and published.name and manifest.inner.lora_rank):
+        return 1
+    in_16_bits = 2 * manifest.num_parameters / manifest.initial_files_bytes if published.quantized_by == "init" else 1
+    return max(in_16_bits, 1) * (2 if published.dtype == "float32" else 1)
 
 
-async def public_weight_files(model: str, client: WebClient) -> list[HubFile]:
-    """The safetensors files of the model OWNER/MODEL.
+async def public_weight_files(model: PublishedSpec, client: WebClient) -> list[HubFile]:
+    """The safetensors files of a model, at the run's revision.
 
     Raises:
         TransportError: the Hub does not answer, or the model is not public.
@@ -89,13 +93,13 @@ async def public_weight_files(model: str, client: WebClient) -> list[HubFile]:
     return [await _find(model, name, client) for name in sorted(names)]
 
 
-async def _find(model: str, name: str, client: WebClient) -> HubFile:
+async def _find(model: PublishedSpec, name: str, client: WebClient) -> HubFile:
     from huggingface_hub import constants
 
     if constants.HF_HUB_OFFLINE:
         raise TransportError("HF_HUB_OFFLINE is set")
-    url = f"{constants.ENDPOINT}/{model}/resolve/main/{name}"
+    url = f"{constants.ENDPOINT}/{model.name}/resolve/{model.revision or 'main'}/{name}"
     async with client.request(url, method="HEAD") as reply:
         content_hash = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
-    cached = cached_file(model, content_hash=content_hash, size_bytes=reply.size_bytes)
+    cached = cached_file(model.name, content_hash=content_hash, size_bytes=reply.size_bytes)
     return HubFile(client=client, url=url, size_bytes=reply.size_bytes, cached=cached)

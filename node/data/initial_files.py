@@ -88,7 +88,7 @@ async def _report_progress(manifest: Manifest, node: SwarmNode, blobs: set[str],
             )
             if folder := node.resources.folder:
                 downloads = (folder / HUB_SCRATCH).glob("*.download")
-                done_bytes += sum(path.stat().st_size for path in downloads) // hub_size_factor(manifest)
+                done_bytes += int(sum(path.stat().st_size for path in downloads) / hub_size_factor(manifest))
             if (fraction := min(round(done_bytes / max(total_bytes, 1), 3), 0.999)) > reported:
                 reported = fraction
                 node.events.weights_progress(_DOWNLOADING, fraction)
@@ -104,7 +104,7 @@ async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, m
         return
     try:
         async with WebClient(node.transport.traffic, permits=permits) as client:
-            files = await public_weight_files(published.name, client)
+            files = await public_weight_files(published, client)
             is_cached = all(file.cached for file in files)
             text = f"Getting {published.name} from {'your Hugging Face cache' if is_cached else 'the Hugging Face Hub'}"
             node.events.info("hub_used", text, model=published.name, is_cached=is_cached)

@@ -31,16 +31,12 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
         UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
     """
     estimate, compiles_layers = _with_precision(options, estimate)
-    precision = estimate.precision
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
     savings = _choose_savings(options, estimate)
-    if savings.frozen_4_bit:
-        precision = replace(precision, int8=False)
-        estimate = replace(estimate, precision=precision)
     return Recipe(
         device=torch.device(estimate.device),
-        precision=precision,
+        precision=estimate.precision,
         micro_batch_size=_micro_batch_size(options, estimate, savings=savings),
         savings=savings,
         keeps_ema=estimate.ema_bytes() > 0,
@@ -60,15 +56,14 @@ class StageRecipes:
         self._memories: dict[Recipe, StageMemory] = {}
         """The cheapest comes first."""
         for savings in self._estimate.possible_savings(0):
-            precision = self._estimate.precision
             recipe = Recipe(
                 device=torch.device(estimate.device),
-                precision=replace(precision, int8=precision.int8 and not savings.frozen_4_bit),
+                precision=self._estimate.precision,
                 micro_batch_size=estimate.manifest.pipeline.microbatch_sequences,
                 savings=savings,
                 compiles_layers=compiles_layers,
             )
-            self._memories[recipe] = replace(self._estimate, precision=recipe.precision).stage_memory(savings)
+            self._memories[recipe] = self._estimate.stage_memory(savings)
 
     @property
     def most_room(self) -> StageMemory:
@@ -116,6 +111,8 @@ def _with_precision(options: PeerOptions, estimate: MemoryEstimate) -> tuple[Mem
         compiles=options.compiles and not is_cpu(device),
         sequence_tokens=estimate.manifest.inner.sequence_tokens,
     )
+    if estimate.manifest.stored_bits == 4:  # see `AdaptedLinear.forward`
+        precision = replace(precision, int8=False)
     empty_cache(device)
     is_fused = has_fused_attention(device, precision.dtype)
     return replace(estimate, precision=precision, has_fused_attention=is_fused), compiles_layers

@@ -259,7 +259,7 @@ class Ending:
             session.progress.round = self._round
             session.announcement.result = ref
             if any(not record.has_diverged for record in vouchers):  # the run is fine, even if this peer was not
-                self._training.losses = LossHistory(frozen_bits=session.progress.frozen_bits)
+                self._training.losses = LossHistory()
             self._count_loss(found.loss)
             if self._after_adoption is not None:
                 await self._after_adoption()

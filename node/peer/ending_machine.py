@@ -291,10 +291,7 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
 
 
 def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
-    """The peer whose turn it is: trusted ones first, then verified ones, and among each the one with the lowest loss.
-
-    The losses may have different `FrozenBits`. They give only an order, and each peer measures the result itself.
-    """
+    """The peer whose turn it is: trusted ones first, then verified ones, and among each the one with the lowest loss."""
     reported = {
         peer: (
             record.is_trusted,

@@ -2,7 +2,6 @@
 
 import functools
 import math
-from dataclasses import replace
 
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
@@ -10,10 +9,11 @@ from model.hardware.devices import is_cpu
 from model.hardware.mapped_memory import zeros_on_disk
 from model.training.backend import Backend
 from model.training.device_backend import DeviceBackend
-from model.training.initial_model import model_shapes, weight_files
+from model.training.initial_model import model_shapes
 from model.training.privacy import PrivacyAccount, epsilon
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
+from model.training.weight_files import WeightFiles
 from node.audits.auditor import Auditor, AuditWeights
 from node.audits.prover import Prover
 from node.data.batches import BatchSource
@@ -22,7 +22,7 @@ from node.learners.cluster.cluster_backend import ClusterBackend
 from node.learners.full_model_learner import FullModelLearner
 from node.learners.training_started import report_streaming
 from node.peer.choose_recipe import choose_recipe
-from node.peer.language_model_workload import LanguageModelWorkload, note_frozen_bits
+from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.lifecycle import Lifecycle
 from node.peer.options import PeerOptions
 from node.runtime.compute import release_freed_memory
@@ -46,28 +46,26 @@ class FullModelWorkload(LanguageModelWorkload):
         session = self._session
         await fetch_initial_files(session.manifest, session.node, None, memory_bytes=self._options.memory_bytes)
         recipe = await self.choose(choose_recipe)
-        note_frozen_bits(session, recipe)
-        await self._prepare_weights(recipe)
+        await self._check_weights(recipe)
         self._learner = await session.compute.run(self._build, recipe, *self._data)
         self.note_recipe(recipe)
         return self._learner
 
-    async def _prepare_weights(self, recipe: Recipe) -> None:
-        """Quantizing can take minutes, so the owner can stop it after each file."""
+    async def _check_weights(self, recipe: Recipe) -> None:
+        """Checking them can take minutes, so the owner can stop it after each file."""
         session = self._session
         manifest = session.manifest
         if not manifest.inner.lora_rank or self._options.cluster is not None:
             return
         shapes = await session.compute.run(model_shapes, manifest, None)
-        fractions = weight_files(shapes, manifest, session.node.store, recipe).prepare()
-        bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
-        doing = "Checking the weights" if bits == 16 else f"Preparing the weights in {bits} bits"
+        fractions = WeightFiles(shapes, manifest, session.node.store).check()
+        doing = "Checking the weights"
         session.events.weights_progress(doing, fraction := 0.0)
         while fraction < 1.0:
             fraction = await session.compute.run(fractions.__next__)
             session.events.weights_progress(doing, fraction)
         if recipe.savings.num_streamed_layers:
-            report_streaming(session.events, replace(self._memory.estimate, precision=recipe.precision), recipe)
+            report_streaming(session.events, self._memory.estimate, recipe)
 
     def _build(self, recipe: Recipe, source: BatchSource, heldout: Tokens) -> FullModelLearner:
         session = self._session

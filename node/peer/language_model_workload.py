@@ -121,10 +121,3 @@ async def open_data(session: Session, options: PeerOptions) -> tuple[BatchSource
             report_waiting_for_data(session.events, str(error))
             await asyncio.sleep(1.0)
             await session.node.beat()
-
-
-def note_frozen_bits(session: Session, recipe: Recipe) -> None:
-    """Record the bits of the frozen weights, with which this peer's losses are measured."""
-    if session.manifest.inner.lora_rank:
-        bits = recipe.savings.frozen_bits(int8=recipe.precision.int8)
-        session.progress.use_frozen_bits(min(bits, session.manifest.stored_bits))

@@ -260,7 +260,6 @@ class Peer:
             agreed=None if outcome is None else outcome.is_common,
             is_handed_over=outcome is not None and outcome.is_handed_over,
             initial_loss=progress.initial_loss,
-            frozen_bits=progress.frozen_bits,
             evaluation_set=self.manifest.evaluation_set,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),

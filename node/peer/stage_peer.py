@@ -14,7 +14,7 @@ from node.learners.pipeline.stage_learner import StageLearner
 from node.learners.pipeline.stage_records import StageView
 from node.learners.pipeline.stage_rounds import StageRounds
 from node.learners.pipeline.stage_trainer import StageTrainer
-from node.peer.language_model_workload import note_frozen_bits, open_data
+from node.peer.language_model_workload import open_data
 from node.peer.lifecycle import Trigger
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
@@ -59,7 +59,6 @@ class StageWorkload(Workload):
         self.source, self._heldout = await open_data(self._session, self._options)
 
     async def new_learner(self) -> Learner:
-        note_frozen_bits(self._session, self._job.recipe)
         return await self._session.compute.run(self._build)
 
     def _build(self) -> StageLearner:

@@ -93,11 +93,10 @@ class TrainingPhase:
         learner = await self._workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
         learner.state.tokens = session.progress.tokens  # counted over all training phases
-        offers = AvailableSnapshots(session.run, self._workload.view, frozen_bits=session.progress.frozen_bits)
+        offers = AvailableSnapshots(session.run, self._workload.view)
         snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)
         joining = Joining(snapshots, self._checkpoints, announcement=session.announcement, events=session.events)
         start = await joining.start(rebuilder=await learner.prepare())
-        learner.state.losses = learner.state.losses.for_frozen_bits(session.progress.frozen_bits)
         self.learner = learner
         try:
             async with learner.running(start.data):

@@ -45,17 +45,11 @@ class LossHistory:
     """Measurements in a row that were too high."""
     num_discarded: int = 0
     """Rounds in a row whose training was discarded."""
-    frozen_bits: int = 16
-    """The `FrozenBits` with which the losses were measured."""
 
     @classmethod
     def of_checkpoint(cls, meta: Mapping[str, Any]) -> Self:
         """The history in the values of `TrainingState.checkpoint`."""
         return cls(**meta["losses"])
-
-    def for_frozen_bits(self, bits: int) -> Self:
-        """The history to continue with these bits. Other bits begin a new one, unless that would hide a divergence."""
-        return self if bits == self.frozen_bits or self.has_diverged else type(self)(frozen_bits=bits)
 
     @property
     def has_diverged(self) -> bool:

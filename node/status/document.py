@@ -24,7 +24,6 @@ from protocol.run.records import (
     MAX_PATHS,
     MAX_STAGES,
     ExchangeOutcome,
-    FrozenBits,
     Loss,
     PauseReason,
     Stage,
@@ -200,8 +199,6 @@ class SwarmStatus(_Strict):
     heldout_round: Count | None
     lowest_trusted_loss: Loss | None
     """The lowest held-out loss of a trusted peer in that round. The notice about overfitting compares these."""
-    frozen_bits: FrozenBits = 16
-    """The bits that most peers use. Only these peers count for the losses, unless the run has diverged."""
     has_diverged: bool
     """Whether most trusted peers say so. The losses are then their medians, however high."""
     exchanges_ok: Count
@@ -300,7 +297,6 @@ class CurvePoint(_Strict):
     heldout_loss: Loss | None
     heldout_round: Count | None
     lowest_trusted_loss: Loss | None
-    frozen_bits: FrozenBits = 16
 
 
 class CurveMark(_Strict):

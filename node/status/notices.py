@@ -99,15 +99,13 @@ class _RoundLoss(NamedTuple):
 
 
 def _trusted_losses(curve: Curve, max_round: int) -> list[_RoundLoss]:
-    """One loss for each measured round, oldest first. The curve also has rounds that a rollback has discarded, and losses
-    with other `FrozenBits` than the newest."""
+    """One loss for each measured round, oldest first. The curve also has rounds that a rollback has discarded."""
     losses: list[_RoundLoss] = []
     for point in curve.points:
         if point.heldout_round is not None and point.lowest_trusted_loss is not None:
             while losses and losses[-1].round >= point.heldout_round:
                 losses.pop()
-            if point.frozen_bits == curve.points[-1].frozen_bits:
-                losses.append(_RoundLoss(point.heldout_round, point.lowest_trusted_loss))
+            losses.append(_RoundLoss(point.heldout_round, point.lowest_trusted_loss))
     return [each for each in losses if each.round <= max_round]
 
 

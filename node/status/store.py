@@ -50,7 +50,7 @@ class SeenRecord:
     seen_at_s: float
     """Unix time of its arrival by our clock."""
     losses: Mapping[int, float] = field(default_factory=dict)
-    """The held-out losses of this record and of earlier ones with the same `FrozenBits`, by round."""
+    """The held-out losses of this record and of earlier ones, by round."""
 
 
 class StatusStore:
@@ -129,7 +129,7 @@ class StatusStore:
     def _add(self, record: PeerRecord, now_s: float, *, with_loss: bool) -> None:
         peer = PeerId(record.peer)
         known = self.latest.get(peer)
-        losses = dict(known.losses) if known and known.record.frozen_bits == record.frozen_bits else {}
+        losses = dict(known.losses) if known else {}
         if with_loss and record.heldout_loss is not None and record.heldout_round is not None:
             losses[record.heldout_round] = record.heldout_loss
         if len(losses) > NUM_LOSSES:

@@ -197,8 +197,7 @@ class _DocumentBuilder:
         records = self._records
         path_length = self._manifest.path_length  # every peer on the path of a micro-batch counts its tokens
         round_left_s = self._round_left_s()
-        bits = self._usual_frozen_bits()
-        losses = self._losses_of_diverged(diverged) if diverged else self._losses(bits)
+        losses = self._losses_of_diverged(diverged) if diverged else self._losses()
         return SwarmStatus(
             peers=len(self._present),
             training=sum(peer.state == "training" for peer in self._present),
@@ -213,7 +212,6 @@ class _DocumentBuilder:
             tokens=sum(record.tokens for record in records) // path_length,
             **losses._asdict(),
             gradient_norm=self._gradient_norm(),
-            frozen_bits=bits,
             has_diverged=bool(diverged),
             exchanges_ok=sum(record.exchanges_ok for record in records),
             exchanges_failed=sum(record.exchanges_failed for record in records),
@@ -280,24 +278,12 @@ class _DocumentBuilder:
         ]
         return math.hypot(*map(median, parts)) if all(parts) else None
 
-    def _usual_frozen_bits(self) -> int:
-        """The most common `FrozenBits`, and in a tie the highest.
-
-        Trusted peers and recent losses are preferred. Peers that have left count too, so a finished run keeps its losses.
-        """
-        measured = [seen.record for seen in self._seen if seen.losses]
-        recent = [each for each in measured if each.round >= self._round - _MEASURING_FACTOR * self._usual_lag_rounds]
-        trusted = [each for each in self._training if each.is_trusted]
-        candidates = [each for each in recent if each.is_trusted] or trusted or recent or self._training or measured
-        counts = Counter(each.frozen_bits for each in _most_trusted(candidates))
-        return max(counts, key=lambda bits: (counts[bits], bits), default=16)
-
-    def _losses(self, bits: int) -> _Losses:
+    def _losses(self) -> _Losses:
         """The held-out loss is that of the newest round that half of the peers have measured, or have had the time for.
 
         The mean over fewer peers would change too much while the others finish. But slower peers leave out some rounds.
         """
-        counted = [each for each in _most_trusted(self._training) if each.frozen_bits == bits]
+        counted = _most_trusted(self._training)
         train = [
             each.train_loss for each in counted if each.train_loss is not None and each.train_loss <= self._max_loss
         ]
@@ -305,7 +291,7 @@ class _DocumentBuilder:
         measured: defaultdict[int, list[SeenRecord]] = defaultdict(list)
         for seen in self._seen:
             for round, loss in seen.losses.items():
-                if round <= self._round + 2 and loss <= self._max_loss and seen.record.frozen_bits == bits:
+                if round <= self._round + 2 and loss <= self._max_loss:
                     measured[round].append(seen)
         if not measured:
             return _Losses(train_loss)

@@ -134,7 +134,6 @@ def _point(swarm: SwarmStatus, now_s: float) -> CurvePoint:
         heldout_loss=swarm.heldout_loss and _rounded(swarm.heldout_loss),
         heldout_round=swarm.heldout_round,
         lowest_trusted_loss=swarm.lowest_trusted_loss and _rounded(swarm.lowest_trusted_loss),
-        frozen_bits=swarm.frozen_bits,
     )
 
 

@@ -129,7 +129,6 @@ class Announcement:
             useful_round_s=min(progress.useful_round_s, MAX_SECONDS),
             ledger=self.ledger(),
             is_cut_off=self.facts.cut_off.is_active,
-            frozen_bits=progress.frozen_bits,
             train_loss=_reportable(progress.train_loss),
             gradient_norm=progress.gradient_norm,
             heldout_loss=_reportable(progress.heldout_loss),

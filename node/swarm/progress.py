@@ -110,8 +110,6 @@ class Progress:
     """Tokens that this peer has trained on in this run, including earlier sessions."""
     session_tokens: int = 0
     rounds_done: int = 0
-    frozen_bits: int = 16
-    """The `FrozenBits` with which all losses here were measured."""
     train_loss: float | None = None
     gradient_norm: float | None = None
     heldout_loss: float | None = None
@@ -169,13 +167,6 @@ class Progress:
         """Call this after a rollback, because the losses are those of discarded weights."""
         self.train_loss = self.gradient_norm = self.heldout_loss = self.heldout_round = None
         self._heldout_losses.clear()
-
-    def use_frozen_bits(self, bits: int) -> None:
-        """Forget all losses that were measured with other bits."""
-        if bits != self.frozen_bits:
-            self.frozen_bits = bits
-            self.first_heldout_loss = self.initial_loss = None
-            self.forget_losses()
 
     def heldout_loss_after(self, round: int) -> float | None:
         """The last held-out loss that was measured after at most `round` rounds, or else the oldest remembered one;

@@ -45,7 +45,7 @@ MAX_BLOB_BYTES = 1 << 38
 """256 GiB: the training state of a model with 20 billion parameters. Its leaf list has 8 MiB."""
 HASH_BYTES = 32
 CHECK_VALID_S = 3600.0
-"""A check expires, because a failing disk changes a file without changing its `file_stamp`."""
+"""A check expires, because a failing disk changes a file without changing its `_file_stamp`."""
 
 _BLOB_ID = re.compile(r"[0-9a-f]{64}")
 
@@ -157,7 +157,7 @@ class BlobStore:
         self.fetch_locks: dict[BlobId, asyncio.Lock] = defaultdict(asyncio.Lock)
         """To be held while a blob is fetched, so that two tasks never write the same partial file."""
         self._intact: dict[BlobId, object] = {}
-        """The `file_stamp` that each blob had when it was last found intact."""
+        """The `_file_stamp` that each blob had when it was last found intact."""
         with _disk_errors("keep blobs", root):
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -242,7 +242,7 @@ class BlobStore:
                     os.fsync(file.fileno())
                 if not self._is_intact(leaves.blob):  # replacing it would separate it from its hard links
                     rename_durably(temporary, self.path(leaves.blob))
-                    self._note_intact(leaves, file_stamp(self.path(leaves.blob)))
+                    self._note_intact(leaves, _file_stamp(self.path(leaves.blob)))
             finally:
                 temporary.unlink(missing_ok=True)
         self._cache(leaves)
@@ -314,7 +314,7 @@ class BlobStore:
 
     def mapped(self, blob: BlobId) -> memoryview:
         """Like `read`, for a blob that may not fit into memory. The system reads its parts when they are used."""
-        stamp = file_stamp(self.path(blob))
+        stamp = _file_stamp(self.path(blob))
         with self._reading(blob) as file:
             leaves = LeafList.of_leaves(iter(lambda: file.read(LEAF_BYTES), b""))
             if leaves.blob != blob:
@@ -324,7 +324,7 @@ class BlobStore:
 
     def check(self, blob: BlobId) -> Iterator[bool]:
         """Check a blob unless that was done recently, and yield True after each leaf. Raises like `read`."""
-        stamp = file_stamp(self.path(blob))
+        stamp = _file_stamp(self.path(blob))
         leaves = self.leaves(blob)
         if not self._is_noted_intact(blob, stamp):
             for index in range(leaves.num_leaves):
@@ -335,7 +335,7 @@ class BlobStore:
 
     def checked_path(self, blob: BlobId) -> Path:
         """Like `path`, but the blob is checked if that has not been done since its file last changed. Raises like `read`."""
-        if (blob, file_stamp(self.path(blob))) not in self._intact.items():
+        if (blob, _file_stamp(self.path(blob))) not in self._intact.items():
             all(self.check(blob))
         return self.path(blob)
 
@@ -382,7 +382,7 @@ class BlobStore:
                 os.fsync(file.fileno())
             self._cache(partial.leaves)
             rename_durably(partial.path, self.path(partial.leaves.blob))
-        self._note_intact(partial.leaves, file_stamp(self.path(partial.leaves.blob)))
+        self._note_intact(partial.leaves, _file_stamp(self.path(partial.leaves.blob)))
 
     @contextmanager
     def _reading(self, blob: BlobId) -> Iterator[BinaryIO]:
@@ -471,7 +471,7 @@ class PartialBlob:
                 self._descriptor = -1
 
 
-def file_stamp(path: Path) -> object:
+def _file_stamp(path: Path) -> object:
     """A value that changes whenever the file is written, replaced or deleted."""
     with suppress(OSError):
         status = path.stat()

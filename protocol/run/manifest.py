@@ -41,6 +41,7 @@ MAX_SOURCES = 32
 MAX_SEQUENCE_TOKENS = 131_072
 MAX_TEMPLATE_CHARS = 32_768
 MAX_WEIGHT_FILES = 257
+MAX_UNQUANTIZED_LAYERS = 512
 FILE_HEADER_BYTES = 1 << 16
 """Room for the header in a file with one layer of a published model."""
 MAX_TOTAL_TOKENS = 10**15
@@ -420,9 +421,10 @@ class PublishedSpec(Section):
     ancestor: str = Field(default="", pattern=f"^({HUB_NAME})?$")
     """For a model from a folder, the model on the Hub that its card names as its base; empty if there is none."""
     dtype: Dtype
-    """Precision of its weights."""
-    is_4_bit: bool = False
-    """Whether its linear layers were published in 4 bits. Then dtype is that of the other weights, and of exports."""
+    """Precision of its published weights that are not quantized."""
+    quantized_by: Literal["", "publisher", "init"] = ""
+    """Who has quantized its linear layers to 4 bits (NF4); empty if they are not quantized. Do not edit this; use
+    `init --base-bits`."""
     licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")
     """The licence that its model card names; empty if that is unknown."""
     blob: Hash
@@ -441,8 +443,8 @@ class InitialStateSpec(Section):
     Empty for random weights. A custom model has one file, and a model in [transformers] has at least three."""
     stored_bytes: int = Field(default=0, ge=0, le=10**13)
     """Size of these files together. Peers download no more. 0 allows 4 bytes per parameter."""
-    quantized_bytes: int = Field(default=0, ge=0, le=10**13)
-    """Size of the copy that a peer keeps if it uses the frozen weights in 8 bits. One in 4 bits is smaller."""
+    unquantized_layers: list[str] = Field(default=[], max_length=MAX_UNQUANTIZED_LAYERS)
+    """In a 4-bit base, the linear layers with adapters that stay in 16 bits. Peers plan their memory with this list."""
     published: PublishedSpec | None = None
     """Name, precision and other files of the published model. Exports keep them."""
 
@@ -551,12 +553,6 @@ class Manifest(Section):
         return (state.stored_bytes or in_fp32) if state.files else 0
 
     @property
-    def has_4_bit_base(self) -> bool:
-        """Whether the frozen weights were published in 4 bits, so that all peers use them in that form."""
-        published = self.initial_state.published
-        return published is not None and published.is_4_bit and self.inner.lora_rank > 0
-
-    @property
     def unit(self) -> str:
         """What the peers count, in the plural. The code calls it tokens in either case."""
         return "tokens"
@@ -612,9 +608,9 @@ class Manifest(Section):
 
     @property
     def stored_bits(self) -> int:
-        """The `FrozenBits` of the run's files, which the bootstrap node and exports use. It is 4 only if no linear layer
-        was left in 16 bits, because peers quantize those."""
-        return 4 if self.has_4_bit_base and not self.initial_state.quantized_bytes else 16
+        """4 if the run's frozen weights are in NF4, and otherwise 16. All peers, checks and exports use the same ones."""
+        published = self.initial_state.published
+        return 4 if published and published.quantized_by else 16
 
     def loss_margin(self, nats: float, *, at: float) -> float:
         """A tolerance for comparing with the loss `at`. If the scale of the loss is not known, it grows with `at`."""

@@ -41,9 +41,6 @@ _DOMAIN = "record"
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
 Loss = Annotated[float, Field(ge=-1e6, le=1e6)]
 """The loss of a custom model may be negative."""
-FrozenBits = Annotated[int, Field(ge=1, le=16)]
-"""The bits of a peer's frozen weights; 16 if they are not quantized, or if there are none. The same adapters have another loss
-with other bits. So a loss is compared or averaged only with losses of the same bits."""
 Seconds = Annotated[float, Field(ge=0.0, le=MAX_SECONDS)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
 Stage = Annotated[int, Field(ge=0, lt=MAX_STAGES)]
@@ -295,8 +292,6 @@ class PeerRecord(Message):
     heldout_loss: Loss | None = None
     """Loss on the held-out data after `heldout_round` rounds, in nats per token."""
     heldout_round: Round | None = None
-    frozen_bits: FrozenBits = 16
-    """The bits with which `train_loss` and `heldout_loss` were measured."""
     has_diverged: bool = False
     """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
     sent_bytes: Count = 0

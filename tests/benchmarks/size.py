@@ -1,13 +1,12 @@
 """Can people fine-tune a model that is larger than their memory?
 
-    python -m tests.benchmarks.size [--json] [--rows real unlimited streaming mixed rival llama_8b]
+    python -m tests.benchmarks.size [--json] [--rows real unlimited streaming rival llama_8b]
 
     real        `train` with SmolLM2-1.7B and `--memory 2` for one epoch of the `table` data, and then `chat`
     unlimited   the same without `--memory`
     rival       the same epoch with transformers, peft and bitsandbytes
     streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
-    mixed       SmolLM2-360M with two peers; the figures are those of the friend, who streams 4-bit weights
     llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two exports
 
 The last line is one JSON object. The rows have
@@ -26,7 +25,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -94,18 +92,6 @@ def rival(folder: Path) -> Line:
         meter.pids.append(process.pid)
         tokens_per_s = float(process.communicate()[0].split()[-1])
     return meter.figures(model) | {"tokens_per_s": round(tokens_per_s, 1)}
-
-
-def mixed(folder: Path) -> Line:
-    download(MEDIUM)
-    with Command("organiser", [*_TRAIN, f"--model={MEDIUM}", "--threads=1"], folder=folder) as organiser:
-        link = organiser.wait_for_link()
-        with MachineMeter() as meter:
-            friend = run(meter, folder / "friend", "join", f"--peer={link}", "--save-memory", "--threads=1", *NETWORK)
-        print(organiser.finish())
-    outcomes = Counter(event["outcome"] for peer in (organiser, friend) for event in peer.events("exchange"))
-    together = {"refused": outcomes["refused"], "exchanges": dict(outcomes), "organiser": training_figures(organiser)}
-    return meter.figures(friend.home) | training_figures(friend) | together | right_answers(folder)
 
 
 def streaming(folder: Path) -> Line:
@@ -179,7 +165,6 @@ ROWS: dict[str, Callable[[Path], Line]] = {
     "streaming": streaming,  # first, because it measures the memory of this process
     "real": partial(alone, memory_gib=2),
     "unlimited": partial(alone, memory_gib=0),
-    "mixed": mixed,
     "rival": rival,
     "llama_8b": llama_8b,
 }
@@ -188,7 +173,7 @@ ROWS: dict[str, Callable[[Path], Line]] = {
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=["streaming", "real", "unlimited", "mixed"])
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=["streaming", "real", "unlimited"])
     arguments = parser.parse_args()
     rows = {}
     for row in arguments.rows:

@@ -31,10 +31,9 @@ from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
-from protocol.run.manifest import InitialStateSpec, Manifest
+from protocol.run.manifest import InitialStateSpec, Manifest, PublishedSpec
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.architectures.wrapped.families import trials_in_this_process
 
@@ -122,7 +121,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         manifest = _manifest(case, folder)
         estimate = _estimate(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
-        with without_weights():
+        with without_weights(manifest):
             backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))
     size = backend.gradients.micro_batch_size
@@ -187,7 +186,9 @@ def _manifest(case: Case, folder: Path) -> Manifest:
         manifest = planned_run(str(folder))
     inner = manifest.inner.model_copy(update={"lora_rank": 16 if case.lora_bits else 0})
     tokenizer = manifest.tokenizer.model_copy(update={"chat_template": "{{ messages }}" if case.is_packed else ""})
-    return manifest.model_copy(update={"inner": inner, "tokenizer": tokenizer})
+    base = PublishedSpec(dtype="bfloat16", quantized_by="init" if case.lora_bits == 4 else "", blob=tokenizer.blob)
+    state = manifest.initial_state.model_copy(update={"published": base})
+    return manifest.model_copy(update={"inner": inner, "tokenizer": tokenizer, "initial_state": state})
 
 
 def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
@@ -199,14 +200,10 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
 
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
-    """What `choose_recipe` makes of the estimate. A case with 4 bits has them even if more would fit."""
+    """What `choose_recipe` makes of the estimate."""
     savings = estimate.cheapest_savings(None)
-    if case.lora_bits == 4 and not savings.frozen_4_bit:
-        savings = Savings(quantized_state=True, checkpointing=True, frozen_4_bit=True)
     assert estimate.fits(savings=savings), "the case is too large for the card"
     assert estimate.problem() is None
-    frozen_bits = savings.frozen_bits(int8=case.int8) if estimate.manifest.inner.lora_rank else 0
-    assert frozen_bits == case.lora_bits
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
@@ -217,7 +214,7 @@ def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
 
 
 @contextlib.contextmanager
-def without_weights() -> Iterator[None]:
+def without_weights(manifest: Manifest) -> Iterator[None]:
     """Inside the block, the files of the weights seem to exist. No main memory is used for what they contain."""
 
     zeros = torch.frombuffer(mmap.mmap(-1, 1 << 32, flags=mmap.MAP_PRIVATE), dtype=torch.uint8)  # never written
@@ -228,11 +225,10 @@ def without_weights() -> Iterator[None]:
     def tensors(files: WeightFiles, file: str) -> dict[str, Tensor]:
         del files._files[1:]  # the first one has all tensors
         found = {name: constant(each.shape, torch.bfloat16) for name, each in files._parameters.items()}
-        for name in files._adapted if files._bits < 16 else ():
+        for name in files._adapted if manifest.stored_bits == 4 else ():
             rows, width = found[name].shape
-            is_nf4 = files._bits == 4
-            found[name] = constant((rows, width // 2), torch.uint8) if is_nf4 else constant((rows, width), torch.int8)
-            found[name + SCALES_SUFFIX] = constant([rows * width // NF4_BLOCK if is_nf4 else rows], torch.float32)
+            found[name] = constant((rows, width // 2), torch.uint8)
+            found[name + SCALES_SUFFIX] = constant([rows * width // NF4_BLOCK], torch.float32)
         return found
 
     with mock.patch.object(initial_model, "load_buffers"), mock.patch.object(WeightFiles, "_tensors", tensors):

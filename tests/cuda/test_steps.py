@@ -22,19 +22,19 @@ CASES = {
     T4: [
         Case("1b", "fp16", lora_bits=16),
         Case("8b", "fp16", lora_bits=4),
-        Case("granite", "fp16", int8=True, lora_bits=8, is_packed=True),
+        Case("granite", "fp16", int8=True, lora_bits=16, is_packed=True),
         Case("300m", "fp32", is_packed=True),
     ],
     RTX_4090: [
         Case("1b", "bf16", is_uneven=True),
         Case("1b", "bf16", int8=True, is_packed=True),
-        Case("1b", "bf16", int8=True, lora_bits=8),
+        Case("1b", "bf16", int8=True, lora_bits=16),
         Case("1b", "fp32", lora_bits=16),
         Case("phi3", "fp16", lora_bits=4, is_packed=True),
     ],
     RTX_5060: [
         Case("1b", "bf16", lora_bits=4, is_packed=True),
-        Case("300m", "bf16", int8=True, lora_bits=8),
+        Case("300m", "bf16", int8=True, lora_bits=16),
         Case("granite", "fp16", is_packed=True),
         Case("300m", "fp32", lora_bits=16),
         Case("32b", "bf16", lora_bits=4, is_packed=True),

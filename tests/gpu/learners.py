@@ -44,6 +44,5 @@ def recipe_for(device: torch.device, precision: str, *, saves_memory: bool, has_
         quantized_state=True,
         checkpointing=True,
         bf16_weights=is_bf16 and not has_adapters,
-        frozen_4_bit=is_bf16 and has_adapters,
     )
     return Recipe(device=device, precision=chosen, savings=savings if saves_memory else Savings())

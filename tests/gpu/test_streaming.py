@@ -39,10 +39,11 @@ def four_layers(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @on(GpuSpec())
 @in_own_process
-def test_streaming_does_not_change_the_gradient(gpu: Gpu, four_layers: Run) -> None:
-    for precision in ("fp16", "bf16", "int8"):
+def test_streaming_does_not_change_the_gradient(gpu: Gpu, four_layers: Run, tmp_path: Path) -> None:
+    in_4_bits = run_from(tmp_path, inner__lora_rank=4, base_bits=4)
+    for precision, run in {"fp16": four_layers, "bf16": in_4_bits, "int8": four_layers}.items():
         recipe = recipe_for(gpu.device, precision, saves_memory=precision == "bf16", has_adapters=True)
-        resident, *others = (gradient_of(backend_of(four_layers, recipe, num_streamed=each)) for each in (0, 3, 4))
+        resident, *others = (gradient_of(backend_of(run, recipe, num_streamed=each)) for each in (0, 3, 4))
         for streamed in others:
             torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
 
@@ -54,7 +55,7 @@ def test_streaming_does_not_change_the_gradient_of_wrapped_models(gpu: Gpu, tmp_
     recipe = recipe_for(gpu.device, "bf16", saves_memory=True, has_adapters=True)
     for family, num_layers in {"gemma4": 4, "qwen3_moe": 2, "qwen3_5": 2, "gpt2": 2, "phi": 2}.items():
         with trials_in_this_process():
-            run = run_of(tmp_path / family, family, inner__lora_rank=4)
+            run = run_of(tmp_path / family, family, inner__lora_rank=4, base_bits=4)
         resident, streamed = (gradient_of(backend_of(run, recipe, num_streamed=each)) for each in (0, num_layers))
         torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
 
@@ -142,7 +143,7 @@ def test_32b_fits_8_gib_and_70b_fits_12(gpu: Gpu, tmp_path: Path) -> None:
     savings = estimate.cheapest_savings(None)
     size = estimate.micro_batch_size(savings)
     recipe = Recipe(device=gpu.device, precision=precision, savings=savings, micro_batch_size=size)
-    with without_weights():
+    with without_weights(manifest):
         backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     backend.gradients.compute(torch.zeros(size, manifest.inner.sequence_tokens + 1).long())
     assert gpu.meter.peak_bytes < estimate.needed_bytes(micro_batch_size=size, savings=savings)

@@ -33,11 +33,6 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return tiny_run(tmp_path_factory.mktemp("run"))
 
 
-@pytest.fixture(scope="module")
-def lora_run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    return run_from(tmp_path_factory.mktemp("lora"), inner__lora_rank=4)
-
-
 def loss_of(learner: FullModelLearner) -> float:
     loss = learner.evaluate()
     assert loss is not None
@@ -140,7 +135,8 @@ def test_fp16_and_fp32_need_neither_bf16_nor_float64(
     ("precision", "saves_memory"), [("int8", False), pytest.param("bf16", True, marks=pytest.mark.very_slow)]
 )
 @in_own_process
-def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, lora_run: Run, precision: str, saves_memory: bool) -> None:
+def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, tmp_path: Path, precision: str, saves_memory: bool) -> None:
+    lora_run = run_from(tmp_path, inner__lora_rank=4, base_bits=4 if saves_memory else 16)
     torch.manual_seed(0)
     on_cpu, on_gpu = (
         learner_on(each, lora_run, precision=precision, saves_memory=saves_memory) for each in (CPU, gpu.device)

@@ -72,7 +72,8 @@ def test_an_outlier_channel_leaves_the_others_enough_bits() -> None:
     """Without the rotation, the error would be 0.45."""
     x = random(50, 256)
     x[:, 3] = 200.0
-    assert error(int8.restored(int8.rounded(x))[:, 64:], x[:, 64:]) < 0.07
+    restored = int8.times(torch.eye(50), int8.rounded(x))
+    assert error(restored[:, 64:], x[:, 64:]) < 0.07
 
 
 @pytest.mark.usefixtures("_either")

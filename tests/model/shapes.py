@@ -8,8 +8,10 @@ import torch
 from torch import Tensor
 
 from model.architectures.initial_weights import initialise
+from model.architectures.layers.frozen_matrix import FrozenMatrix
 from model.architectures.lora import adapters_of
 from model.architectures.transformer import Stage, Transformer
+from model.formats.published_nf4 import nf4_codes, nf4_scales
 from protocol.run.manifest import ModelSpec
 
 
@@ -77,7 +79,14 @@ def random_tokens(*shape: int, seed: int = 0, vocab_size: int = 300) -> torch.Te
 HINDI = "किसान रविवार को बाज़ार में सब्ज़ियाँ ख़रीदते हैं"
 
 
+def frozen_in(weight: Tensor, bits: int) -> FrozenMatrix:
+    """A weight as a base of 4 or 16 bits has it."""
+    return (
+        FrozenMatrix(nf4_codes(weight).view(len(weight), -1), nf4_scales(weight)) if bits == 4 else FrozenMatrix(weight)
+    )
+
+
 def quantize_frozen(model: torch.nn.Module, bits: int) -> None:
     """Give the frozen weights of the linear layers this many bits."""
     for layer in adapters_of(model).values():
-        layer.frozen = layer.frozen.quantized(bits)
+        layer.frozen = frozen_in(layer.weight, bits)

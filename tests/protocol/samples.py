@@ -161,7 +161,6 @@ def largest_record(peer: Identity) -> PeerRecord:
         gradient_norm=3.3,
         heldout_loss=3.3,
         heldout_round=MAX_ROUND,
-        frozen_bits=4,
         recent=[note] * 4,
         snapshots=[snapshot] * 2,
         commitment=LARGEST_COMMITMENT,

@@ -17,6 +17,7 @@ def estimate(
     ] = "10m",
     from_scratch: Annotated[bool, typer.Option("--from-scratch", help="As for `init`.")] = False,
     lora: Annotated[int, typer.Option("--lora", metavar="RANK", min=0, help="As for `init`.")] = 0,
+    base_bits: Annotated[Literal[4, 16] | None, typer.Option("--base-bits", help="As for `init`.")] = None,
     stages: Annotated[int, typer.Option("--stages", min=1, help="As for `init`.")] = 1,
     settings: Annotated[
         list[str] | None, typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="As for `init`.")
@@ -54,7 +55,9 @@ def estimate(
     from node.limits.settings import BYTES_PER_MBIT
 
     length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
-    manifest = length.applied_to(planned_run(model, from_scratch=from_scratch, overrides=overrides))
+    manifest = length.applied_to(
+        planned_run(model, from_scratch=from_scratch, base_bits=base_bits, overrides=overrides)
+    )
     machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
     if tflops is not None:
         machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")

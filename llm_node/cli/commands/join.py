@@ -114,8 +114,8 @@ def join(
         typer.Option(
             "--precision",
             rich_help_panel=MACHINE_SECTION,
-            help="The precision of the matrix products; auto measures which one is fastest here. With int8 and adapters, "
-            "a single device also keeps the frozen weights in 8 bits.",
+            help="The precision of the matrix products; auto measures which one is fastest here. A run with a "
+            "4-bit base does not use int8.",
         ),
     ] = "auto",
     micro_batch_size: Annotated[
@@ -133,7 +133,7 @@ def join(
             "--save-memory",
             rich_help_panel=MACHINE_SECTION,
             help="Train more slowly with the least memory, even if more is free: 8-bit optimizer state, activation "
-            "checkpointing, bf16 weights on a GPU or streamed 4-bit frozen weights (QLoRA), and sharding in a cluster.",
+            "checkpointing, bf16 weights on a GPU or layer streaming, and sharding in a cluster.",
         ),
     ] = False,
     compile: CompileOption = True,

@@ -16,6 +16,7 @@ from llm_node.cli.options import (
     RUN_SECTION,
     AnnounceOption,
     AnswerColumnOption,
+    BaseBitsOption,
     DaysOption,
     EpochsOption,
     EventsOption,
@@ -68,6 +69,7 @@ _LANGUAGE_OPTIONS = (
     "model",
     "from_scratch",
     "lora",
+    "base_bits",
     "data",
     "prompt_column",
     "answer_column",
@@ -115,6 +117,7 @@ def init(
     ] = True,
     from_scratch: FromScratchOption = False,
     lora: LoraOption = 0,
+    base_bits: BaseBitsOption = None,
     data: Annotated[
         list[str] | None,
         typer.Option(
@@ -187,6 +190,7 @@ def init(
         organiser=Identity.load_or_create(place.identity).peer_id,
         model=model,
         from_scratch=from_scratch,
+        base_bits=base_bits,
         data=data or ["stdlib"],
         heldout=heldout or None,
         reading=ReadOptions.parse(

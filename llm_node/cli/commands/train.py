@@ -17,6 +17,7 @@ from llm_node.cli.options import (
     WATCHING_SECTION,
     AnnounceOption,
     AnswerColumnOption,
+    BaseBitsOption,
     CompileOption,
     DaysOption,
     EpochsOption,
@@ -67,6 +68,7 @@ def train(
         ),
     ],
     lora: LoraOption = 0,
+    base_bits: BaseBitsOption = None,
     output: Annotated[
         Path | None,
         typer.Option(
@@ -165,6 +167,7 @@ def train(
         organiser=Identity.load_or_create(place.identity).peer_id,
         model=model,
         from_scratch=from_scratch,
+        base_bits=base_bits,
         data=data,
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,

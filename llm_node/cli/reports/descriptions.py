@@ -35,6 +35,7 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
         _model_line(manifest, control),
+        *_base_lines(manifest),
         *_stage_lines(manifest),
         f"Length: {_length(manifest, control)}",
         f"{_rounds(manifest, control).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
@@ -48,11 +49,25 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
     """The shorter description for `llm-node train`, whose peer gets everything from this machine."""
     return [
         _model_line(manifest, control),
+        *_base_lines(manifest),
         *_stage_lines(manifest),
         f"Length: {_length(manifest, control)}",
         *_method_lines(manifest.sync),
         "Traffic: almost none until another machine joins",
     ]
+
+
+def _base_lines(manifest: Manifest) -> list[str]:
+    state = manifest.initial_state
+    if manifest.kind == "custom" or not (state.published and manifest.inner.lora_rank):
+        return []
+    base = {
+        "": "as published, in 16 bits (--base-bits 16)",
+        "init": "quantized to 4 bits (--base-bits 4)",
+        "publisher": "as published, in 4 bits",
+    }[state.published.quantized_by]
+    skipped = f"; linear layers left in 16 bits: {len(state.unquantized_layers)}" * bool(state.unquantized_layers)
+    return [f"Frozen weights: {base}{skipped}"]
 
 
 def _stage_lines(manifest: Manifest) -> list[str]:

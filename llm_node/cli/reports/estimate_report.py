@@ -47,6 +47,7 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     """The whole estimate, for a terminal of 80 columns."""
     kind = budget.kind
     adapters = f", adapters of {count(manifest.num_trained)}" * (manifest.inner.lora_rank > 0)
+    adapters += " on a 4-bit base" * (manifest.stored_bits == 4)
     stages = f", {len(manifest.stages)} stages" if manifest.stages else ""
     model = f"{count(manifest.model.num_parameters)} parameters{adapters}{stages}"
     slices = f", each with one of {manifest.num_slices} slices" * (manifest.num_slices > 1)

@@ -1,6 +1,6 @@
 """A matrix that is not trained, and products with it.
 
-It has 16 bits per value, 8 if the peer computes in int8 (kernels/int8.py), or 4 (NF4 of QLoRA, arXiv 2305.14314). For a
+It has 16 bits per value, or 4 (NF4 of QLoRA, arXiv 2305.14314). For a
 product in another dtype it is converted, and the result is then discarded. A CPU converts it in pieces
 of a few rows, which stay in its cache.
 
@@ -17,13 +17,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from kernels import int8
 from model.architectures.layers.precision import product_dtype
 
 NF4_BLOCK = 64
 """This many values of 4 bits share a scale."""
-FROZEN_WEIGHT_BYTES = {16: 2.0, 8: 1.0, 4: 0.5 + 4 / NF4_BLOCK}
-"""Bytes per value, by its bits."""
+NF4_BYTES = 0.5 + 4 / NF4_BLOCK
+"""Bytes per value, with the scales."""
 SCALES_SUFFIX = "_scales"
 PIECE_VALUES = 1 << 21
 _GENERATION_PIECE_VALUES = 1 << 18
@@ -34,7 +33,6 @@ class FrozenMatrix(NamedTuple):
     """A matrix [out, in]. The dtype of `values` tells how it is stored:
 
     floats   values [out, in]        no scales
-    int8     values [out, in]        fp32 scales [out]
     uint8    values [out, in / 2]    fp32 scales [out · in / NF4_BLOCK]; both have the bytes of bitsandbytes
     """
 
@@ -59,25 +57,6 @@ class FrozenMatrix(NamedTuple):
                 scales = scales[start * len(scales) // num_rows : (start + step) * len(scales) // num_rows]
             yield FrozenMatrix(self.values[start : start + step], scales)
 
-    def can_quantize(self, bits: int) -> bool:
-        """Whether `quantized` would change it. A matrix is never quantized twice."""
-        fits_blocks = self.values.numel() % NF4_BLOCK == 0 and self.width() % 2 == 0
-        return self.scales is None and (bits == 8 or (bits == 4 and fits_blocks))
-
-    def quantized(self, bits: int, *, device: torch.device | str = "cpu") -> FrozenMatrix:
-        """The matrix with this many bits, in main memory. `device` computes it."""
-        if not self.can_quantize(bits):
-            return self
-        quantize = int8.rounded if bits == 8 else _in_nf4
-        pieces = [[each.cpu() for each in quantize(piece.values.to(device).float())] for piece in self.pieces()]
-        values, scales = map(torch.cat, zip(*pieces, strict=True))
-        return FrozenMatrix(values, scales)
-
-
-def named_tensors(name: str, matrix: FrozenMatrix) -> dict[str, Tensor]:
-    """How a file holds the weight `name`."""
-    return {name: matrix.values} | ({} if matrix.scales is None else {name + SCALES_SUFFIX: matrix.scales})
-
 
 def frozen_product(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
     """`input` [..., in] times the transpose of a `FrozenMatrix`. The backward pass keeps no converted weights."""
@@ -85,18 +64,9 @@ def frozen_product(input: Tensor, values: Tensor, scales: Tensor | None = None) 
     return product
 
 
-def _in_nf4(rows: Tensor) -> tuple[Tensor, Tensor]:
-    from bitsandbytes.functional import quantize_4bit  # takes seconds to load and is seldom needed
-
-    packed, state = quantize_4bit(rows.reshape(-1, NF4_BLOCK), blocksize=NF4_BLOCK, quant_type="nf4")
-    return packed.view(len(rows), -1), state.absmax
-
-
 def _restored(values: Tensor, scales: Tensor | None, dtype: torch.dtype) -> Tensor:
     if scales is None:
         return values.to(dtype)
-    if values.dtype == torch.int8:
-        return int8.restored(int8.Rounded(values, scales)).to(dtype)
     import bitsandbytes  # noqa: F401  # registers the operator
 
     # The function of this name in bitsandbytes needs an object with the device and dtype, which compiled code cannot change.

@@ -1,8 +1,8 @@
 """A linear layer that can compute all three of its products in int8 (kernels/int8.py).
 
 In int8, the backward pass keeps only the rounded input, which has one byte per value. The weight is rounded again in
-each pass. That costs a few percent, but no copy can become outdated by an average. The compiler may keep the rounded
-weight until the backward pass.
+each pass. That costs a few percent, but no copy can become outdated by an average, and losses are measured with the
+exact weights. The compiler may keep the rounded weight until the backward pass.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from kernels import int8
 from kernels.int8 import Rounded
-from model.architectures.layers.frozen_matrix import frozen_product
+from model.architectures.layers.frozen_matrix import PIECE_VALUES, frozen_product
 from model.architectures.layers.precision import product_dtype
 
 
@@ -35,18 +35,17 @@ class Linear(nn.Linear):
     def forward(self, input: Tensor, rounded: Rounded | None = None) -> Tensor:
         """Transform `input` [..., in_features]. `rounded` is the result of `round_input`, if that is known."""
         if self.uses_int8:
-            product = self._int8_product(input, rounded, self.weight, None)
+            product = self._int8_product(input, rounded)
         elif self.weight.requires_grad or self.weight.dtype == input.dtype:
             return super().forward(input)
         else:
             product = frozen_product(input, self.weight)
         return product if self.bias is None else product + self.bias.to(product.dtype)
 
-    def _int8_product(self, input: Tensor, rounded: Rounded | None, weight: Tensor, scales: Tensor | None) -> Tensor:
-        """`input @ weight.T`. A weight with `scales` is already rounded."""
+    def _int8_product(self, input: Tensor, rounded: Rounded | None) -> Tensor:
         rounded = rounded or self.round_input(input)
         assert rounded is not None
-        rows: Tensor = _Int8Product.apply(input.flatten(0, -2), *rounded, weight, scales)  # type: ignore[no-untyped-call]
+        rows: Tensor = _Int8Product.apply(input.flatten(0, -2), *rounded, self.weight)  # type: ignore[no-untyped-call]
         return rows.view(*input.shape[:-1], self.out_features)
 
 
@@ -59,23 +58,28 @@ def set_int8(model: nn.Module, *, enabled: bool) -> None:
 
 class _Int8Product(torch.autograd.Function):
     @staticmethod
-    def forward(
-        ctx: Any, input: Tensor, values: Tensor, scales: Tensor, weight: Tensor, weight_scales: Tensor | None
-    ) -> Tensor:
+    def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor, weight: Tensor) -> Tensor:
         is_weight_trained = ctx.needs_input_grad[3]
-        ctx.save_for_backward(values if is_weight_trained else None, scales, weight, weight_scales)
-        return int8.times_transposed(
-            Rounded(values, scales), _rounded_weight(weight, weight_scales), dtype=product_dtype(input)
-        )
+        ctx.save_for_backward(values if is_weight_trained else None, scales, weight)
+        return int8.times_transposed(Rounded(values, scales), _rounded_weight(weight), dtype=product_dtype(input))
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        values, scales, weight, weight_scales = ctx.saved_tensors
+        values, scales, weight = ctx.saved_tensors
         grad = grads[0].contiguous()
-        of_input = int8.times(grad, _rounded_weight(weight, weight_scales)) if ctx.needs_input_grad[0] else None
+        of_input = int8.times(grad, _rounded_weight(weight)) if ctx.needs_input_grad[0] else None
         of_weight = int8.times(grad.T, Rounded(values, scales)) if ctx.needs_input_grad[3] else None
-        return of_input, None, None, of_weight, None
+        return of_input, None, None, of_weight
 
 
-def _rounded_weight(weight: Tensor, scales: Tensor | None) -> Rounded:
-    return int8.rounded(weight) if scales is None else Rounded(weight, scales)
+def _rounded_weight(weight: Tensor) -> Rounded:
+    if weight.dtype == torch.float32 or not weight.is_cpu or torch.compiler.is_compiling():
+        return int8.rounded(weight)
+    # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
+    values = torch.empty(weight.shape, dtype=torch.int8)
+    scales = torch.empty(len(weight))
+    num_rows = max(1, PIECE_VALUES // weight.shape[1])
+    for start in range(0, len(weight), num_rows):
+        rows = slice(start, start + num_rows)
+        values[rows], scales[rows] = int8.rounded(weight[rows].float())
+    return Rounded(values, scales)

@@ -37,22 +37,24 @@ logger = logging.getLogger(__name__)
 class ClusterBackend:
     """The run's initial model on all ranks of `cluster`. The other arguments are those of `DeviceBackend`.
 
-    It has no noise, no streaming, no bf16 weights and no QLoRA (see `Savings`).
+    It has no noise, no streaming and no bf16 weights (see `Savings`). The ranks hold a 4-bit base
+    dequantized, in the dtype to which a single device dequantizes it for each matmul.
     All methods may raise the errors of `Cluster.run`.
     """
 
     def __init__(self, manifest: Manifest, *, cluster: Cluster, store: BlobStore | None, recipe: Recipe) -> None:
         assert not recipe.noise
         assert not recipe.savings.bf16_weights
-        assert not recipe.savings.frozen_4_bit
         self.recipe = recipe
         self._inner = manifest.inner
         self._cluster = cluster
         self._stale: set[str] = set()
         """The parameters of which the ranks have newer values than θ."""
-        model = self.model = unplaced_initial_model(manifest, None, store)
+        model = self.model = unplaced_initial_model(manifest, store)
         weights = dict(model.named_parameters())
-        dtypes = {name: each.dtype if each.is_floating_point() else torch.bfloat16 for name, each in weights.items()}
+        dtypes = {
+            name: each.dtype if each.is_floating_point() else recipe.precision.dtype for name, each in weights.items()
+        }
         matrices = {f"{name}.weight": layer.frozen for name, layer in adapters_of(model).items()}
         plan = RankPlan(
             manifest=manifest,

@@ -8,7 +8,7 @@ from model.architectures.language_model import ModelPart
 from model.hardware.devices import has_own_memory
 from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
-from model.training.memory_estimate import MemoryEstimate, frozen_bytes
+from model.training.memory_estimate import MemoryEstimate
 from model.training.optimizer import state_bytes
 from model.training.savings import CHEAPEST_FIRST, NO_SAVINGS, Savings
 
@@ -44,7 +44,7 @@ class ClusterEstimate(MemoryEstimate):
     ) -> float:
         model = model_shapes(self.manifest, None)
         state = state_bytes(model, self.manifest.inner.optimizer, bits=savings.state_bits)
-        per_rank = (4 + 4) * self.manifest.num_trained + state + self._frozen_bytes(model)
+        per_rank = (4 + 4) * self.manifest.num_trained + state + self._frozen_bytes(model, model.parameters())
         if self.is_sharded:
             per_rank = per_rank / self.num_ranks + self._gathered_bytes(model)
         per_rank += self._step_bytes(model, micro_batch_size, savings)
@@ -79,5 +79,6 @@ class ClusterEstimate(MemoryEstimate):
         num_gathered = min(num_all, num_all - (len(model.layers) - _GATHERED_LAYERS) * num_in_layer)
         return (2 * self.precision.dtype.itemsize + 4) * num_gathered
 
-    def _frozen_bytes(self, model: ModelPart) -> float:
-        return frozen_bytes(model, model.parameters(), bits=16)
+    @property
+    def _quantized_weight_bytes(self) -> float:
+        return self.precision.dtype.itemsize  # see `ClusterBackend`

@@ -9,9 +9,7 @@ const MIN_CHANGE = 0.005;
 const SETBACK = 0.1;
 
 // The held-out losses so far, or the training losses until two of those are known.
-function losses({ curve }) {
-  // Losses with other bits of the frozen weights cannot be compared.
-  const points = curve.points.filter((p) => p.frozen_bits === curve.points.at(-1).frozen_bits);
+function losses({ curve: { points } }) {
   const measured = points.filter((p) => p.heldout_loss !== null);
   const heldOut = [...new Map(measured.map((p) => [p.heldout_round, p.heldout_loss])).values()];
   return heldOut.length > 1 ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);

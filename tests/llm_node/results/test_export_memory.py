@@ -14,6 +14,7 @@ from llm_node.results.trained_model import TrainedModel
 from model.architectures.lora import adapters_of
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
+from tests.model.shapes import frozen_in
 from tests.node.peer.test_published_models import published
 
 pytestmark = pytest.mark.slow
@@ -59,7 +60,7 @@ def test_small_pieces_give_the_same_file_with_little_memory(
     tuned: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, format: Literal["huggingface", "gguf"]
 ) -> None:
     for number, layer in enumerate(adapters_of(tuned.model).values()):
-        layer.frozen = layer.frozen.quantized((4, 8, 16)[number % 3])
+        layer.frozen = frozen_in(layer.weight, (4, 16)[number % 2])
         for matrix in (layer.lora_A, layer.lora_B):  # then the order of a sum does not matter
             matrix.data = (16 * matrix.data).round() / 16
         layer.lora_B.data[:, 1:] = 0

@@ -36,7 +36,7 @@ def model_in(kind: str, *, num_layers: int = 3) -> Transformer:
     model = small_model(PRESETS["1m"].model_copy(update={"num_layers": num_layers}))
     if "adapters" in kind:
         add_adapters(model, 4)
-        quantize_frozen(model, 8 if "int8" in kind else 4 if "4-bit" in kind else 16)
+        quantize_frozen(model, 4 if "4-bit" in kind else 16)
         initialise(model, 1)
     set_int8(model, enabled="int8" in kind)
     return model

@@ -48,7 +48,7 @@ def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
         assert float((merged.logits(TOKENS) - ours.logits(TOKENS)).abs().max()) < 1e-4
 
 
-@pytest.mark.parametrize(("bits", "error"), [(16, 0.002), (8, 0.01), (4, 0.1)])
+@pytest.mark.parametrize(("bits", "error"), [(16, 0.002), (4, 0.1)])
 def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path, bits: int, error: float) -> None:
     published(tmp_path, "qwen2")
     config = read_config(tmp_path)

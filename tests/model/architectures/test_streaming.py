@@ -15,7 +15,6 @@ from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices
 from model.training.device_backend import DeviceBackend
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
 from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run
@@ -44,13 +43,10 @@ def are_in_files(tensors: set[Tensor], folder: Path) -> set[bool]:
     return {any(int(start, 16) <= each.data_ptr() < int(end, 16) for start, end in maps) for each in tensors}
 
 
-@pytest.mark.parametrize(
-    "recipe",
-    [Recipe(), Recipe(precision=Precision(int8=True)), Recipe(savings=Savings(frozen_4_bit=True))],
-    ids=["16 bits", "8 bits", "4 bits"],
-)
-def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_path: Path, recipe: Recipe) -> None:
-    run = run_from(tmp_path, inner__lora_rank=4)
+@pytest.mark.parametrize(("bits", "int8"), [(16, False), (16, True), (4, False)])
+def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_path: Path, bits: int, int8: bool) -> None:
+    run = run_from(tmp_path, inner__lora_rank=4, base_bits=bits)
+    recipe = Recipe(precision=Precision(int8=int8))
     resident, streamed = (backend_of(run, recipe, num_streamed=number) for number in (0, 4))
     assert torch.equal(gradient_of(streamed), gradient_of(resident))
     assert are_in_files(frozen_matrices(streamed.model), tmp_path) == {True}

@@ -13,7 +13,7 @@ from typing import Literal
 import pytest
 
 NAME = "owner/model"
-_COMMIT = "c" * 40
+COMMIT = "c" * 40
 
 
 class FakeHub(ThreadingHTTPServer):
@@ -28,6 +28,7 @@ class FakeHub(ThreadingHTTPServer):
         self.max_range_bytes: int | None = None
         """A longer range breaks off."""
         self.sent_bytes = 0
+        self.paths: list[str] = []
         self.ended = threading.Event()
 
 
@@ -41,10 +42,11 @@ class _Handler(BaseHTTPRequestHandler):
         if hub.state in ("hangs", "disconnects"):
             return
         path = self.path.partition("?")[0]
+        hub.paths.append(path)
         body = hub.files.get(path.rpartition("/")[2]) if path.startswith(f"/{NAME}/resolve/") else None
         if path.startswith(f"/api/models/{NAME}") and hub.state == "up":
             tree = [{"type": "file", "path": name, "size": len(data), "oid": name} for name, data in hub.files.items()]
-            info = {"id": NAME, "sha": _COMMIT, "siblings": [{"rfilename": name} for name in hub.files]}
+            info = {"id": NAME, "sha": COMMIT, "siblings": [{"rfilename": name} for name in hub.files]}
             body = json.dumps(tree if "/tree/" in path else info).encode()
         if hub.is_gated and "Authorization" not in self.headers:
             self.send_error(401)
@@ -55,7 +57,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(404 if body is None else 206 if span else 200)
         if body is None and "/resolve/" in path:
             self.send_header("X-Error-Code", "EntryNotFound")
-        self.send_header("X-Repo-Commit", _COMMIT)
+        self.send_header("X-Repo-Commit", COMMIT)
         self.send_header("ETag", hashlib.sha256(body or b"").hexdigest())
         self.send_header("Content-Length", str(len(body or b"")))
         self.end_headers()

@@ -1,5 +1,6 @@
-"""Checkpoints that transformers and bitsandbytes have written in 4 bits are the base of a run with adapters."""
+"""A 4-bit base is the one that transformers and bitsandbytes load, whether it was published so or `init` has quantized it."""
 
+import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,10 +10,16 @@ import pytest
 import torch
 
 from bootstrap.creation.new_run import planned_run
+from llm_node.cli.reports.descriptions import run_lines
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from model.architectures.lora import adapters_of
-from model.formats.published_nf4 import read_nf4
+from model.architectures.presets import PRESETS
+from model.architectures.streaming import streamed_tensors
+from model.formats.huggingface_export import model_settings
+from model.formats.published_nf4 import nf4_codes, nf4_scales, read_nf4
+from model.training.memory_estimate import MemoryEstimate
+from model.training.savings import Savings
 from protocol.errors import DataError, UserError
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import change_config, load, publish, trials_in_this_process
@@ -42,7 +49,10 @@ def publish_in_4_bits(folder: Path, family: str, *, skipped: list[str]) -> Any:
     read(plain, quantization_config=settings, device_map="cpu").save_pretrained(folder / "model")
     for path in plain.glob("tokenizer*"):
         shutil.copy(path, folder / "model")
-    theirs = read(folder / "model", device_map="cpu")
+    return in_fp32(read(folder / "model", device_map="cpu"))
+
+
+def in_fp32(theirs: Any) -> Any:
     for module in theirs.modules():
         module.support_avx512bf16_for_cpu = False  # that kernel rounds to bf16
     return theirs
@@ -58,9 +68,9 @@ def test_the_run_and_its_export_have_the_logits_of_bitsandbytes(
 ) -> None:
     expected = publish_in_4_bits(tmp_path, family, skipped=skipped)(TOKENS).logits[0, -1]
     trained = started(tmp_path, model=str(tmp_path / "model"), rank=2)
-    assert trained.manifest.has_4_bit_base
-    assert bool(trained.manifest.initial_state.quantized_bytes) == bool(skipped)
-    assert trained.manifest.stored_bits == (16 if skipped else 4)
+    assert trained.manifest.stored_bits == 4
+    estimate = MemoryEstimate(trained.manifest).streamed_bytes(Savings(num_streamed_layers=2))
+    assert estimate == sum(each.nbytes for each in streamed_tensors(trained.model, 2))
     for name, layer in adapters_of(trained.model).items():
         assert layer.weight.dtype == (torch.bfloat16 if name.startswith(tuple(skipped)) else torch.uint8)
     torch.testing.assert_close(trained.model.reader(32)(TOKENS[0].tolist()), expected, atol=1e-5, rtol=0)
@@ -92,10 +102,57 @@ def test_the_settings_alone_tell_whether_a_quantized_model_can_be_used(tmp_path:
     (publish(tmp_path, "qwen2") / "model.safetensors").unlink()
     lora = {"inner.lora_rank": 2}
     change_config(tmp_path, quantization_config=NF4)
-    assert planned_run(str(tmp_path), overrides=lora).has_4_bit_base
+    assert planned_run(str(tmp_path), overrides=lora).stored_bits == 4
+    with pytest.raises(UserError, match="leave out --base-bits"):
+        planned_run(str(tmp_path), base_bits=16, overrides=lora)
     with pytest.raises(UserError, match="add --lora"):
         planned_run(str(tmp_path))
     for other in ({"quant_method": "gptq"}, NF4 | {"bnb_4bit_quant_type": "fp4"}, NF4 | {"load_in_4bit": False}):
         change_config(tmp_path, quantization_config=other)
         with pytest.raises(UserError, match="use its version in 16 bits, or one in bitsandbytes NF4"):
             planned_run(str(tmp_path), overrides=lora)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
+def test_quantizing_gives_the_bytes_of_bitsandbytes(dtype: torch.dtype) -> None:
+    from bitsandbytes.functional import get_4bit_type, quantize_4bit
+
+    blocks = torch.randn(8192, 64, generator=torch.Generator().manual_seed(0))
+    levels = get_4bit_type("nf4", device="cpu")
+    blocks[:999, :15] = (levels[1:] + levels[:-1]) / 2 * blocks[:999, 15:].abs().amax(1, keepdim=True)  # ties
+    blocks[-1] = 0
+    blocks = blocks.to(dtype)
+    packed, state = quantize_4bit(blocks, blocksize=64, quant_type="nf4")
+    assert torch.equal(nf4_codes(blocks), packed.flatten())
+    assert torch.equal(nf4_scales(blocks), state.absmax)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen2", "gpt2", "gemma3", "qwen3_moe"])
+def test_init_quantizes_a_model_as_transformers_does(
+    tmp_path: Path, family: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import transformers
+
+    monkeypatch.setattr("model.formats.conversion.PIECE_VALUES", 3 * 64)
+    plain = publish(tmp_path / "plain", family)
+    settings = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    theirs = in_fp32(type(load(plain)).from_pretrained(plain, quantization_config=settings, device_map="cpu"))
+    expected = theirs(TOKENS).logits[0, -1]
+    trained = started(tmp_path, model=str(plain), rank=2, base_bits=4)
+    torch.testing.assert_close(trained.model.reader(32)(TOKENS[0].tolist()), expected, atol=1e-5, rtol=0)
+    export_model(trained, tmp_path / "export", ExportOptions())
+    torch.testing.assert_close(load(tmp_path / "export")(TOKENS).logits[0, -1], expected, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize(("size", "chosen", "bits"), [("1b", None, 16), ("8b", None, 4), ("1b", 4, 4), ("8b", 16, 16)])
+def test_a_large_base_has_4_bits_unless_the_organiser_chooses(
+    tmp_path: Path, size: str, chosen: int | None, bits: int
+) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(model_settings(PRESETS[size])))
+    manifest = planned_run(str(tmp_path), base_bits=chosen, overrides={"inner.lora_rank": 2})
+    assert manifest.stored_bits == bits
+    assert f"{bits} bits (--base-bits {bits})" in " ".join(run_lines(manifest))
+    assert planned_run(str(tmp_path)).stored_bits == 16
+    with pytest.raises(UserError, match="use it with --lora"):
+        planned_run(str(tmp_path), base_bits=bits)

@@ -128,7 +128,7 @@ def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.Monkey
     assert "of memory on the GPU and" in str(MemoryEstimate(manifest, 1 << 30, "cuda").problem())
 
 
-def test_a_cpu_streams_all_layers_before_it_takes_4_bits() -> None:
+def test_a_cpu_streams_all_layers_or_none() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16), 1 << 40)
     assert estimate.cheapest_savings(None) == Savings()
     assert estimate.within(2 << 30).cheapest_savings(None) == Savings(checkpointing=True, num_streamed_layers=22)

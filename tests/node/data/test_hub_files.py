@@ -23,7 +23,7 @@ from llm_node.results.export_options import ExportOptions
 from model.formats.huggingface import WEIGHT_INDEX
 from model.formats.weights import decode_tensors, encode_weights
 from node.data import hub_conversion
-from node.data.hub_files import HubFile
+from node.data.hub_files import HubFile, hub_size_factor
 from node.data.initial_files import HUB_SCRATCH, fetch_initial_files
 from protocol.blobs.store import BlobStore
 from protocol.blobs.web import WebClient
@@ -34,7 +34,7 @@ from protocol.wire.transport import Traffic
 from tests.events import recording
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
-from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
+from tests.model.formats.fake_hub import COMMIT, NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
 from tests.model.formats.test_published_nf4 import publish_in_4_bits
 from tests.node.runs import write_corpus
@@ -48,11 +48,14 @@ WEIGHTS = "model.safetensors"
 class HubRun:
     """A run that starts from the model on a fake Hub."""
 
-    def __init__(self, hub: FakeHub, folder: Path, *, is_cached: bool = False, **settings: Any) -> None:
+    def __init__(
+        self, hub: FakeHub, folder: Path, *, is_cached: bool = False, base_bits: int | None = None, **settings: Any
+    ) -> None:
         request = RunRequest(
             name="hub",
             organiser=ORGANISER.peer_id,
             model=NAME,
+            base_bits=base_bits,
             data=[str(write_corpus(folder / "corpus"))],
             max_chars=20_000,
             heldout_tokens=160,
@@ -120,9 +123,16 @@ def hub(decoder: Path, tmp_path: Path) -> Iterator[FakeHub]:
         yield server
 
 
-@pytest.mark.parametrize("rank", [0, 4])
-async def test_the_hub_sends_the_model_instead_of_the_organiser(hub: FakeHub, tmp_path: Path, rank: int) -> None:
-    assert await HubRun(hub, tmp_path, inner__lora_rank=rank).fetch() == (len(hub.files[WEIGHTS]), 0)
+@pytest.mark.parametrize(("rank", "bits"), [(0, None), (4, 16), (4, 4)])
+async def test_the_hub_sends_the_runs_revision_instead_of_the_organiser(
+    hub: FakeHub, tmp_path: Path, rank: int, bits: int | None
+) -> None:
+    run = HubRun(hub, tmp_path, inner__lora_rank=rank, base_bits=bits)
+    hub.paths.clear()
+    assert await run.fetch() == (len(hub.files[WEIGHTS]), 0)
+    assert {*hub.paths} == {f"/{NAME}/resolve/{COMMIT}/{WEIGHTS}"}
+    announced_bytes = hub_size_factor(run.manifest) * run.manifest.initial_files_bytes
+    assert announced_bytes == pytest.approx(hub.sent_bytes, rel=0.01)
 
 
 async def test_a_stage_downloads_only_its_layers_from_several_files(hub: FakeHub, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from bootstrap.checkpoints.model_check import initial_loss
 from bootstrap.creation.new_run import RunRequest, make_run
 from bootstrap.creation.run_length import RunLength
 from llm_node.results.export import export_model
@@ -21,8 +22,6 @@ from model.data.tokenizer import train_tokenizer
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
-from model.training.recipe import Recipe
-from model.training.savings import Savings
 from node.runtime.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -35,6 +34,7 @@ from tests.net.swarm import RealSwarm
 from tests.node.learners.learners import device_learner, snapshot_of, stage_learner
 from tests.node.learners.pipeline.stage_backups import approve
 from tests.node.runs import TINY, Run, write_corpus
+from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
 
 pytestmark = pytest.mark.slow
@@ -215,21 +215,19 @@ def test_saving_memory_helps_on_gpus_too(tmp_path: Path) -> None:
     assert estimate.least_bytes() < 0.8 * estimate.needed_bytes()
 
 
-@pytest.mark.parametrize(
-    ("recipe", "stored"),
-    [(Recipe(savings=Savings(frozen_4_bit=True)), torch.uint8), (Recipe(precision=Precision(int8=True)), torch.int8)],
-)
-def test_frozen_weights_have_4_bits_to_save_memory_and_8_in_int8(
-    tmp_path: Path, recipe: Recipe, stored: torch.dtype
-) -> None:
-    signed, store = run_from(tmp_path, inner__lora_rank=4)
-    heldout = np.arange(256, dtype=np.uint16)
-    normal, small = (
-        device_learner(signed.manifest, heldout=heldout, store=store, recipe=each) for each in (Recipe(), recipe)
-    )
-    assert small.trainer.backend.model.get_parameter("model.layers.0.mlp.up_proj.weight").dtype == stored
-    assert small.evaluate() == pytest.approx(normal.evaluate(), abs=0.02)
-    assert small.evaluate() != normal.evaluate(), "fewer bits are less exact than 16"
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [16, 4])
+def test_all_peers_measure_the_loss_of_the_runs_own_base(tmp_path: Path, bits: int) -> None:
+    signed, store = run = run_from(tmp_path, inner__lora_rank=4, base_bits=bits)
+    manifest = signed.manifest
+    heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
+    expected = initial_loss(manifest, store, heldout)
+    options: dict[str, Any]
+    for options in ({"saves_memory": True}, {"precision": "int8"}):
+        (homes := tmp_path / min(options)).mkdir()
+        swarm = VirtualSwarm(run, homes)
+        swarm.train("a", max_rounds=1, **options)
+        assert swarm.summaries["a"].initial_loss == pytest.approx(expected, abs=2e-6)
 
 
 def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:

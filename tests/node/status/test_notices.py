@@ -24,14 +24,12 @@ def notices_after(
     rounds: Sequence[int] = (),
     public_rounds: range = range(0),
     total_rounds: int = 0,
-    rounds_in_4_bits: range = range(0),
 ) -> list[str]:
     """One peer reports a loss in each round. In `public_rounds` it is a public one, and no trusted peer trains."""
     timeline = Timeline(None)
     with StatusStore(":memory:") as store:
         for i, (round, loss) in enumerate(zip(rounds or range(len(losses)), losses, strict=True)):
             fields: dict[str, Any] = {"sequence": i + 1, "round": round, "heldout_round": round, "heldout_loss": loss}
-            fields["frozen_bits"] = 4 if round in rounds_in_4_bits else 16
             now_s = NOW_S + 60.0 * i
             store.forget_rounds_after(round)
             store.observe([public(2, **fields) if round in public_rounds else record(1, **fields)], now_s=now_s)
@@ -51,12 +49,6 @@ def test_a_short_run_needs_two_clear_rises_in_a_row() -> None:
     assert "lowest in round 2" in notice
     for last in ([0.8, 0.8, 1.5], [0.8, 1.0, 0.9], [0.8, 0.81, 0.82], [0.1, 0.9, 0.91]):
         assert not notices_after([2.5, 1.0, *last])
-
-
-def test_a_change_to_fewer_bits_is_no_rise() -> None:
-    assert notices_after(FALLING + [3.5] * 3)
-    assert not notices_after(FALLING + [3.5] * 3, rounds_in_4_bits=range(30, 33))
-    assert notices_after([1.0] * 3 + FALLING + RISING, rounds_in_4_bits=range(3, 43))
 
 
 def test_noise_outliers_and_a_single_jump_are_no_rise() -> None:

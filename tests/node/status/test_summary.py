@@ -436,19 +436,6 @@ def test_a_peer_whose_record_is_a_few_short_rounds_old_is_not_behind() -> None:
     assert len(status.warnings) == 1
 
 
-def test_only_the_losses_of_peers_with_the_usual_bits_are_averaged() -> None:
-    def losses(*all_bits: int) -> tuple[float | None, float | None]:
-        peers = [
-            record(i, frozen_bits=bits, train_loss=16 / bits, heldout_loss=16 / bits, heldout_round=7)
-            for i, bits in enumerate(all_bits, start=1)
-        ]
-        swarm = document_of(*peers).swarm
-        return swarm.train_loss, swarm.heldout_loss
-
-    assert losses(4, 8, 16) == (1.0, 1.0)
-    assert losses(4, 4, 16) == (4.0, 4.0)
-
-
 def test_neither_strangers_nor_one_trusted_peer_decide_the_gradient_norm() -> None:
     public = ticket("forum", kind="public", run=manifest().run_id)
     records = [record(i, gradient_norm=norm) for i, norm in enumerate([1.0, 2.0, 1e12, None], 1)]

@@ -35,13 +35,3 @@ def test_the_held_out_loss_after_an_earlier_round_can_be_looked_up() -> None:
         own.count_heldout_loss(loss, round)
     assert [own.heldout_loss_after(round) for round in (0, 5, 6, 8, 9, 99)] == [6.0, 6.0, 5.0, 5.0, 4.0, 4.0]
     assert (own.first_heldout_loss, own.heldout_loss, own.heldout_round) == (6.0, 4.0, 9)
-
-
-def test_losses_are_forgotten_when_the_bits_of_the_frozen_weights_change() -> None:
-    own = progress()
-    own.initial_loss = 3.0
-    own.count_heldout_loss(3.0, 0)
-    own.use_frozen_bits(16)
-    assert own.heldout_loss_after(1) == 3.0
-    own.use_frozen_bits(4)
-    assert {own.initial_loss, own.first_heldout_loss, own.heldout_loss_after(1)} == {None}

@@ -204,7 +204,8 @@ def large_model(folder: Path) -> str:
 def test_a_fine_tune_that_is_larger_than_the_gpu_streams_and_is_slower(tmp_path: Path) -> None:
     options = f"--model={large_model(tmp_path)}", "--lora=16", "--kind=rtx3060", "--peers=1", "--days=1"
     shown = " ".join(done("estimate", *options).split())
-    assert "4-bit frozen weights (QLoRA), layer streaming; a step takes 1.5 times as long" in shown
+    assert "on a 4-bit base" in shown
+    assert "layer streaming; a step takes 1.5 times as long" in shown
     assert not re.search("Best size|--stages|does not fit", shown)
     fast = estimated(*options, "--tflops=100000")
     cost = fast["peer"]["cost"]

@@ -3,16 +3,18 @@
 import pytest
 import torch
 
-from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_product
+from model.architectures.layers.frozen_matrix import frozen_product
+from model.architectures.layers.linear import Linear
+from tests.model.shapes import frozen_in
 
 
 @pytest.mark.parametrize("num_tokens", [1, 3])
-@pytest.mark.parametrize(("bits", "error"), [(16, 0.0), (8, 0.01), (4, 0.1)])
+@pytest.mark.parametrize(("bits", "error"), [(16, 0.0), (4, 0.1)])
 def test_the_pieces_give_the_product_and_the_gradient_of_the_whole(bits: int, error: float, num_tokens: int) -> None:
     """A row is no whole number of blocks, and the last piece is shorter."""
     torch.manual_seed(0)
     weight = (torch.randn(2200, 1056) * torch.rand(2200, 1)).bfloat16()
-    matrix = FrozenMatrix(weight).quantized(bits)
+    matrix = frozen_in(weight, bits)
     assert len([*matrix.pieces()]) == 2
     whole = matrix.restored(torch.float32)
     assert (whole - weight).norm() <= error * weight.norm()
@@ -21,3 +23,11 @@ def test_the_pieces_give_the_product_and_the_gradient_of_the_whole(bits: int, er
     is_in_bf16 = (bits, num_tokens) == (16, 1)
     assert (product - input @ whole.T).norm() < (2**-8 if is_in_bf16 else 1e-5) * product.norm()
     torch.testing.assert_close(torch.autograd.grad(product, input, grad)[0], grad @ whole, atol=1e-3, rtol=0)
+
+
+def test_int8_gives_the_same_product_if_it_rounds_the_weight_in_pieces() -> None:
+    torch.manual_seed(0)
+    layer = Linear(1024, 2112, bias=False).requires_grad_(requires_grad=False)
+    layer.uses_int8 = True
+    input = torch.randn(3, 1024)
+    assert torch.equal(layer.bfloat16()(input), layer.float()(input))

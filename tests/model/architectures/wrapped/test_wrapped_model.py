@@ -20,7 +20,6 @@ from model.training.memory_estimate import MemoryEstimate
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import parameter_groups
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
 from tests.node.runs import Run
 
@@ -107,10 +106,9 @@ def test_int8_gives_a_slightly_different_gradient(pair: tuple[Run, Any]) -> None
     assert 1e-3 < (gradient(model) - plain).norm() / plain.norm() < 0.3
 
 
-@pytest.mark.parametrize("recipe", [{"precision": Precision(int8=True)}, {"savings": Savings(frozen_4_bit=True)}])
-def test_adapters_train_on_compressed_weights(tmp_path: Path, recipe: dict[str, Any]) -> None:
-    run = run_of(tmp_path, "gpt2", inner__lora_rank=4)
-    plain, small = model_of(run), model_of(run, **recipe)
+def test_adapters_train_on_a_4_bit_base(tmp_path: Path) -> None:
+    plain = model_of(run_of(tmp_path, "gpt2", inner__lora_rank=4))
+    small = model_of(run := run_of(tmp_path, "gpt2", inner__lora_rank=4, base_bits=4))
     assert sum(each.nbytes for each in small.parameters()) < 0.8 * sum(each.nbytes for each in plain.parameters())
     assert small.loss(TOKENS).item() == pytest.approx(plain.loss(TOKENS).item(), rel=0.02)
     assert sum(each.numel() for each in small.parameters() if each.requires_grad) == run[0].manifest.num_trained
