@@ -22,7 +22,8 @@ from model.data.reading.report import ReadReport
 from model.formats.conversion import Conversion, PlannedFile, in_order, linear_weights, plan_decoder
 from model.formats.hub_download import download_span, hub_sources
 from model.formats.huggingface import local_sources, read_json, weight_files
-from model.formats.published_tensors import Downloader, PublishedTensors
+from model.formats.model_folder import check_cached
+from model.formats.published_tensors import Downloader, PublishedTensors, SourceFile
 from model.formats.weights import Buffer, decode_tensors
 from model.formats.wrapped_import import plan_wrapped
 from model.hardware.mapped_memory import map_file
@@ -108,6 +109,7 @@ class BaseWeights:
             ):  # a power cut can leave holes, and parts of files have no hash
                 path.unlink()
         sources = local_sources(self._folder) if os.path.isdir(self._model) else hub_sources(self._model, self._folder)
+        self._check_cached([file for file in sources if file.is_local])
         tensors = PublishedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
         conversion = Conversion.for_run(tensors, self._draft)
         plan = self._plan(conversion)
@@ -132,6 +134,13 @@ class BaseWeights:
         for folder in self._store.root.glob("download-*"):  # also those of models that the organiser has given up
             shutil.rmtree(folder)
         return dtype
+
+    def _check_cached(self, files: list[SourceFile]) -> None:
+        report = ReadReport(total_bytes=sum(file.size_bytes for file in files))
+        for file in files:
+            self._progress("Checking the weights", report)
+            check_cached([Path(file.place)])
+            report.done_bytes += file.size_bytes
 
     def _plan(self, conversion: Conversion) -> list[PlannedFile]:
         if (spec := self._draft.transformers) is None:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from model.architectures.layers.frozen_matrix import NF4_BLOCK, NF4_BYTES, PIECE_VALUES, SCALES_SUFFIX
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import Transformer
-from model.formats.published_nf4 import Nf4Weight, nf4_codes, nf4_scales
+from model.formats.published_nf4 import Nf4Weight, nf4_codes, nf4_scales, unreadable_layout
 from model.formats.published_tensors import FLOATS, PublishedTensors, PublishedWeight
 from model.formats.weights import Buffer, encode_header, file_number, tensor_chunks
 from model.hardware.mapped_memory import release_pages
@@ -110,14 +110,23 @@ class Conversion:
     def check_shape(self, name: str, weight: PublishedWeight, expected: Tensor) -> None:
         """Check a weight against the model that config.json describes."""
         if weight.shape != expected.shape:
+            if isinstance(weight, Nf4Weight) or weight.dtype == torch.uint8:
+                raise unreadable_layout(name, model=self.tensors.model)
             raise DataError(
                 f"{self.tensors.model}: {name} has another shape than in config.json; download the model again"
             )
 
-    def check_none_missing(self, missing: Collection[str]) -> None:
-        """Raise the error for missing weights, if there are any."""
+    def check_none_missing(self, missing: Collection[str], *, unknown: Collection[str]) -> None:
+        """Raise the error for missing weights, if there are any. `unknown` are published weights that the model lacks."""
+        if missing and (quantized := [*filter(self.tensors.is_4_bit, unknown)]):
+            raise unreadable_layout(min(quantized), model=self.tensors.model)
         if missing:
-            raise DataError(f"{self.tensors.model} has no weights for {min(missing)}; download the model again")
+            remedy = (
+                f"it has unknown ones such as {min(unknown)}, so use another model"
+                if unknown
+                else "download the model again"
+            )
+            raise DataError(f"{self.tensors.model} has no weights for {min(missing)}; {remedy}")
 
     def stored_bytes(self, name: str, *, is_linear: bool) -> int:
         """About the size that a published weight has in the run's files."""
@@ -188,8 +197,9 @@ def plan_decoder(conversion: Conversion, config: ModelSpec) -> list[PlannedFile]
     ties = (
         {"lm_head.weight": "model.embed_tokens.weight"} if config.tie_embeddings and "lm_head.weight" in found else {}
     )
-    conversion.check_none_missing(parameters.keys() - found)
-    if unknown := found - parameters.keys() - ties.keys():
+    unknown = found - parameters.keys() - ties.keys()
+    conversion.check_none_missing(parameters.keys() - found, unknown=unknown)
+    if unknown:
         raise DataError(
             f"{conversion.tensors.model} has weights that a {config.family} model does not have ({min(unknown)}); use "
             "another model"

@@ -11,21 +11,20 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from model.formats.huggingface import WEIGHT_INDEX, weight_files
-from model.formats.model_folder import ADAPTER_SETTINGS, check_file_names
-from model.formats.published_files import CARD_FILE, CHAT_TEMPLATE_FILE, FILE_NAMES, SETTINGS_FILES, VOCABULARY_FILES
+from model.formats.huggingface import weight_files
+from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names
+from model.formats.published_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, VOCABULARY_FILES
 from model.formats.published_tensors import SourceFile
 from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
 WAIT_WITH_CACHE_S = 3.0
 """How long the Hub may take to answer if the cache has the model. Otherwise HF_HUB_ETAG_TIMEOUT applies."""
-_SMALL_FILES = *FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX
 _RETRY_WAITS_S = 1.0, 5.0, 15.0
 _HUB_ADDRESS = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://", re.IGNORECASE)
 _OTHER_PAGES = "datasets", "spaces", "collections", "papers", "docs", "blog"
@@ -68,6 +67,7 @@ def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
 
     Raises:
         DataError: there is no such model, it may not be downloaded or cannot be trained, or the download failed.
+        UserError: a file in the cache is damaged.
     """
     from huggingface_hub import constants
 
@@ -79,8 +79,10 @@ def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
         folder = _download(name, is_listed=bool(names))
     except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
         if usable:
+            check_cached(usable / file for file in SMALL_FILES)
             return usable
         raise _failure(name, error, missing=missing) from None
+    check_cached(folder / file for file in SMALL_FILES)
     check_file_names(names or os.listdir(folder), model=name, folder=folder, with_weights=needs_weights and bool(names))
     return folder
 
@@ -133,7 +135,7 @@ def download_span(url: str, span: range, *, name: str) -> Iterator[bytes]:
         except DataError:
             raise
         except Exception as error:  # errors of the HTTP library
-            if _is_refusal(error) or (wait_s := next(waits_s, None)) is None:
+            if _response(error)[0] in (401, 403, 404) or (wait_s := next(waits_s, None)) is None:
                 raise _failure(name, error, missing="") from None
             time.sleep(wait_s)
 
@@ -214,9 +216,9 @@ def _download(name: str, *, is_listed: bool) -> Path:
     from huggingface_hub import hf_hub_download, snapshot_download
 
     if is_listed:
-        return Path(snapshot_download(name, allow_patterns=[*_SMALL_FILES]))
+        return Path(snapshot_download(name, allow_patterns=[*SMALL_FILES]))
     folder = Path(hf_hub_download(name, "config.json")).parent
-    for file in _SMALL_FILES:
+    for file in SMALL_FILES:
         try:
             hf_hub_download(name, file)
         except Exception as error:
@@ -227,16 +229,46 @@ def _download(name: str, *, is_listed: bool) -> Path:
 
 def _is_refusal(error: BaseException) -> bool:
     """Whether the server has answered that it does not have this, as opposed to a failure of the network."""
-    responses = [getattr(each, "response", None) for each in (error, error.__cause__)]
-    return any(getattr(response, "status_code", None) in (403, 404) for response in responses)
+    return _response(error)[0] in (403, 404)
+
+
+def _response(error: BaseException) -> tuple[int, Mapping[str, str]]:
+    """The HTTP status and the headers that caused an error; the status is 0 if there was no response."""
+    for each in (error, error.__cause__):
+        if (response := getattr(each, "response", None)) is not None:
+            return response.status_code, response.headers
+    return 0, {}
+
+
+def _access_problem(name: str, error: Exception) -> str:
+    """Why the Hub denies access; empty if it does not. It gives the same answer for a private model and a missing one."""
+    from huggingface_hub import get_token
+
+    status, headers = _response(error)
+    code = headers.get("X-Error-Code")
+    if status == 401 and get_token():
+        return (
+            f"the Hub refuses your token for {name}, which may have expired; replace HF_TOKEN, or run `hf auth login`"
+        )
+    if code == "GatedRepo":
+        return f"{name} needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`"
+    if status == 401 or code == "RepoNotFound":
+        hidden = "private and your token has no access to it" if get_token() else "private and you are not logged in"
+        return (
+            f"{name} is no folder, and on the Hugging Face Hub it is either missing, or {hidden}; correct the name, or "
+            "run `hf auth login` with a token that may read it"
+        )
+    if status == 403 and "X-Error-Message" in headers and get_token():  # a proxy does not send this header
+        return f"your token has no access to {name}; give it read access at huggingface.co/settings/tokens"
+    return ""
 
 
 def _failure(name: str, error: Exception, *, missing: str) -> DataError:
-    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
+    from huggingface_hub.errors import HFValidationError
 
-    if isinstance(error, GatedRepoError):
-        return DataError(f"{name} needs its owner's permission; ask for it on huggingface.co, then run `hf auth login`")
-    if isinstance(error, RepositoryNotFoundError | HFValidationError):
+    if problem := _access_problem(name, error):
+        return DataError(problem)
+    if isinstance(error, HFValidationError):
         return DataError(f"{name} is neither a folder nor a model on the Hugging Face Hub; check its spelling")
     if _is_refusal(error):
         return DataError(f"the Hub's server or a proxy refuses to send {name}; check its spelling, or name a folder")

@@ -3,32 +3,62 @@
 The readers in huggingface.py would only report a missing or damaged file, and "download it again" does not help here.
 """
 
+import hashlib
 import os
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Iterable
 from fnmatch import filter as matching
 from pathlib import Path
 
 from model.data.symbolic_links import leads_outside
 from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
 from model.formats.published_files import CARD_FILE, FILE_NAMES
-from protocol.errors import DataError
+from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import printable
 
 ADAPTER_SETTINGS = "adapter_config.json"
+SMALL_FILES = *FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX
 _LFS_POINTER = b"version https://git-lfs."
 
 
 def check_folder(folder: Path, *, with_weights: bool) -> None:
-    """Raise DataError if the folder has an adapter, weights in another format, Git LFS pointers instead of files, or
-    symbolic links that lead out of it."""
+    """Raise UserError if the folder has an adapter, weights in another format, Git LFS pointers instead of files,
+    symbolic links that lead out of it, or damaged small files of the Hugging Face cache."""
     try:
-        _check_is_inside([folder / name for name in (*FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX)], folder)
+        _check_is_inside([folder / name for name in SMALL_FILES], folder)
+        check_cached(folder / name for name in SMALL_FILES)
         _check_is_inside(weight_files(folder), folder)
         check_file_names(os.listdir(folder), model=str(folder), folder=folder, with_weights=with_weights)
         _check_is_no_pointer([folder / name for name in FILE_NAMES])
         _check_is_no_pointer(weight_files(folder) if with_weights else [])
     except OSError as error:
         raise DataError(f"cannot read {error.filename}: {error.strerror}; check its permissions") from None
+
+
+def check_cached(paths: Iterable[Path]) -> None:
+    """Raise UserError if one of these files is in the Hugging Face cache, and lacks the hash after which its blob is named."""
+    for path in filter(Path.is_file, paths):
+        # The blob may be a further link, to a file that is named after another kind of hash.
+        blob = path.readlink() if path.is_symlink() and path.parent.name != "blobs" else path
+        if (
+            blob.parent.name == "blobs"
+            and re.fullmatch("[0-9a-f]{40}|[0-9a-f]{64}", blob.name)
+            and not _has_hash(path, blob.name)
+        ):
+            raise UserError(
+                f"a file in the Hugging Face cache is damaged or was edited; delete {path.resolve()}, so that it can be "
+                "downloaded again"
+            )
+
+
+def _has_hash(path: Path, expected: str) -> bool:
+    """The Hub names large files by their SHA-256, and others by their id in Git."""
+    try:
+        digest = hashlib.sha256() if len(expected) == 64 else hashlib.sha1(b"blob %d\0" % path.stat().st_size)
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, lambda: digest).hexdigest() == expected
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}; check its permissions and the disk") from None
 
 
 def check_file_names(names: Collection[str], *, model: str, folder: Path, with_weights: bool) -> None:

@@ -67,7 +67,7 @@ def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weig
         state = json.loads(tensors[name + STATE_SUFFIX].numpy().tobytes())
         shape = torch.Size(state["shape"])
         packed = tensors[name].flatten().view(torch.uint8)  # `bnb_4bit_quant_storage` can give it any dtype
-        if len(shape) != 2 or min(shape) < 1 or len(packed) != (shape.numel() + 1) // 2:
+        if min(shape) < 1 or len(packed) != (shape.numel() + 1) // 2:
             raise ValueError
         if state["blocksize"] not in _BLOCK_SIZES or state.get("nested_blocksize", NF4_BLOCK) not in _BLOCK_SIZES:
             raise ValueError
@@ -77,9 +77,19 @@ def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weig
             scales = tensors[name + ".nested_quant_map"].float().view(256)[scales.int()] * factors
             scales += torch.tensor(state["nested_offset"], dtype=torch.float32)
         scales = _repeated(scales, state["blocksize"] // NF4_BLOCK, length=-(-shape.numel() // NF4_BLOCK))
-        return Nf4Weight(packed, scales, tensors[name + ".quant_map"].float().view(16), shape)
+        weight = Nf4Weight(packed, scales, tensors[name + ".quant_map"].float().view(16), shape)
     except (ArithmeticError, LookupError, TypeError, ValueError, RuntimeError):
         raise DataError(f"{model}: the 4-bit weight {name} is damaged; download the model again") from None
+    if len(shape) != 2:
+        raise unreadable_layout(name, model=model)
+    return weight
+
+
+def unreadable_layout(name: str, *, model: str) -> DataError:
+    """The error for intact weights that a program has split, joined or renamed to quantize them, as is usual for experts."""
+    return DataError(
+        f"{model} stores 4-bit weights such as {name} in a layout that llm-node cannot read; use its version in 16 bits"
+    )
 
 
 def _repeated(factors: Tensor, times: int, *, length: int) -> Tensor:

@@ -196,6 +196,8 @@ class _WrappedPlan:
         self._numbers = {names[name]: number for name, number in _file_numbers(network.module).items()}
         self._last = 1 + max(self._numbers.values())
         self._origins = _origins(whole, conversion.tensors.names)
+        known = (origin.sources for target, origin in self._origins.items() if target in self._state)
+        self._unknown = conversion.tensors.names.difference(*known)
         ties = {name: first for name, first in tied_names(whole).items() if name not in self._own_names}
         ties |= {names[name]: names[first] for name, first in tied_names(network.module).items()}
         self._copies: dict[str, str] = {}
@@ -225,7 +227,7 @@ class _WrappedPlan:
         # Merging needs twice the memory of its result, so the largest merge comes first.
         for target in sorted(self._in_file(number, self._origins), key=lambda each: -len(self._origins[each].sources)):
             found |= self._converted(target, weights)
-        self._conversion.check_none_missing(self._in_file(number, self._needed - found.keys()))
+        self._conversion.check_none_missing(self._in_file(number, self._needed - found.keys()), unknown=self._unknown)
         stored: dict[str, StoredTensor] = {}
         for target in self._in_file(number, found):
             stored |= self._stored(target, found[target])

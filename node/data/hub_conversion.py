@@ -16,6 +16,7 @@ import psutil
 
 from model.architectures.wrapped.trial import check_spec
 from model.formats.conversion import Conversion, PlannedFile, in_order, plan_decoder
+from model.formats.model_folder import check_cached
 from model.formats.published_files import PublishedFiles
 from model.formats.published_tensors import Downloader, PublishedTensors, SourceFile
 from model.formats.weights import Buffer
@@ -64,7 +65,7 @@ async def convert_from_hub(
 
     Raises:
         DataError: the Hub has other weights than the run.
-        UserError: the memory or the disk is too small.
+        UserError: the memory or the disk is too small, or a file in the cache is damaged.
         TransportError, OSError: a download has failed.
     """
     sources = [SourceFile(str(file.cached or file.url), file.size_bytes, bool(file.cached)) for file in files]
@@ -114,6 +115,7 @@ def _convert(
     published_bytes = int(hub_size_factor(manifest) * manifest.initial_files_bytes)
     set_limits({resource.RLIMIT_CPU: _START_S + published_bytes // _SLOWEST_BYTES_PER_S})
     try:
+        check_cached(Path(place) for place, _, is_local in sources if is_local)
         store = BlobStore(Path(blobs))
         downloader = Downloader(_ask_parent, Path(scratch))
         tensors = PublishedTensors([SourceFile(*each) for each in sources], model="the model", downloader=downloader)

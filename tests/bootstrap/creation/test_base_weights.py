@@ -23,7 +23,7 @@ from protocol.errors import UserError
 from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
 from tests.node.data.test_disk_estimate import folder_bytes, set_free_bytes
-from tests.protocol.samples import manifest
+from tests.protocol.samples import flip_bit, manifest
 
 WEIGHTS = "model.safetensors"
 
@@ -42,9 +42,11 @@ def hub(tmp_path: Path) -> Iterator[FakeHub]:
         yield server
 
 
-def stored(hub: FakeHub, root: Path, *, rank: int = 2, progress: Progress = lambda doing, report: None) -> list[Path]:
+def stored(
+    hub: FakeHub, root: Path, *, rank: int = 2, bits: int | None = None, progress: Progress = lambda doing, report: None
+) -> list[Path]:
     """Afterwards, `hub.sent_bytes` counts only the weights."""
-    draft = planned_run(NAME, overrides={"inner.lora_rank": rank})
+    draft = planned_run(NAME, base_bits=bits, overrides={"inner.lora_rank": rank})
     store = BlobStore(root / "prepared")
     weights = BaseWeights(draft, model=NAME, folder=download_small_files(NAME), store=store, progress=progress)
     hub.sent_bytes = 0
@@ -68,6 +70,19 @@ def test_weights_in_the_cache_are_used_and_kept(hub: FakeHub, tmp_path: Path) ->
     stored(hub, tmp_path)
     assert hub.sent_bytes == 0
     assert cached.read_bytes() == hub.files[WEIGHTS]
+
+
+def test_a_damaged_file_in_the_cache_does_not_become_the_base(hub: FakeHub, tmp_path: Path) -> None:
+    expected = [path.name for path in stored(hub, tmp_path / "other")]
+    flip_bit(blob := (download(NAME) / WEIGHTS).resolve())
+    with pytest.raises(UserError, match=f"damaged.*delete {blob}"):
+        stored(hub, tmp_path)
+    blob.unlink()
+    assert [path.name for path in stored(hub, tmp_path)] == expected
+
+
+def test_a_base_is_not_reused_for_a_run_with_other_bits(hub: FakeHub, tmp_path: Path) -> None:
+    assert {*stored(hub, tmp_path, bits=4)[1:]}.isdisjoint(stored(hub, tmp_path, bits=16))
 
 
 def test_a_gated_model_is_downloaded_with_the_token(

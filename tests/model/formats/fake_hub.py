@@ -25,6 +25,8 @@ class FakeHub(ThreadingHTTPServer):
         self.state: Literal["up", "mirror", "hangs", "disconnects"] = "up"
         self.is_gated = False
         """If so, only requests with a token get files."""
+        self.refusal: tuple[int, dict[str, str]] | None = None
+        """The status and the headers of all responses."""
         self.max_range_bytes: int | None = None
         """A longer range breaks off."""
         self.sent_bytes = 0
@@ -40,6 +42,12 @@ class _Handler(BaseHTTPRequestHandler):
         if hub.state == "hangs":
             hub.ended.wait()
         if hub.state in ("hangs", "disconnects"):
+            return
+        if hub.refusal:
+            self.send_response(hub.refusal[0])
+            for header in hub.refusal[1].items():
+                self.send_header(*header)
+            self.end_headers()
             return
         path = self.path.partition("?")[0]
         hub.paths.append(path)

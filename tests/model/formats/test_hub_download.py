@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled
 
-from model.formats.hub_download import _download, download_small_files, hub_sources, plain_name
-from protocol.errors import DataError
+from model.formats.hub_download import _download, download_small_files, download_span, hub_sources, plain_name
+from model.formats.model_folder import check_cached, check_folder
+from protocol.errors import DataError, UserError
 from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
 
@@ -117,3 +118,62 @@ def test_the_small_files_are_downloaded_without_progress_bars(monkeypatch: pytes
     monkeypatch.setattr("huggingface_hub.snapshot_download", lambda *_, **__: str(are_progress_bars_disabled()))
     assert _download("some/model", is_listed=True).name == "True"
     assert are_progress_bars_disabled() == were_disabled
+
+
+@pytest.mark.parametrize(
+    ("token", "status", "headers", "cause"),
+    [
+        (None, 401, {}, "private and you are not logged in"),
+        (None, 401, {"X-Error-Code": "GatedRepo"}, "its owner's permission"),
+        ("hf_a", 403, {"X-Error-Code": "GatedRepo"}, "its owner's permission"),
+        ("hf_a", 404, {"X-Error-Code": "RepoNotFound"}, "private and your token has no access"),
+        (
+            "hf_a",
+            403,
+            {"X-Error-Message": "Please enable access to public gated repositories"},
+            "^your token has no access",
+        ),
+        ("hf_a", 401, {"X-Error-Message": "Invalid credentials in Authorization header"}, "may have expired"),
+        ("hf_a", 403, {}, "a proxy refuses"),
+    ],
+)
+def test_a_refusal_names_its_cause(
+    hub: FakeHub, monkeypatch: pytest.MonkeyPatch, token: str | None, status: int, headers: dict[str, str], cause: str
+) -> None:
+    monkeypatch.setattr("huggingface_hub.get_token", lambda: token)
+    folder = download_small_files(NAME)
+    url = hub_sources(NAME, folder)[0].place
+    hub.refusal = status, headers
+    with pytest.raises(DataError, match=cause):
+        download_small_files("owner/other")
+    with pytest.raises(DataError, match=cause):
+        hub_sources(NAME, folder)
+    with pytest.raises(DataError, match=cause):
+        next(download_span(url, range(1), name=NAME))
+
+
+@pytest.mark.parametrize("state", ["up", "disconnects"])
+def test_a_damaged_small_file_in_the_cache_is_refused_until_it_is_deleted(hub: FakeHub, state: Any) -> None:
+    path = download_small_files(NAME) / "chat_template.jinja"
+    path.write_bytes(b"{{ massages }}")
+    hub.state = state
+    with pytest.raises(UserError, match=f"damaged.*delete {path.resolve()}"):
+        download_small_files(NAME)
+    with pytest.raises(UserError, match="damaged"):
+        check_folder(path.parent, with_weights=False)
+    path.resolve().unlink()
+    hub.state = "up"
+    assert (download_small_files(NAME) / path.name).read_bytes() == FILES[path.name]
+
+
+def test_a_blob_may_have_its_id_in_git_and_be_shared_between_models(tmp_path: Path) -> None:
+    blob = tmp_path / "blobs" / "ce013625030ba8dba906f756967f9e9ca394464a"
+    blob.parent.mkdir()
+    blob.symlink_to("a" * 64)
+    (tmp_path / "LICENSE").symlink_to(blob)
+    for path in (blob, tmp_path / "LICENSE"):
+        blob.write_text("hello\n")
+        check_cached([path])
+        blob.write_text("hallo\n")
+        with pytest.raises(UserError, match="damaged"):
+            check_cached([path])

@@ -18,6 +18,7 @@ from model.architectures.presets import PRESETS
 from model.architectures.streaming import streamed_tensors
 from model.formats.huggingface_export import model_settings
 from model.formats.published_nf4 import nf4_codes, nf4_scales, read_nf4
+from model.formats.weights import decode_tensors, encode_weights
 from model.training.memory_estimate import MemoryEstimate
 from model.training.savings import Savings
 from protocol.errors import DataError, UserError
@@ -156,3 +157,25 @@ def test_a_large_base_has_4_bits_unless_the_organiser_chooses(
     assert planned_run(str(tmp_path)).stored_bits == 16
     with pytest.raises(UserError, match="use it with --lora"):
         planned_run(str(tmp_path), base_bits=bits)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["split", "stacked", "flattened"])
+def test_experts_in_an_unknown_layout_are_not_called_damaged(tmp_path: Path, layout: str) -> None:
+    from bitsandbytes.functional import quantize_4bit
+
+    file = publish(tmp_path / "model", "gpt_oss") / "model.safetensors"
+    change_config(file.parent, quantization_config=NF4)
+    tensors = decode_tensors(file.read_bytes())
+    experts = tensors.pop(name := "model.layers.0.mlp.experts.down_proj")
+    layouts = {
+        "split": {f"{name}s.{number}.weight": expert for number, expert in enumerate(experts)},
+        "stacked": {name: experts},
+        "flattened": {name: experts.flatten(0, 1)},
+    }
+    for part, weight in layouts[layout].items():
+        tensors[part], state = quantize_4bit(weight, quant_type="nf4")
+        tensors |= {f"{part}.{key}": tensor for key, tensor in state.as_dict(packed=True).items()}
+    file.write_bytes(encode_weights(tensors))
+    with pytest.raises(UserError, match=f"4-bit weights such as {name}.* cannot read; use its version in 16 bits"):
+        started(tmp_path, model=str(file.parent), rank=2)

@@ -39,7 +39,7 @@ from tests.model.formats.real_models import download
 from tests.model.formats.test_published_nf4 import publish_in_4_bits
 from tests.node.runs import write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
-from tests.protocol.samples import ORGANISER
+from tests.protocol.samples import ORGANISER, flip_bit
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 WEIGHTS = "model.safetensors"
@@ -173,6 +173,13 @@ async def test_other_weights_are_noticed_early_and_not_tried_again(hub: FakeHub,
     }[change]
     assert 0 < (await run.fetch())[0] < len(whole) / 2
     assert (await run.fetch())[0] == 0
+
+
+async def test_a_damaged_cache_is_named_and_other_nodes_send_the_model(hub: FakeHub, tmp_path: Path) -> None:
+    run = HubRun(hub, tmp_path)
+    flip_bit((download(NAME) / WEIGHTS).resolve())
+    await run.fetch()
+    assert "cache is damaged" in run.recorded.fields("hub_failed")[-1]["reason"]
 
 
 async def test_a_wrapped_model_is_converted(hub: FakeHub, tmp_path: Path) -> None:
