@@ -171,6 +171,7 @@ def _request_hash(request: RunRequest, describe_file: Callable[[Path, str], obje
         name="",
         model=describe(request.model, iter_paths),
         data=[*map(describe, request.data)],
+        own_data=request.own_data and describe(request.own_data),
         heldout=request.heldout and describe(request.heldout),
     )
     return hashlib.sha256(json.dumps(asdict(described), sort_keys=True).encode()).hexdigest()

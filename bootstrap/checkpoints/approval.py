@@ -11,6 +11,7 @@ snapshot of about the same round that has a lower loss.
 
 A run ends with its best model. If a kept checkpoint wins against a trusted peer's final weights, it is approved again as the
 final model, and the peers adopt it. Final weights that arrive later replace the final model if they win against it.
+In a run on local data, the peers' losses choose that model (protocol/run/local_losses.py).
 
 The check finds damage, but not a backdoor that keeps the loss low (SECURITY.md).
 """
@@ -39,15 +40,22 @@ from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
 from protocol.run.control import Approved
 from protocol.run.ledger import Ledger
+from protocol.run.local_losses import pooled_losses, works_on_local_data
 from protocol.run.manifest import MAX_EXCHANGE_ROUNDS, MAX_TOTAL_TOKENS
-from protocol.run.model_version import MAX_RISE, ModelVersion, has_final_model, is_final, wins
-from protocol.run.records import MAX_REJECTED, MAX_ROUND, LedgerState, PeerRecord, SnapshotRef
+from protocol.run.model_version import (
+    MAX_RISE,
+    ModelVersion,
+    damage_margin,
+    has_final_model,
+    is_final,
+    loss_noise,
+    loss_tolerance,
+    wins,
+)
+from protocol.run.records import MAX_LOSS, MAX_REJECTED, MAX_ROUND, LedgerState, LocalLosses, PeerRecord, SnapshotRef
 from protocol.run.run_time import unpaused_s
 from protocol.run.stages import holds_stage, lacks_training, used_by_all
 
-FEW_TOKENS = 1000
-"""A loss on fewer tokens is too noisy to rank similar checkpoints. On n tokens, a trusted peer's loss may then be 1 / √n nats
-higher. Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
 DEFAULT_BUDGET_BYTES = 20 * 10**9
 PUBLIC_BYTES_PER_S = 100_000.0
 """A slower download from public peers is given up, because it keeps this node from trying other snapshots."""
@@ -55,6 +63,8 @@ _LAG_FACTOR = 2 + MAX_EXCHANGE_ROUNDS
 """A new snapshot of an honest peer is up to this far behind the newest round that a peer may claim.
 In multiples of `sync.planned_round_s`."""
 _MAX_REFUSED = 4096
+LOCAL_LOSSES_S = 180.0
+"""The time for all peers to download and measure the final weights of a run on local data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +102,7 @@ class Approval:
         self._compute = compute
         self._machine = machine
         self._tokens = tokens
-        num_targets = int((tokens >= 0).sum())
-        self._noise_nats = 1 / math.sqrt(num_targets) if 0 < num_targets < FEW_TOKENS else 0.0
+        self._noise_nats = loss_noise(int((tokens >= 0).sum()))
         self._budget_bytes = budget_bytes
         self._initial_loss = 0.0
         """The published model's loss, which can exceed that of random guessing. 0 until a snapshot's loss does so."""
@@ -103,6 +112,7 @@ class Approval:
         self._pins = node.pins
         self._pending: dict[int, _OfferedSnapshot] = {}
         """By stage, the snapshots that are downloaded but not checked yet."""
+        self._downloaded_at_s = 0.0
         self._num_rollbacks = 0
         self._refused: set[SnapshotRef] = set()
         self.rejected: list[str] = []
@@ -187,6 +197,7 @@ class Approval:
         for offer in self._offers(stage, held=than):
             if await self._download(offer):
                 self._pending[stage] = offer
+                self._downloaded_at_s = asyncio.get_running_loop().time()
                 return
 
     def _offers(self, stage: int, *, held: SnapshotRef | None) -> Iterator[_OfferedSnapshot]:
@@ -303,9 +314,39 @@ class Approval:
             return False
         if not any(map(self._is_final, parts.values())):
             return not self._machine.is_pausing()
+        if self._manifest.has_local_data and self._awaits_local_losses(parts[0]):
+            return False
         ledgers = [part.ledger for part in parts.values()]
         is_uneven = any(lacks_training(each, ledgers, self._facts.ledger.units) for each in ledgers)
         return all(map(self._is_final, parts.values())) and not is_uneven
+
+    def _awaits_local_losses(self, final: SnapshotRef) -> bool:
+        """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""
+        is_missing = any(
+            record.local_losses.of(final.root) is None if record.local_losses else record.result is None
+            for record in self._node.directory.trusted_trainers.values()
+        )
+        return is_missing and asyncio.get_running_loop().time() < self._downloaded_at_s + LOCAL_LOSSES_S
+
+    def _judges(self) -> list[PeerRecord]:
+        """The peers whose local losses count: those that train, and those that have left with a final model."""
+        directory = self._node.directory
+        finished = [r for r in directory.departed.values() if r.result is not None and self._is_final(r.result)]
+        return [*directory.trainers.values(), *finished]
+
+    def _local_losses(self) -> LocalLosses | None:
+        return pooled_losses(self._judges()) if self._manifest.has_local_data else None
+
+    def _local_objection(self, ref: SnapshotRef) -> str:
+        """Only final weights must be the best. Until then, peers with other data may join, and need the newest weights."""
+        local = self._local_losses()
+        if local is None or not self._is_final(ref) or (earlier := best(read_approved(self._folder), local)) is None:
+            return ""
+        loss = local.of(ref.root)
+        lowest = earlier.loss(local) or 0.0
+        if loss is None or loss <= lowest + loss_tolerance(lowest) + loss_noise(local.num_tokens):
+            return ""
+        return f"its loss on local data is {loss:.3f}, but an earlier one has {lowest:.3f}"
 
     async def _check(self, parts: list[SnapshotRef], offers: dict[int, _OfferedSnapshot]) -> None:
         node = self._node
@@ -317,14 +358,15 @@ class Approval:
         try:
             with self._machine.computing():
                 loss = await self._measure(parts)
-            problem = self._objection(parts, loss, source=source)
+            problem = self._objection(parts, loss, source=source) or self._local_objection(parts[0])
         except CheckpointError as error:
             loss, problem = None, str(error).removeprefix("weights: ").partition(";")[0]
         name = _invitation_name(source)
         round = min(part.round for part in parts)
         if problem and is_trusted and all(map(self._is_final, parts)) and current(read_approved(self._folder)):
             if not self._facts.has_ended:
-                await self._end_with_best(parts[0].ledger, last_loss=loss)
+                local = self._local_losses()
+                await self._end_with_best(parts[0].ledger, last_loss=local.of(parts[0].root) if local else loss)
             self._refuse(offers.values())
             return
         is_beaten = not is_trusted and self._loses_to_current(round, loss)
@@ -345,7 +387,7 @@ class Approval:
             source=name,
             is_from_trusted=is_trusted,
         )
-        if await asyncio.to_thread(self._keep, checkpoint):
+        if await asyncio.to_thread(self._keep, checkpoint, self._local_losses()):
             node.control_gossip.read_file()
             self._report_approval(checkpoint.approved.round, loss)
 
@@ -400,7 +442,8 @@ class Approval:
             reached: the ledger of those weights. Their data stays used, because more training on it has not helped.
         """
         kept, control = read_approved(self._folder), self._facts.control
-        if (lowest := current(kept) if control.data_notes else best(kept) or current(kept)) is None:
+        local = self._local_losses()
+        if (lowest := current(kept) if control.data_notes else best(kept, local) or current(kept)) is None:
             return
         node, earlier = self._node, lowest.approved
         ledger = Ledger(self._facts.ledger.units)
@@ -414,17 +457,19 @@ class Approval:
             "approved": earlier.model_copy(update={"parts": parts}),
             "approved_at_s": node.resources.unix_time(),
         }
-        if await asyncio.to_thread(self._keep, lowest.model_copy(update=changes)):
+        if await asyncio.to_thread(self._keep, lowest.model_copy(update=changes), local):
             node.control_gossip.read_file()
             last_loss = last_loss if last_loss is not None and math.isfinite(last_loss) else None
             last = "are unusable" if last_loss is None else f"have {last_loss:.3f}"
             if last_loss is not None and may_need_memorizing(self._manifest):
                 last += f". {MEMORIZE_REMEDY}"
-            loss = earlier.loss or 0.0
+            loss = lowest.loss(local)
+            measured = (
+                "It passed the check" if loss is None else f"Its loss{' on local data' * bool(local)} is {loss:.3f}"
+            )
             node.events.info(
                 "earlier_model",
-                f"The run ends with its best model, that of round {earlier.round}. Its loss is {loss:.3f}; "
-                f"the last weights {last}",
+                f"The run ends with its best model, that of round {earlier.round}. {measured}; the last weights {last}",
                 round=earlier.round,
                 loss=loss,
                 last_loss=last_loss,
@@ -444,11 +489,16 @@ class Approval:
         if loss is None and not is_trusted:
             return "it is from a public peer, and this node cannot measure its loss"
         kept = read_approved(self._folder)
-        if loss is not None and best(kept) is None:
-            untrained_loss = max(self._manifest.guessing_loss, self._initial_loss)
+        is_local = self._manifest.has_local_data and loss is not None and loss < MAX_LOSS
+        guessing_loss = self._manifest.guessing_loss
+        is_intact = is_local and works_on_local_data(parts[0].root, self._judges(), guessing_loss=guessing_loss)
+        if loss is not None and best(kept) is None and not is_intact:
+            untrained_loss = max(guessing_loss, self._initial_loss)
             limit = (1.0 + MAX_RISE) * untrained_loss + self._noise_nats * is_trusted
+            if is_local:
+                limit = untrained_loss + damage_margin(untrained_loss, guessing_loss)
             if not loss <= limit:  # true for NaN
-                return f"its loss is {loss:.3f}, but random guessing has {self._manifest.guessing_loss:.3f}"
+                return f"its loss is {loss:.3f}, but random guessing has {guessing_loss:.3f}"
         new = self._measured(parts, loss, noise=self._noise_nats * is_trusted)
         if not is_trusted:  # its round was checked before, and no amendment excuses a higher loss
             new = replace(new, num_units=MAX_TOTAL_TOKENS, is_final=False, amended_limit=-math.inf)
@@ -456,6 +506,8 @@ class Approval:
             held = self._measured(each.approved.parts, each.approved.loss, noise=self._noise_nats)
             if each is not current(kept):  # it may be the final model of a shorter run
                 held = replace(held, is_final=False)
+            if is_intact or (is_local and (loss or 0.0) < (held.loss or 0.0)):  # neither is damaged, so they tie
+                held = replace(held, loss=loss)
             if not wins(new, held):
                 if loss is None or held.loss is None or loss <= held.loss:
                     return "an earlier one has more training"
@@ -466,7 +518,7 @@ class Approval:
         """The version of a whole model, which is that of its least trained part."""
         return min(map(self._version, parts), key=lambda version: version.training).with_loss(loss, noise=noise)
 
-    def _keep(self, checkpoint: KeptCheckpoint) -> bool:
+    def _keep(self, checkpoint: KeptCheckpoint, local: LocalLosses | None) -> bool:
         """Add a checkpoint to the list and to the control record, unless the organiser has rolled back meanwhile."""
         identity = self._node.resources.identity
         with self._control_file.locked() as control:
@@ -475,6 +527,7 @@ class Approval:
             kept = thinned(
                 [*read_approved(self._folder), checkpoint],
                 budget_bytes=self._budget_bytes,
+                local=local,
                 time_of=lambda round: self._facts.times.num_intervals(
                     round, every_s=self._manifest.sync.planned_round_s
                 ),

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from model.data.packing import best_fit
+from model.training.batch_size import ENOUGH_STEPS
 
 HELDOUT_TOKENS = 8192
 """The size of the public held-out set, and of the private one, if the data is large."""
@@ -105,6 +106,14 @@ def choose_sequence_tokens(
 
     nearby = [each for each in range(least, most + 1, _MULTIPLE) if intended / 2 <= each <= 2 * intended]
     return min([intended, *nearby], key=cost)
+
+
+def local_sequence_tokens(run_tokens: float, *, conversation_tokens: Sequence[int]) -> int:
+    """The volunteers' data is not known, so sequences are shorter than usual only if the run would have too few steps.
+    They still fit the public conversations, which have these lengths."""
+    affordable = 1 << int(math.log2(min(max(run_tokens / ENOUGH_STEPS, MIN_SEQUENCE_TOKENS), USUAL_SEQUENCE_TOKENS)))
+    needed = _MULTIPLE * math.ceil(max(_without_outliers(conversation_tokens), default=0) / _MULTIPLE)
+    return min(max(affordable, needed), USUAL_SEQUENCE_TOKENS)
 
 
 def padding_fraction(lengths: Sequence[int], sequence_tokens: int) -> float:

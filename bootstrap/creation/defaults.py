@@ -104,12 +104,14 @@ def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
         manifest: with its data, its length and the settings of `inner_spec`.
         fixed: the settings that the organiser has chosen, such as "inner.lr". They stay.
     """
-    if manifest.data.kind == "local":  # peers with --noise need large batches, and the others adapt theirs
+    if manifest.has_local_data and not manifest.sync.total_tokens:  # peers adapt their batches to their data
         return manifest
     run_tokens = manifest.sync.total_tokens or MAX_EPOCHS * manifest.train_tokens
     inner = manifest.inner
     run_sequences = run_tokens / inner.sequence_tokens
     wanted = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
+    if manifest.has_local_data:  # peers with --noise need large batches, so these shrink only for enough steps
+        wanted = inner.step_sequences
     least = batch_for_enough_steps(LEAST_MICROBATCHES, run_sequences=run_sequences)
     wanted = batch_for_enough_steps(wanted, run_sequences=run_sequences)
     manifest = _with_settings(manifest, {"inner.step_sequences": min(wanted, inner.step_sequences)}, fixed=fixed)

@@ -98,6 +98,7 @@ class RunRequest:
         from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
         base_bits: of the frozen weights of a run with adapters, 4 or 16; None chooses by the model's size.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
+        own_data: with `local`, the path of the organiser's private data. Only its size affects the run.
         heldout: the source of the held-out set, or the name of a split of `data`.
         reading: the columns and the filter for `data` and `heldout`.
         train_on: see `DataSpec`.
@@ -116,6 +117,7 @@ class RunRequest:
     from_scratch: bool = False
     base_bits: int | None = None
     data: list[str]
+    own_data: str | None = None
     heldout: str | None = None
     reading: ReadOptions = DEFAULT_READING
     train_on: Literal["answers", "all"] = "answers"
@@ -156,7 +158,8 @@ def make_run(
         config = PRESETS[request.model] if folder is None else _published_spec(folder)
         weights = None if request.from_scratch else folder
         draft = _draft(request, config, weights=weights)
-        request.length.check(draft)
+        if request.own_data is None:
+            request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
         if folder is None:  # little text gives a smaller vocabulary
@@ -172,6 +175,9 @@ def make_run(
             request = _with_overrides(request, {"inner.sequence_tokens": length})
             draft = _draft(request, config, weights=weights)
             encoder = replace(encoder, sequence_tokens=length)
+        own = None if data.own is None else data.own.survey(encoder)
+        if own is not None:
+            request = _with_length_in_tokens(request, draft, data_tokens=own.usable_tokens(encoder.sequence_tokens))
         if check_draft:
             check_draft(lambda settings: _draft(_with_overrides(request, settings), config, weights=weights))
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
@@ -187,6 +193,7 @@ def make_run(
             del head
         stored = data.store(draft, encoder, store, private=private, length=lambda sized: _length(request, sized))
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
+        has_chat = has_chat or bool(own and own.conversation_tokens)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
         draft = manifest_from_fields(draft.model_dump() | {"tokenizer": spec, "data": stored})
         draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
@@ -240,9 +247,18 @@ def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:
 
 def _length(request: RunRequest, draft: Manifest) -> RunLength:
     is_set = request.length or {"sync.total_s", "sync.total_tokens"} & set(request.overrides or {})
-    if is_set or not (draft.is_fine_tuning or request.must_end) or draft.data.kind == "local":
+    if is_set or not (draft.is_fine_tuning or request.must_end) or (draft.has_local_data and not draft.train_tokens):
         return request.length
     return RunLength(epochs=default_epochs(draft))
+
+
+def _with_length_in_tokens(request: RunRequest, draft: Manifest, *, data_tokens: float) -> RunRequest:
+    """Convert epochs of the organiser's own data, because the manifest of a run on local data has no size."""
+    data = draft.data.model_copy(update={"train_tokens": max(round(data_tokens), 1)})
+    sized = draft.model_copy(update={"data": data})
+    length = _length(request, sized)
+    tokens = length.applied_to(sized).sync.total_tokens
+    return replace(request, length=RunLength(tokens=tokens)) if length.epochs else request
 
 
 def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:
@@ -398,9 +414,9 @@ def _fields_of_kind(
 
 
 def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None) -> int:
-    """0 if the sequence length does not follow the data. The local data of volunteers is not known."""
+    """0 if the sequence length does not follow the data."""
     overrides = request.overrides or {}
-    if "inner.sequence_tokens" in overrides or "local" in request.data:
+    if "inner.sequence_tokens" in overrides:
         return 0
     if weights and is_own_model(weights) and isinstance(config, ModelSpec):  # its context grows with the length
         is_fixed = "model.max_sequence_tokens" in overrides or config.max_sequence_tokens >= MAX_CHOSEN_SEQUENCE_TOKENS
@@ -481,7 +497,7 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
     """
     if request.memorize and request.heldout_tokens:
         raise UserError("--memorize holds nothing out, so it excludes --heldout-tokens; use only one")
-    return RunData(
+    data = RunData(
         run_sources(request.data, request.heldout, memorize=request.memorize),
         reading=request.reading,
         max_chars=request.max_chars,
@@ -489,6 +505,9 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
         run_tokens=request.length.tokens,
         progress=progress,
     )
+    if request.own_data is not None:
+        data.add_own(request.own_data)
+    return data
 
 
 def _encoder(draft: Manifest, tokenizer: Tokenizer, chat_template: str) -> Encoder:

@@ -5,7 +5,12 @@ import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from bootstrap.creation.data_defaults import MIN_SOURCE_SAMPLE_TOKENS, choose_sample_tokens, choose_sequence_tokens
+from bootstrap.creation.data_defaults import (
+    MIN_SOURCE_SAMPLE_TOKENS,
+    choose_sample_tokens,
+    choose_sequence_tokens,
+    local_sequence_tokens,
+)
 from bootstrap.creation.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
 from bootstrap.creation.large_data import PartsJob, first_fraction
 from bootstrap.creation.memorizing import MAX_ADVISED_TOKENS, complete_shard, is_too_small_to_hold_out, training_sample
@@ -20,6 +25,7 @@ from model.data.mixing import MAX_EPOCHS, training_sizes
 from model.data.overlap import PASSAGE_TOKENS, HeldoutFilter, find_overlap
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
+from model.data.reading.sources import Source
 from model.data.shards import ShardIndex, decode_tokens, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
 from model.data.tokenizer import Tokenizer
@@ -81,11 +87,17 @@ class RunData:
         self._trained = [reader for reader in self._readers if reader.result.use.is_trained]
         """Trained sources come first, so an index in this list is also the source's number in the `TokenFile`."""
         self._weights = [reader.source.weight for reader in self._trained if reader.source.weight is not None]
+        self.own: SourceReader | None = None
         self.notes: list[str] = []
         """Lines for the report that concern all sources."""
         self.num_trained_examples = 0
         self.num_heldout_examples = 0
         """Conversations and texts in both held-out sets. A text of which only a part is held out counts as trained."""
+
+    def add_own(self, path: str) -> None:
+        """Add the organiser's local data. It is checked and measured, but no blob and no tokenizer is made of it."""
+        result = SourceResult(name="your data", use=RunSource(Source(path), is_trained=True, is_tested=False))
+        self.own = SourceReader(result, reading=self._reading, max_chars=0, progress=self.progress)
 
     def check(self, encoder: Encoder) -> None:
         """Find unusable sources before the slow steps.
@@ -93,7 +105,7 @@ class RunData:
         Raises:
             DataError: a source has no document that can be trained on.
         """
-        for reader in self._readers:
+        for reader in filter(None, [*self._readers, self.own]):
             reader.check(encoder)
 
     def tokenizer_sample(self) -> list[str]:
@@ -107,12 +119,17 @@ class RunData:
 
     def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool, earlier_tokens: int) -> int:
         """The sequence length that suits the data. It is at most that of the encoder."""
+        own = [self.own] if self.own else []
+        if not (self._trained or own):
+            lengths = [each for reader in self._readers for each in reader.survey(encoder).conversation_tokens]
+            wanted = earlier_tokens or local_sequence_tokens(self._run_tokens, conversation_tokens=lengths)
+            return min(wanted, int(encoder.sequence_tokens))
         return choose_sequence_tokens(
-            min(sum(reader.survey(encoder).num_tokens for reader in self._trained), self._run_tokens),
+            min(sum(reader.survey(encoder).num_tokens for reader in self._trained + own), self._run_tokens),
             context_tokens=int(encoder.sequence_tokens),
             is_from_scratch=is_from_scratch,
             earlier_tokens=earlier_tokens,
-            conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers],
+            conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers + own],
         )
 
     def store(

@@ -19,6 +19,7 @@ from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
 from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
+from node.runtime.local_heldout import LocalHeldout, read_local_heldout
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import BlobId
@@ -40,8 +41,20 @@ class Comparison:
     trained: LossSum
 
 
+def evaluation_set(trained: TrainedModel) -> str:
+    """What `heldout_tokens` are. Messages put this before the word "loss"."""
+    local = _local_heldout(trained)
+    return trained.manifest.evaluation_set if local is None else local.name
+
+
+def _local_heldout(trained: TrainedModel) -> LocalHeldout | None:
+    return None if trained.run_folder is None else read_local_heldout(trained.run_folder, trained.manifest)
+
+
 def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]:
-    """The run's held-out tokens by source."""
+    """The run's held-out tokens by source, or this home's local ones. Nothing about those may get into an export."""
+    if (local := _local_heldout(trained)) is not None:
+        return {local.name: local.tokens}
     data = trained.manifest.data
     tokens = decode_tokens(store.read(BlobId(data.heldout)), trained.manifest.model.vocab_size)
     return heldout_by_source(tokens, data)

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from llm_node.results.evaluation import batch_losses, heldout_tokens, mean_loss, text_batches
+from llm_node.results.evaluation import batch_losses, evaluation_set, heldout_tokens, mean_loss, text_batches
 from llm_node.results.export import export_dtype, export_model, gguf_contents, peft_adapters
 from llm_node.results.export_folder import GGUF_FILE, append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
@@ -58,9 +58,7 @@ class ExportCheck:
     @property
     def loss_line(self) -> str:
         """The export's loss, for the terminal and the model card."""
-        return (
-            f"{self.exported.manifest.evaluation_set.capitalize()} loss of the export: {self.loss:.3f}{self.limit_note}"
-        )
+        return f"{evaluation_set(self.exported).capitalize()} loss of the export: {self.loss:.3f}{self.limit_note}"
 
     @property
     def is_worse(self) -> bool:
@@ -96,7 +94,8 @@ def export_and_check(
         try:
             say("Measuring the written model; Ctrl-C skips this")
             check = _measure(trained, read_export(trained, folder, options, dtype=dtype))
-            append_to_card(folder, _card_section(check))
+            if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
+                append_to_card(folder, _card_section(check))
         except KeyboardInterrupt:
             warnings.append("The export is complete, but it was not measured.")
         except UserError as error:

@@ -1,6 +1,9 @@
-"""Tokenises a volunteer's local data. The tokens stay in memory, so no copy of the text is left on the disk."""
+"""Tokenises a volunteer's local data, and holds out a part. The training tokens stay in memory."""
 
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -8,7 +11,7 @@ from model.data.encoding import Encoded, Encoder
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
-from model.data.shards import Tokens
+from model.data.shards import Tokens, boundary
 from model.data.token_counts import TokenCounts
 from model.data.tokenizer import Tokenizer
 from protocol.errors import DataError
@@ -18,6 +21,20 @@ MAX_TOKENS_PER_BYTE = 2
 """Real tokenizers make at most about one token of a byte. A hostile one could repeat the volunteer's text, which would
 defeat `--noise` (docs/privacy.md)."""
 _MAX_ADDED_TOKENS = 16
+HELDOUT_FRACTION = 0.08
+MIN_EXAMPLES_TO_HOLD_OUT = 21
+"""Fewer examples are probably a list of facts, and the model would never learn a held-out one."""
+MAX_MEASURED_TOKENS = 4096
+"""Every snapshot is measured. So no example is added to the held-out set once it has this size."""
+_PASSAGE_TOKENS = 128
+
+
+class LocalSplit(NamedTuple):
+    """The tokens to train on, and those to measure the loss on. Unless `is_held_out`, the latter are trained too."""
+
+    training: Tokens
+    measured: Tokens
+    is_held_out: bool
 
 
 def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
@@ -33,8 +50,8 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
 
 def read_local_data(
     path: Path, manifest: Manifest, tokenizer_json: bytes, *, reading: ReadOptions
-) -> tuple[Tokens, str]:
-    """The tokens of a file or folder without duplicates and prefixes, and what was read, repaired and skipped, in one line.
+) -> tuple[list[Encoded], str]:
+    """The documents of a file or folder without duplicates and prefixes, and what was read, repaired and skipped, in one line.
 
     Raises:
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
@@ -61,4 +78,52 @@ def read_local_data(
             + " | ".join(["add text", *report.skipped_lines()[:2]])
         )
     lines = [*report.lines(), *counts.lines(), *report.losses.warnings(source.name)]
-    return np.concatenate([each.tokens for each in documents.values()]), "; ".join(lines)
+    return [*documents.values()], "; ".join(lines)
+
+
+def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int) -> LocalSplit:
+    """Hold out the examples with the lowest hashes. Data that is too small for that is measured on itself.
+
+    The choice depends only on the content, so it survives a restart, and adding files does not hold out a trained
+    example. Conversations with the same question stay together.
+    """
+    examples = [*_examples(documents)]
+    ranked = sorted((each for each in examples if len(each[1]) > 1), key=lambda example: example[0])
+    threshold = max([HELDOUT_FRACTION, *sorted({key for key, _ in ranked})[:2]])  # at least two examples
+    held = _up_to_limit(each for each in ranked if each[0] <= threshold)
+    hashes = {key for key, _ in held}
+    training = [tokens for key, tokens in examples if key not in hashes]
+    is_held_out = (
+        len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT
+        and len(training) >= 2 / 3 * len(examples)  # one question may have very many answers
+        and sum(map(len, training)) > sequence_tokens
+    )
+    if not is_held_out:
+        training = [tokens for _, tokens in examples]
+        held = _up_to_limit(ranked)
+    # With boundaries, passages are packed like conversations, so they need not fill a sequence.
+    end = np.array([boundary(training[0].dtype)], training[0].dtype)
+    measured = np.concatenate([part for _, tokens in held for part in (tokens, end)])
+    return LocalSplit(np.concatenate(training), measured, is_held_out)
+
+
+def _examples(documents: Iterable[Encoded]) -> Iterator[tuple[float, Tokens]]:
+    """Conversations and passages of text, each with a hash between 0 and 1."""
+    for document in documents:
+        size = len(document.tokens) if document.is_conversation else _PASSAGE_TOKENS
+        for start in range(0, len(document.tokens), size):
+            tokens = document.tokens[start : start + size]
+            digest = hashlib.sha256(document.question.digest or tokens.tobytes()).digest()
+            yield int.from_bytes(digest[:8], "big") / 2**64, tokens
+
+
+def _up_to_limit(examples: Iterable[tuple[float, Tokens]]) -> list[tuple[float, Tokens]]:
+    """The first MAX_MEASURED_TOKENS in whole examples."""
+    chosen = []
+    num_tokens = 0
+    for example in examples:
+        chosen.append(example)
+        num_tokens += len(example[1])
+        if num_tokens >= MAX_MEASURED_TOKENS:
+            break
+    return chosen

@@ -19,6 +19,8 @@ AMPLE_STEPS = 500
 """Up to this number, more steps teach a model more than larger batches do."""
 ENOUGH_STEPS = 40
 """With fewer steps, even fine-tuning learns less from the same tokens (docs/log.md)."""
+MIN_STEPS_PER_EPOCH = 4
+"""With these, the ten epochs that suit tiny local data have ENOUGH_STEPS."""
 TOKENS_PER_WIDTH = 6
 """Muon's step costs as much as training on about 2 tokens per unit of the model's width. With this many, it
 takes a quarter of the time."""
@@ -43,12 +45,15 @@ class BatchSize:
         return cls(sequences=sequences, wanted_sequences=sequences)
 
 
-def choose_batch_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: float) -> BatchSize:
+def choose_batch_size(
+    manifest: Manifest, *, tokens_per_s: float, run_tokens: float, local_sequences: int = 0
+) -> BatchSize:
     """The batch size for a peer of this speed.
 
     Args:
         tokens_per_s: 0 if it is not measured yet.
         run_tokens: the tokens that this peer trains in the whole run; infinite if that has no end.
+        local_sequences: the size of its local data, which `init` does not know; 0 if it has none.
     """
     inner = manifest.inner
     wanted_tokens = min(tokens_per_s * manifest.planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
@@ -58,6 +63,8 @@ def choose_batch_size(manifest: Manifest, *, tokens_per_s: float, run_tokens: fl
         usual = inner.step_sequences
     least = batch_for_enough_steps(usual, run_sequences=run_tokens / inner.sequence_tokens)
     wanted = min(max(round(wanted_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
+    if local_sequences:
+        wanted = min(wanted, max(1, local_sequences // MIN_STEPS_PER_EPOCH))
     return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, wanted_sequences=wanted)
 
 

@@ -74,10 +74,12 @@ class FullModelTrainer:
             return StepStats(loss=loss, tokens=inner.step_sequences * inner.sequence_tokens)
         return StepStats(loss=loss, tokens=len(sequences) * inner.sequence_tokens, gradient_norm=norm)
 
-    def fit_batch_size(self, *, tokens_per_s: float, run_tokens: float) -> None:
+    def fit_batch_size(self, *, tokens_per_s: float, run_tokens: float, local_sequences: int = 0) -> None:
         """Set `batch_size` for the next step. See `choose_batch_size` for the arguments."""
         if not self.backend.recipe.noise:  # ε is computed for a fixed batch size
-            self.batch_size = choose_batch_size(self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens)
+            self.batch_size = choose_batch_size(
+                self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens, local_sequences=local_sequences
+            )
             self._num_steps = run_tokens / (self.batch_size.sequences * self.manifest.inner.sequence_tokens)
 
     def restart(self) -> None:
@@ -94,15 +96,17 @@ class FullModelTrainer:
         finally:
             self.backend.write_weights(span)
 
-    def heldout_losses(self, weights: Mapping[str, Tensor] | None = None) -> dict[str, LossSum]:
-        """The held-out loss of each source of the data, by its name, with these weights or the current ones."""
+    def heldout_losses(
+        self, weights: Mapping[str, Tensor] | None = None, *, texts: Mapping[str, Tokens] | None = None
+    ) -> dict[str, LossSum]:
+        """The loss of each held-out source, or of each of `texts`, by its name, with these weights or the current ones."""
         split = functools.partial(
             heldout_batches,
             sequence_tokens=self.manifest.inner.sequence_tokens,
             num_sequences=self.backend.loss_batch_size,
         )
         with contextlib.nullcontext() if weights is None else self.backend.using(weights):
-            return {name: self.backend.loss(split(tokens)) for name, tokens in self._heldout.items()}
+            return {name: self.backend.loss(split(tokens)) for name, tokens in (texts or self._heldout).items()}
 
     @spending("evaluation")
     def loss_with(self, sequences: Tensor, *, span: slice, values: Tensor) -> float:

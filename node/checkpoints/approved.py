@@ -14,6 +14,7 @@ from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId
 from protocol.run.control import Approved
+from protocol.run.records import LocalLosses
 from protocol.run.round_times import PaceChange
 
 MAX_KEPT = 32
@@ -42,6 +43,10 @@ class KeptCheckpoint(BaseModel):
     def is_usable(self) -> bool:
         """Whether it is neither discarded nor damaged."""
         return not (self.is_discarded or self.is_damaged)
+
+    def loss(self, local: LocalLosses | None) -> float | None:
+        """Its loss among these losses on local data; without them, that on the organiser's text."""
+        return self.approved.loss if local is None else local.of(self.approved.parts[0].root)
 
     def is_in(self, store: BlobStore) -> bool:
         """Whether the store has all its parts."""
@@ -76,10 +81,10 @@ def current(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
     return next((each for each in reversed(checkpoints) if each.is_usable), None)
 
 
-def best(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
-    """The usable checkpoint with the lowest loss."""
-    measured = [each for each in checkpoints if each.is_usable and each.approved.loss is not None]
-    return min(measured, key=lambda each: each.approved.loss or 0.0, default=None)
+def best(checkpoints: Sequence[KeptCheckpoint], local: LocalLosses | None = None) -> KeptCheckpoint | None:
+    """The usable checkpoint with the lowest `KeptCheckpoint.loss`."""
+    measured = [each for each in checkpoints if each.is_usable and each.loss(local) is not None]
+    return min(measured, key=lambda each: each.loss(local) or 0.0, default=None)
 
 
 def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoint:
@@ -95,7 +100,11 @@ def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoin
 
 
 def thinned(
-    checkpoints: Sequence[KeptCheckpoint], *, budget_bytes: int, time_of: Callable[[int], int] = int
+    checkpoints: Sequence[KeptCheckpoint],
+    *,
+    budget_bytes: int,
+    time_of: Callable[[int], int] = int,
+    local: LocalLosses | None = None,
 ) -> list[KeptCheckpoint]:
     """The checkpoints to keep.
 
@@ -104,9 +113,10 @@ def thinned(
 
     Args:
         time_of: converts a round to the time at which it begins, in steps of `sync.planned_round_s`.
+        local: see `best`.
     """
     kept = list(checkpoints)
-    protected = [current(kept), best(kept), current([each for each in kept if each.is_from_trusted])]
+    protected = [current(kept), best(kept, local), current([each for each in kept if each.is_from_trusted])]
     while len(kept) > MAX_KEPT or sum(each.size_bytes for each in kept) > budget_bytes:
         spare = [place for place, each in enumerate(kept) if each not in protected]
         if not spare:

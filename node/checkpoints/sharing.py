@@ -66,7 +66,8 @@ class Sharing:
         for ref in self._offers.snapshots:
             if self._run.member.is_trusted and self._is_early(ref.round):
                 continue
-            keepers = self._order(ref.round)[:NUM_KEEPERS]
+            # With local data, all peers must measure a snapshot (protocol/run/local_losses.py).
+            keepers = self._order(ref.round)[: None if self._run.manifest.has_local_data else NUM_KEEPERS]
             is_approved = ref == self._offers.approved
             is_new = (
                 newest_held < ref.round and not self._run.version_of(ref).is_final and ref.root not in snapshots.refused

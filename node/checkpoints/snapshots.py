@@ -16,7 +16,7 @@ all peers at the end.
 import contextlib
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -31,7 +31,8 @@ from node.units import loss_text, peers_text
 from protocol.blobs.transfer import BlobUnavailableError, Donors
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.helpers.time_account import spending
-from protocol.run.model_version import ModelVersion, wins
+from protocol.run.local_losses import works_on_local_data
+from protocol.run.model_version import ModelVersion, damage_margin, wins
 from protocol.run.records import SnapshotRef
 
 NUM_KEPT = 2
@@ -91,27 +92,40 @@ class Snapshots:
         self._is_writing = True
         ledger = self.offers.run.facts.trained.state
         try:
-            ref = await self.learner.compute.run(self._write, round, may_quantize=may_quantize)
+            ref, local_loss = await self.learner.compute.run(self._write, round, may_quantize=may_quantize)
         except UserError as error:
             text = f"Could not store the weights of round {round} for new peers: {error}. Training goes on"
             self._node.events.warn("snapshot_failed", text, round=round, reason=str(error))
             return
         finally:
             self._is_writing = False
+        self._announce_loss(ref, local_loss)
         self.hold(ref.model_copy(update={"ledger": ledger}))
         text = f"Published the weights of round {round} for new peers"
         self._node.events.detail("snapshot_published", text, round=round, root=ref.root[:12])
 
     @spending("checkpoints")
-    def _write(self, round: int, *, may_quantize: bool) -> SnapshotRef:
-        """This runs on the compute thread, so the weights do not change meanwhile and need no copy."""
+    def _write(self, round: int, *, may_quantize: bool) -> tuple[SnapshotRef, float | None]:
+        """Also returns the local loss. This runs on the compute thread, so the weights do not change meanwhile and need no copy."""
         weights = self.state.flat.views(self.state.result)
         root = self._pins.put("snapshots", encode_chunks(weights))
         quantized = None
         if may_quantize and self.state.tolerates_quantization():
             with contextlib.suppress(UserError):  # the disk has room only for the exact weights
                 quantized = self._pins.put("snapshots", encode_quantized(weights))
-        return SnapshotRef(round=round, root=root, quantized=quantized)
+        return SnapshotRef(round=round, root=root, quantized=quantized), self.learner.local_loss(weights)
+
+    def _announce_loss(self, ref: SnapshotRef, local_loss: float | None) -> None:
+        if self.learner.local_heldout is not None and local_loss is not None:
+            self._announcement.local_losses = self.learner.local_heldout.add_loss(ref.root, local_loss)
+
+    def _is_intact(self, ref: SnapshotRef) -> bool:
+        """Whether a high loss on public text is known to come from training on local data."""
+        manifest = self.offers.run.manifest
+        records = self.offers.view.trainers.values()
+        return manifest.has_local_data and (
+            ref == self.offers.approved or works_on_local_data(ref.root, records, guessing_loss=manifest.guessing_loss)
+        )
 
     async def download(
         self,
@@ -163,6 +177,9 @@ class Snapshots:
             weights = await self.learner.compute.run(decode_weights if is_exact else QuantizedWeights, data, shapes)
         except CheckpointError as error:
             raise _UnusableError(str(error)) from None
+        if (manifest := self.offers.run.manifest).has_local_data:
+            self._announce_loss(ref, await self.learner.measure_local_loss(weights))
+            max_loss += math.inf if self._is_intact(ref) else damage_margin(max_loss, manifest.guessing_loss)
         limit = max_loss if is_exact else min(max_loss, self._approved_loss(ref) + ADOPTION_MARGIN)
         loss = await self.learner.compute.run(self.learner.evaluate, weights)
         if loss is None:
@@ -214,12 +231,19 @@ class Snapshots:
             )
             if found is None:
                 continue
-            if against is None:
-                return found
-            own_loss = await self.learner.compute.run(self.state.result_loss)
-            if wins(run.version_of(found.ref).with_loss(found.loss), against.with_loss(own_loss)):
+            if against is None or await self._wins(found, against):
                 return found
             self.beaten.add(found.ref.root)
+
+    async def _wins(self, found: Downloaded, own: ModelVersion) -> bool:
+        """A peer's own weights usually fit its local data better than the swarm's do. So that loss decides only if
+        they may have diverged, when their ledger means nothing."""
+        new = self.offers.run.version_of(found.ref)
+        if own.num_units < 0 and (own_loss := await self.learner.measure_local_loss()) is not None:
+            loss = await self.learner.measure_local_loss(found.weights)
+            return wins(replace(new, loss=loss, public_limit=None), own.with_loss(own_loss))
+        own_loss = None if self._is_intact(found.ref) else await self.learner.compute.run(self.state.result_loss)
+        return wins(new.with_loss(found.loss), own.with_loss(own_loss))
 
     async def adopt(self, found: Downloaded, *, round: int) -> None:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""

@@ -14,11 +14,13 @@ from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from model.data.batches import Windows
-from model.data.local_data import read_local_data
+from model.data.encoding import Encoded
+from model.data.local_data import read_local_data, split_local_data
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
@@ -29,6 +31,7 @@ from node.data.public_order import PublicOrder, first_position
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
+from node.runtime.local_heldout import LocalHeldout, write_local_heldout
 from node.swarm.progress import DataShortage, Progress
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
@@ -48,6 +51,7 @@ class BatchSource(ABC):
 
     num_local_sequences = 0
     """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
+    local_heldout: LocalHeldout | None = None
     updates: DataUpdates | None = None
     """Follows the amendments of the run's own data."""
 
@@ -248,12 +252,15 @@ async def open_source(
     progress: Progress,
     local_data: Path | None,
     reading: ReadOptions = DEFAULT_READING,
+    has_noise: bool = False,
 ) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
     Args:
         local_data: file or folder with the volunteer's text, for a run of kind `local`.
         reading: its columns and filter.
+        has_noise: whether it is protected by differential privacy. ε does not cover a loss, or a choice that depends on
+            one. So nothing is held out or measured.
 
     Returns:
         The batch source and the held-out tokens [T].
@@ -291,11 +298,14 @@ async def open_source(
     if manifest.data.index is None:
         if local_data is None:
             raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
-        tokens, summary = await asyncio.to_thread(
+        documents, summary = await asyncio.to_thread(
             read_local_data, local_data, manifest, tokenizer_json, reading=reading
         )
         events.info("local_data_read", summary)
+        tokens, local_heldout = await _hold_out(documents, node, has_noise=has_noise)
+        progress.local_set = local_heldout.name if local_heldout else ""
         source: BatchSource = await asyncio.to_thread(LocalSource, tokens, choice=choice, progress=progress)
+        source.local_heldout = local_heldout
     else:
         index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
         supply = ShardSupply(index, manifest=manifest, peer=run.peer, pins=node.pins, fetch=fetch, events=events)
@@ -306,6 +316,28 @@ async def open_source(
         source = ShardSource(supply, choice=choice, progress=progress)
         source.updates = updates
     return source, heldout
+
+
+async def _hold_out(
+    documents: list[Encoded], node: SwarmNode, *, has_noise: bool
+) -> tuple[Tokens, LocalHeldout | None]:
+    """The local tokens to train on, and those to measure."""
+    heldout = None
+    if has_noise:
+        tokens = np.concatenate([document.tokens for document in documents])
+        text = "With --noise, no loss is measured on your data, so it has no say in the choice of the final model"
+    else:
+        length = node.facts.manifest.inner.sequence_tokens
+        tokens, measured, is_held_out = await asyncio.to_thread(split_local_data, documents, sequence_tokens=length)
+        heldout = LocalHeldout("local held-out" if is_held_out else "local training-set", measured)
+        text = f"Held out {len(measured):,} tokens of your data to measure the loss; they stay on this machine"
+        if not is_held_out:
+            text = "Your data is too small to hold any out, so the loss is measured on the training set"
+    node.events.info("local_data_split", text)
+    if node.resources.folder is not None:
+        with contextlib.suppress(OSError):  # an export then says that its loss is on public text
+            write_local_heldout(node.resources.folder, heldout)
+    return tokens, heldout
 
 
 def shard_windows(data: bytes, manifest: Manifest, *, seed: str) -> Windows:

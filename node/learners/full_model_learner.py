@@ -13,6 +13,7 @@ from torch import Tensor
 
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.batches import Windows
+from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.training.privacy import PrivacyAccount
 from model.training.trainer import FullModelTrainer, StepStats
@@ -54,6 +55,7 @@ class FullModelLearner(Learner):
             trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema, zeros=zeros
         )
         self._source = source
+        self.local_heldout = source.local_heldout
         self._run = run
         self.text: Windows | None = None
         """The text that this peer is reading. The loss check takes its sample from it."""
@@ -81,7 +83,11 @@ class FullModelLearner(Learner):
         tokens_per_s = self._run.tokens_per_s
         affordable = int(SAMPLE_FRACTION * tokens_per_s * self._run.round_s)
         self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
-        self.trainer.fit_batch_size(tokens_per_s=tokens_per_s, run_tokens=self._run.expected_tokens)
+        self.trainer.fit_batch_size(
+            tokens_per_s=tokens_per_s,
+            run_tokens=self._run.expected_tokens,
+            local_sequences=self._source.num_local_sequences,
+        )
         sequences = await self._next_sequences(self.trainer.batch_size.sequences)
         loop = asyncio.get_running_loop()
         started_s = loop.time()
@@ -123,25 +129,33 @@ class FullModelLearner(Learner):
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float:
         return LossSum.total(self._heldout_losses(weights).values()).mean
 
+    def local_loss(self, weights: Mapping[str, Tensor]) -> float | None:
+        if self.local_heldout is None:
+            return None
+        return self._heldout_losses(weights, {"local": self.local_heldout.tokens})["local"].mean
+
     async def heldout_loss(self) -> HeldoutLoss | None:
         try:
             losses = await self.compute.run(self._heldout_losses, self.flat.views(self.state.result))
+            local = await self.measure_local_loss()
         except UserError:  # another program has taken the memory
             return None
         sources = {name: round(loss.mean, 4) for name, loss in losses.items()}
-        return HeldoutLoss(LossSum.total(losses.values()).mean, sources if len(sources) > 1 else None)
+        return HeldoutLoss(LossSum.total(losses.values()).mean, sources if len(sources) > 1 else None, local)
 
     @spending("evaluation")
-    def _heldout_losses(self, weights: Mapping[str, Tensor] | None) -> dict[str, LossSum]:
+    def _heldout_losses(
+        self, weights: Mapping[str, Tensor] | None, texts: Mapping[str, Tokens] | None = None
+    ) -> dict[str, LossSum]:
         """Weights that were evaluated recently are not evaluated again, wherever they come from."""
         if weights is None:
             return self.trainer.heldout_losses()
         digest = blake3()  # of every value, because the loss decides whether another peer's weights are adopted
         for name in self.flat.shapes:
             digest.update(weights[name].detach().cpu().float().numpy().ravel().data.cast("B"))
-        key = digest.digest()
+        key = digest.digest() + "".join(texts or ()).encode()
         if (losses := dict(self._known_losses).get(key)) is None:
-            losses = self.trainer.heldout_losses(weights)
+            losses = self.trainer.heldout_losses(weights, texts=texts)
             self._known_losses.append((key, losses))
         return losses
 
@@ -189,9 +203,14 @@ class FullModelLearner(Learner):
         self.trainer.optimizer.load_named_tensors(tensors)
 
     def saved_values(self) -> dict[str, Any]:
-        return {"privacy": asdict(self.privacy), "data": self._source.state_dict()}
+        values: dict[str, Any] = {"privacy": asdict(self.privacy), "data": self._source.state_dict()}
+        if (local := self.local_heldout) is not None:
+            values |= {"local_digest": local.digest, "local_losses": [*local.losses.items()]}
+        return values
 
     def continue_from(self, meta: Mapping[str, Any]) -> None:
+        if (local := self.local_heldout) is not None and meta.get("local_digest") == local.digest and not local.losses:
+            local.losses.update(meta["local_losses"])
         self.privacy.continue_from(PrivacyAccount(**meta["privacy"]))
         if (earlier_noise := self.privacy.least_noise) and not self.recipe.noise:
             raise UserError(

@@ -120,7 +120,7 @@ class Ending:
             ledger=run.facts.trained.state,
             result=self._session.announcement.result,
             loss=self.loss,
-            reported_loss=progress.heldout_loss,
+            reported_loss=progress.reported_loss,
             num_slices=len(self._training.replica.slices),
             rounds_done=progress.rounds_done,
             num_full_averages=self._num_full_averages,
@@ -218,7 +218,7 @@ class Ending:
 
     async def _finalize(self) -> None:
         self._rounds.partners.averager.close()
-        self._count_loss(await self._session.compute.run(self._training.keep_better_result))
+        await self._count_loss(await self._session.compute.run(self._training.keep_better_result))
         if not self._run.facts.trained.is_final:
             self._run.decide_final(self._training.round)
         if self._run.facts.trained.is_final:
@@ -260,16 +260,18 @@ class Ending:
             session.announcement.result = ref
             if any(not record.has_diverged for record in vouchers):  # the run is fine, even if this peer was not
                 self._training.losses = LossHistory()
-            self._count_loss(found.loss)
+            await self._count_loss(found.loss)
             if self._after_adoption is not None:
                 await self._after_adoption()
 
-    def _count_loss(self, loss: float | None) -> None:
+    async def _count_loss(self, loss: float | None) -> None:
         self.loss = loss
         if loss is not None:
             session, losses = self._session, self._training.losses
-            session.progress.count_heldout_loss(loss, self._round)
-            losses.count_final_loss(loss, train_loss=session.progress.train_loss, manifest=session.manifest)
+            local = await self._snapshots.learner.measure_local_loss()
+            session.progress.count_heldout_loss(loss, self._round, local_loss=local)
+            own = loss if local is None else local
+            losses.count_final_loss(own, train_loss=session.progress.train_loss, manifest=session.manifest)
             report_divergence(losses, manifest=session.manifest, progress=session.progress, events=session.events)
 
 

@@ -295,7 +295,7 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
     reported = {
         peer: (
             record.is_trusted,
-            _ranked_loss(record.heldout_loss, is_preferred=is_organisers_peer(record.certificate)),
+            _ranked_loss(record.heldout_loss, facts.manifest, is_preferred=is_organisers_peer(record.certificate)),
         )
         for peer, record in facts.trainers.items()
         if peer not in state.skipped and (record.is_trusted or peer in facts.verified or not state.skips_unverified)
@@ -303,7 +303,7 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
     if facts.may_publish:
         reported[facts.peer] = (
             facts.member.is_trusted,
-            _ranked_loss(facts.reported_loss, is_preferred=facts.is_organisers_peer),
+            _ranked_loss(facts.reported_loss, facts.manifest, is_preferred=facts.is_organisers_peer),
         )
     ranks = {
         peer: (0 if is_trusted else 1 if peer in facts.verified else 2, loss)
@@ -312,10 +312,12 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
     return min(drawn_order(facts.manifest.run_id, facts.round, ranks), key=ranks.__getitem__, default=None)
 
 
-def _ranked_loss(loss: float | None, *, is_preferred: bool) -> float:
+def _ranked_loss(loss: float | None, manifest: Manifest, *, is_preferred: bool) -> float:
     """The organiser's peer is preferred unless it is clearly worse, because its weights reach the bootstrap node at once."""
     if loss is None:
         return math.inf
+    if manifest.has_local_data:  # public text does not rank weights
+        loss = 0.0
     return loss - loss_tolerance(loss) if is_preferred else loss
 
 

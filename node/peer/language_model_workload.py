@@ -95,9 +95,10 @@ class LanguageModelWorkload(Workload):
 
     def little_change(self) -> str:
         session = self._session
+        is_public = session.manifest.has_local_data and not session.progress.local_set
         return little_change_warning(
             session.manifest,
-            before=session.progress.initial_loss,
+            before=None if is_public else session.progress.initial_loss,
             after=session.progress.heldout_loss,
             num_steps=session.run.facts.trained.num_steps,
         )
@@ -114,6 +115,7 @@ async def open_data(session: Session, options: PeerOptions) -> tuple[BatchSource
                 progress=session.progress,
                 local_data=options.local_data,
                 reading=options.reading,
+                has_noise=bool(options.noise),
             )
         except TransportError as error:
             if asyncio.get_running_loop().time() > deadline_s:

@@ -260,7 +260,7 @@ class Peer:
             agreed=None if outcome is None else outcome.is_common,
             is_handed_over=outcome is not None and outcome.is_handed_over,
             initial_loss=progress.initial_loss,
-            evaluation_set=self.manifest.evaluation_set,
+            evaluation_set=progress.local_set or self.manifest.evaluation_set,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
             divergence=self.manifest.divergence_remedy if progress.has_diverged else "",

@@ -179,9 +179,9 @@ class TrainingPhase:
         if self._goes_on(state):
             return
         self.outcome = ending.outcome()
-        report_end(
-            self._session.events, self.outcome, loss=ending.loss, sees_all=self._session.run.directory.level == 0
-        )
+        progress = self._session.progress
+        loss = progress.heldout_loss if progress.local_set else ending.loss
+        report_end(self._session.events, self.outcome, loss=loss, sees_all=self._session.run.directory.level == 0)
 
     def _is_over(self, state: TrainingState) -> bool:
         return self._session.run.is_over(state.round)

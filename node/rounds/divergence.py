@@ -2,6 +2,7 @@
 
     language model   the held-out loss is far above its best, or has risen above that of random guessing
     custom model     it is far above the first one, in relation to its size and its fall so far
+    local data       the held-out loss is that on the peer's own data; with --noise, public text must show damage
     any model        it is not finite, or the rounds are discarded because the weights are not finite
 
 One such measurement may be a spike, so NUM_IN_A_ROW are needed, except at the end of a run. A held-out loss that rises
@@ -19,6 +20,7 @@ from node.events import EventLog
 from node.swarm.progress import Progress
 from node.units import loss_text
 from protocol.run.manifest import Manifest
+from protocol.run.model_version import damage_margin
 
 MAX_RISE_NATS = 1.0
 NOISE_NATS = 0.25
@@ -107,6 +109,8 @@ class LossHistory:
             return False
         if not manifest.has_known_loss_scale:
             return loss > self.first + MAX_CUSTOM_RISE * max(1.0, abs(self.first), self.first - self.best)
+        if manifest.has_local_data and train_loss is None:  # with --noise, there is no training loss
+            return loss > self.best + damage_margin(self.best, manifest.guessing_loss)
         if loss > max(self.best, manifest.guessing_loss) + NOISE_NATS:
             return True
         if loss <= self.best + MAX_RISE_NATS:
@@ -124,7 +128,7 @@ def report_divergence(losses: LossHistory, *, manifest: Manifest, progress: Prog
         sign = (
             "the loss is not finite"
             if loss is None
-            else f"the {manifest.evaluation_set} loss has risen to {loss_text(loss)}"
+            else f"the {progress.local_set or manifest.evaluation_set} loss has risen to {loss_text(loss)}"
         )
         text = f"Training has diverged: {sign}. {manifest.divergence_remedy}"
         events.warn("run_diverged", text, until=["run_recovered"], loss=loss)

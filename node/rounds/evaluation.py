@@ -82,13 +82,14 @@ class HeldoutEvaluation:
         loss = await self._learner.heldout_loss()
         self._evaluation_s = max(loop.time() - started_s, self._evaluation_s / 2)  # a cached loss takes no time
         if loss is not None:
-            progress.count_heldout_loss(loss.mean, round)
+            progress.count_heldout_loss(loss.mean, round, local_loss=loss.local)
             sources = ", ".join(f"{name} {each:.3f}" for name, each in (loss.sources or {}).items())
             text = f"Round {round}: {self._run.manifest.evaluation_set} loss {loss_text(loss.mean)}" + (
                 f" ({sources})" if sources else ""
             )
             self._events.detail("heldout_loss", text, round=round, loss=round_to(loss.mean), sources=loss.sources)
-            self._state.losses.count_loss(loss.mean, train_loss=progress.train_loss, manifest=manifest)
+            own = loss.mean if loss.local is None else loss.local
+            self._state.losses.count_loss(own, train_loss=progress.train_loss, manifest=manifest)
             report_divergence(
                 self._state.losses,
                 manifest=self._run.manifest,

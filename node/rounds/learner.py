@@ -24,6 +24,7 @@ from model.training.trainer import StepStats
 from node.events import EventLog
 from node.rounds.training_state import TrainingState
 from node.runtime.compute import Compute
+from node.runtime.local_heldout import LocalHeldout
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 
@@ -34,6 +35,8 @@ class HeldoutLoss:
 
     mean: float
     sources: dict[str, float] | None = None
+    local: float | None = None
+    """See `Learner.local_loss`."""
 
 
 class Rebuilder(Protocol):
@@ -57,6 +60,7 @@ class Learner(ABC):
     """False if the weights are useful only together with those of other peers."""
     has_own_heldout_data = False
     """Whether other peers may measure their loss on other data than `evaluate` does."""
+    local_heldout: LocalHeldout | None = None
 
     def __init__(
         self,
@@ -123,6 +127,20 @@ class Learner(ABC):
     @abstractmethod
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
         """The held-out loss of these weights, or of the current ones; None if this learner has no loss."""
+
+    def local_loss(self, weights: Mapping[str, Tensor]) -> float | None:
+        """The loss on `local_heldout`; None if there is none."""
+        return None
+
+    async def measure_local_loss(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
+        """`local_loss` on the compute thread; by default of `state.result`."""
+        if self.local_heldout is None:
+            return None
+        return await self.compute.run(self.local_loss, weights or self.flat.views(self.state.result))
+
+    def ranking_loss(self, weights: Mapping[str, Tensor]) -> float | None:
+        """The loss by which this peer may choose between weights. Public text must not choose in a run on local data."""
+        return self.local_loss(weights) if self.manifest.has_local_data else self.evaluate(weights)
 
     def sample_loss(self, span: slice, values: Tensor) -> float | None:
         """A quick loss with other values for θ[span], for the loss check of a partner; None if there is none."""

@@ -41,6 +41,7 @@ class LearnerCalls(Protocol):
     def changing(self, span: slice) -> contextlib.AbstractContextManager[None]: ...
     def restart(self) -> None: ...
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None: ...
+    def ranking_loss(self, weights: Mapping[str, Tensor]) -> float | None: ...
     def sample_loss(self, span: slice, values: Tensor) -> float | None: ...
     def state_dict(self) -> dict[str, Tensor]: ...
     def saved_values(self) -> dict[str, Any]: ...
@@ -127,18 +128,17 @@ class TrainingState:
             self._undo_training()
 
     def keep_better_result(self) -> float | None:
-        """Keep only the EMA or only the current weights, whichever has the lower held-out loss, and return that loss.
+        """Keep only the EMA or only the current weights, whichever has the lower `ranking_loss`; returns `result_loss`.
 
         The current weights are better if the learning rate has fallen for long enough. Call this after `end_training`.
         """
-        loss = self._learner.evaluate(self.flat.views(self.replica.base))
-        if self._ema is not None and loss is not None:
+        base = self.flat.views(self.replica.base)
+        if self._ema is not None and (loss := self._learner.ranking_loss(base)) is not None:
             ema = self.flat.views(self._ema)
-            if (ema_loss := self._learner.evaluate(ema)) is not None and ema_loss < loss:
+            if (ema_loss := self._learner.ranking_loss(ema)) is not None and ema_loss < loss:
                 self.adopt(ema, self.round)
-                loss = ema_loss
         self._ema = None
-        return loss
+        return self.result_loss()
 
     def result_loss(self) -> float | None:
         """The held-out loss of `result`."""
@@ -326,7 +326,8 @@ class TrainingState:
         self._round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
         self.is_shared = bool(meta["is_shared"])
-        self.losses = LossHistory.of_checkpoint(meta)
+        if meta.get("local_digest") == self._learner.saved_values().get("local_digest"):  # losses on the same data
+            self.losses = LossHistory.of_checkpoint(meta)
 
     def _restore_tensors(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
         averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}

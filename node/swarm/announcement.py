@@ -11,12 +11,14 @@ from protocol.identity import PeerId, RunId
 from protocol.run.invitations import Certificate, member_of
 from protocol.run.records import (
     MAX_LINKS,
+    MAX_LOSS,
     MAX_REJECTED,
     MAX_SECONDS,
     PATH_ID_CHARS,
     AuditVerdict,
     Commitment,
     LedgerState,
+    LocalLosses,
     MachineNote,
     PauseReason,
     PeerRecord,
@@ -27,8 +29,6 @@ from protocol.version import VERSION
 
 AnnouncedState = Literal["joining", "waiting", "training", "paused", "serving", "leaving"]
 
-MAX_LOSS = 1e6
-"""Largest loss that a record may contain."""
 LINK_BYTES = 56
 """Size of a network link in a record."""
 INVITATION_NOTE_BYTES = 66
@@ -68,6 +68,7 @@ class Announcement:
     plan: int = 0
     num_rollbacks: int = 0
     snapshots: Sequence[SnapshotRef] = ()
+    local_losses: LocalLosses | None = None
     commitment: Commitment | None = None
     wants_state: bool = False
     batches_hash: int = 0
@@ -131,7 +132,7 @@ class Announcement:
             is_cut_off=self.facts.cut_off.is_active,
             train_loss=_reportable(progress.train_loss),
             gradient_norm=progress.gradient_norm,
-            heldout_loss=_reportable(progress.heldout_loss),
+            heldout_loss=_reportable(progress.reported_loss),
             heldout_round=progress.heldout_round,
             has_diverged=progress.has_diverged,
             sent_bytes=progress.traffic.sent_bytes,
@@ -143,6 +144,7 @@ class Announcement:
             commitment=self.commitment,
             verdicts=self.verdicts(),
             snapshots=list(self.snapshots[-2:]),
+            local_losses=self.local_losses,
             wants_state=self.wants_state,
             batches_hash=self.batches_hash,
             is_done=self.is_done,

@@ -23,6 +23,10 @@ HELDOUT_WINDOW = 64
 """Measurements of the held-out loss that are remembered."""
 SPEED_WINDOW = 16
 """Steps over which the speed is averaged."""
+TRAIN_LOSS_LAG = 1 / 16
+MAX_TRAIN_LOSS_LAG_STEPS = 9
+"""The training loss is an EMA, because it varies much from batch to batch. It lags by at most this fraction of the steps
+so far, and by at most this many steps. So it is comparable with the held-out loss even while both fall quickly."""
 NUM_ROUNDS = 64
 """Older exchanges are forgotten, so a long good history does not hide an attack."""
 
@@ -113,6 +117,9 @@ class Progress:
     train_loss: float | None = None
     gradient_norm: float | None = None
     heldout_loss: float | None = None
+    """The loss that the owner sees. It is that on `local_set`, if there is one."""
+    local_set: str = ""
+    """The name of this peer's `LocalHeldout`."""
     heldout_round: int | None = None
     first_heldout_loss: float | None = None
     initial_loss: float | None = None
@@ -127,6 +134,7 @@ class Progress:
     time_to_first_step_s: float | None = None
     recent: deque[ExchangeNote] = field(default_factory=lambda: deque(maxlen=4))
     _heldout_losses: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=HELDOUT_WINDOW))
+    _num_train_losses: int = 0
     _steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=SPEED_WINDOW))
 
     def count_step(
@@ -138,11 +146,12 @@ class Progress:
         self.step += 1
         self.tokens += tokens
         self.session_tokens += tokens
-        # An EMA over about ten steps, because the loss varies much from batch to batch.
         if not math.isfinite(loss):
             self.train_loss = None
         else:
-            self.train_loss = loss if self.train_loss is None else 0.9 * self.train_loss + 0.1 * loss
+            lag = min(TRAIN_LOSS_LAG * self._num_train_losses, MAX_TRAIN_LOSS_LAG_STEPS)
+            self.train_loss = loss if self.train_loss is None else (lag * self.train_loss + loss) / (lag + 1)
+            self._num_train_losses += 1
         self.gradient_norm = min(gradient_norm, MAX_GRADIENT_NORM) if gradient_norm >= 0.0 else None  # None for NaN
         self._steps.append((seconds, tokens))
 
@@ -154,14 +163,20 @@ class Progress:
         elif note.outcome != "alone":
             self.exchanges_failed += 1
 
-    def count_heldout_loss(self, loss: float, round: int) -> None:
-        """Note the held-out loss that was measured after `round` rounds."""
-        if not math.isfinite(loss):
+    def count_heldout_loss(self, loss: float, round: int, *, local_loss: float | None = None) -> None:
+        """Note the losses on the run's held-out set and on `local_set` that were measured after `round` rounds."""
+        shown = loss if local_loss is None else local_loss
+        if not (math.isfinite(loss) and math.isfinite(shown)):
             return
-        self.heldout_loss, self.heldout_round = loss, round
+        self.heldout_loss, self.heldout_round = shown, round
         self._heldout_losses.append((round, loss))
         if self.first_heldout_loss is None:
-            self.first_heldout_loss = loss
+            self.first_heldout_loss = shown
+
+    @property
+    def reported_loss(self) -> float | None:
+        """The last loss on the run's held-out set, which other peers can compare with theirs."""
+        return self._heldout_losses[-1][1] if self.local_set and self._heldout_losses else self.heldout_loss
 
     def forget_losses(self) -> None:
         """Call this after a rollback, because the losses are those of discarded weights."""

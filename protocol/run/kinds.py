@@ -80,6 +80,10 @@ class LanguageModelManifest(Manifest):
         return self.data.memorizes
 
     @property
+    def has_local_data(self) -> bool:
+        return self.data.kind == "local"
+
+    @property
     def blobs(self) -> list[str]:
         return [*filter(None, [self.tokenizer.blob, self.data.heldout, self.data.index]), *super().blobs]
 

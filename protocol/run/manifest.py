@@ -208,7 +208,7 @@ class TokenizerSpec(Section):
     """How the model writes conversations; empty for a model of plain text. Exported models have it too."""
 
 
-EvaluationSet = Literal["held-out", "training-set"]
+EvaluationSet = Literal["held-out", "training-set", "public-text"]
 
 
 class SourceSpec(Section):
@@ -757,8 +757,15 @@ class Manifest(Section):
         return False
 
     @property
+    def has_local_data(self) -> bool:
+        """Whether each peer trains a language model on its own files (protocol/run/local_losses.py)."""
+        return False
+
+    @property
     def evaluation_set(self) -> EvaluationSet:
-        """What the loss is measured on. Messages put this before the word "loss"."""
+        """What the blob `data.heldout` is. Messages put this before the word "loss"."""
+        if self.has_local_data:
+            return "public-text"
         return "training-set" if self.memorizes else "held-out"
 
     @property

@@ -6,6 +6,8 @@ Weights always travel with their ledger (ledger.py), which says how much trainin
 2. Otherwise the weights with more training win, unless their measured loss is clearly higher.
 3. Of two final models, the one that a node holds stays, unless the other has a clearly lower loss.
 
+In a run on local data, the loss is that on public text. It counts only if it shows damage (see local_losses.py).
+
 The end of a run has three steps, and only the last one needs the organiser:
 
     the rounds stop       after `total_rounds`, or as soon as `has_final_model` holds
@@ -31,6 +33,9 @@ MIN_RISE = 0.01
 """Losses that differ by less than this are equally good, also if they are near zero."""
 MAX_AMENDED_RISE = 0.25
 """A new warmup or other data raises the loss of good weights, by up to this fraction of the way to random guessing."""
+MAX_PUBLIC_RISE = 0.5
+MIN_PUBLIC_RISE_NATS = 1.0
+FEW_TOKENS = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +53,8 @@ class ModelVersion:
     """After an amendment that raises the loss, the loss of random guessing."""
     noise: float = 0.0
     """The uncertainty of a loss that was measured on few tokens."""
+    public_limit: float | None = None
+    """In a run on local data, the loss of random guessing."""
 
     @property
     def training(self) -> tuple[int, int, bool, int]:
@@ -69,6 +76,8 @@ def wins(new: ModelVersion, held: ModelVersion) -> bool:
     if new.loss is None or held.loss is None:
         return has_more_training
     if new.is_final and held.is_final:
+        if new.public_limit is not None and not has_final_model([held, replace(new, is_final=False)]):
+            return not _is_clearly_worse(new, than=held.loss)  # it has clearly more training
         return _is_clearly_worse(replace(held, amended_limit=-math.inf), than=new.loss)
     if has_more_training:
         return not _is_clearly_worse(new, than=held.loss)
@@ -80,10 +89,23 @@ def loss_tolerance(loss: float) -> float:
     return max(MAX_RISE * abs(loss), MIN_RISE)
 
 
+def loss_noise(num_tokens: int) -> float:
+    """A loss on n < FEW_TOKENS tokens is too noisy to rank similar checkpoints, so it may be 1 / √n nats higher.
+    Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
+    return 1 / math.sqrt(num_tokens) if 0 < num_tokens < FEW_TOKENS else 0.0
+
+
+def damage_margin(loss: float, guessing_loss: float) -> float:
+    """Training on other data can raise this loss a lot. Only a rise of half the way to random guessing shows damage."""
+    return max(MAX_PUBLIC_RISE * (guessing_loss - loss), MIN_PUBLIC_RISE_NATS)
+
+
 def _is_clearly_worse(version: ModelVersion, *, than: float) -> bool:
     if version.loss is None or not math.isfinite(than):
         return False
     rise = loss_tolerance(than) + version.noise
+    if version.public_limit is not None:
+        rise = damage_margin(than, version.public_limit)
     return not version.loss <= than + max(rise, MAX_AMENDED_RISE * (version.amended_limit - than))  # true for NaN
 
 
@@ -106,6 +128,7 @@ class Versions:
             is_final=is_final(ledger, control),
             round=round,
             amended_limit=self._manifest.guessing_loss if has_warmed_up or control.data_notes else -math.inf,
+            public_limit=self._manifest.guessing_loss if self._manifest.has_local_data else None,
         )
 
     def with_finality(

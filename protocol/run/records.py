@@ -36,10 +36,13 @@ PATH_ID_CHARS = 4
 """A path names each stage peer by this many last characters of its id."""
 MAX_VERDICTS = 4
 MAX_REJECTED = 4
+MAX_LOCAL_LOSSES = 24
+ROOT_PREFIX_CHARS = 8
+MAX_LOSS = 1e6
 _DOMAIN = "record"
 
 Round = Annotated[int, Field(ge=0, le=MAX_ROUND)]
-Loss = Annotated[float, Field(ge=-1e6, le=1e6)]
+Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]
 """The loss of a custom model may be negative."""
 Seconds = Annotated[float, Field(ge=0.0, le=MAX_SECONDS)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
@@ -93,6 +96,19 @@ class SnapshotRef(Message):
     def blobs(self) -> list[str]:
         """The ids of both."""
         return [self.root] if self.quantized is None else [self.root, self.quantized]
+
+
+class LocalLosses(Message):
+    """The losses of snapshots on `num_tokens` of local data, by the beginning of their roots (local_losses.py)."""
+
+    num_tokens: Annotated[int, Field(ge=1, le=1 << 40)] = 1
+    losses: dict[Annotated[str, Field(max_length=ROOT_PREFIX_CHARS)], Loss] = Field(
+        default={}, max_length=MAX_LOCAL_LOSSES
+    )
+
+    def of(self, root: str) -> float | None:
+        """None if this snapshot was not measured."""
+        return self.losses.get(root[:ROOT_PREFIX_CHARS])
 
 
 class Commitment(Message):
@@ -294,6 +310,8 @@ class PeerRecord(Message):
     heldout_round: Round | None = None
     has_diverged: bool = False
     """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
+    local_losses: LocalLosses | None = None
+    """Only in a run on local data. They take the room of `paths`, because such a run has no stages."""
     sent_bytes: Count = 0
     received_bytes: Count = 0
     exchanges_ok: Count = 0

@@ -50,7 +50,9 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
         trainer = FullModelTrainer(manifest, DeviceBackend(manifest, recipe=recipe), heldout=heldout)
         release_freed_memory()
         zeros = functools.partial(zeros_on_disk, folder=folder) if is_on_disk else zeros_in_memory
-        state = FullModelLearner(trainer, source=Mock(), compute=Mock(), run=Mock(), zeros=zeros).state
+        state = FullModelLearner(
+            trainer, source=Mock(local_heldout=None), compute=Mock(), run=Mock(), zeros=zeros
+        ).state
         for round in (1, 2):
             own = state.end_round(round)
             payload = memoryview(bytearray(own.payload))

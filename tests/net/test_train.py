@@ -12,7 +12,7 @@ import pytest
 from tests.bootstrap.creation.prepared import pairs, write_records
 from tests.net.process import Fork
 from tests.net.swarm import LISTEN, RealSwarm
-from tests.node.runs import FOR_CHATS, TINY
+from tests.node.runs import FOR_CHATS, TINY, write_corpus
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -73,3 +73,20 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
     assert (third.returncode, third.stderr) == (0, "")
     assert "Training from" not in third.stdout
     assert f"{after:.3f} after" in third.stdout
+
+
+def test_local_data_is_trained_and_measured_but_not_published(swarm: RealSwarm, tmp_path: Path) -> None:
+    data = write_records(tmp_path / "diary.jsonl", pairs(60))
+    home = tmp_path / "home"
+    shape = {name: value for name, value in TINY.items() if name.startswith("model.")}
+    arguments = ["train", "--model=1m", "--data=local", f"--own-data={data}", "--epochs=2", f"--home={home}"]
+    arguments += [f"--heldout={write_corpus(tmp_path / 'public')}", f"--output={tmp_path / 'model'}"]
+    arguments += [f"--set={name}={json.dumps(value)}" for name, value in shape.items()]
+    done = swarm.command(*arguments, LISTEN, "--http=127.0.0.1:0", "--threads=1", "--no-compile")
+    assert (done.returncode, done.stderr) == (0, "")
+    ((before, after, steps),) = re.findall(r"Local held-out loss: (\S+) before, (\S+) after (\d+) steps", done.stdout)
+    assert float(after) < float(before) - 1.0
+    assert int(steps) >= 40
+    assert "prompt  What is answer" in done.stdout
+    published = (tmp_path / "model" / "README.md").read_text() + (home / "train" / "local.toml").read_text()
+    assert not any(private in published for private in ("diary", "What is answer", after))

@@ -62,7 +62,14 @@ def evaluate(
     """
     from llm_node.cli.reports.answers import forgetting_lines
     from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
-    from llm_node.results.evaluation import compare, heldout_tokens, in_total, source_tokens, starting_model
+    from llm_node.results.evaluation import (
+        compare,
+        evaluation_set,
+        heldout_tokens,
+        in_total,
+        source_tokens,
+        starting_model,
+    )
     from llm_node.results.forgetting import ask_general_questions
     from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
     from llm_node.results.trained_model import load_trained
@@ -97,7 +104,7 @@ def evaluate(
     general = ask_general_questions(start, trained)
     document = evaluation_document(
         trained,
-        in_total(heldout, trained.manifest.evaluation_set),
+        in_total(heldout, evaluation_set(trained)),
         sources=heldout,
         others=others,
         scores=scores,

@@ -12,6 +12,7 @@ import typer
 
 from llm_node.cli.hosting import free_node_port, free_page_address
 from llm_node.cli.options import (
+    DATA_SECTION,
     NETWORK_SECTION,
     RUN_SECTION,
     WATCHING_SECTION,
@@ -64,7 +65,7 @@ def train(
             "--data",
             metavar="SOURCE[:WEIGHT]",
             help="Text or conversations: a file, a folder, a dataset on the Hugging Face Hub, or an https address. May be "
-            "repeated (docs/data.md).",
+            "repeated (docs/data.md). With `local`, each machine trains on files that never leave it.",
         ),
     ],
     lora: LoraOption = 0,
@@ -88,6 +89,16 @@ def train(
     where: WhereOption = None,
     keep_secrets: KeepSecretsOption = False,
     train_on: TrainOnOption = "answers",
+    own_data: Annotated[
+        Path | None,
+        typer.Option(
+            "--own-data",
+            parser=folder_option,
+            rich_help_panel=DATA_SECTION,
+            metavar="PATH",
+            help="With --data local, this machine's private file or folder. --epochs and the defaults follow its size.",
+        ),
+    ] = None,
     heldout: HeldoutOption = "",
     heldout_tokens: HeldoutTokensOption = 0,
     stages: StagesOption = 1,
@@ -143,8 +154,12 @@ def train(
     overrides = {"inner.lora_rank": lora, "sync.outer_optimizer": outer_optimizer} | dict(map(setting, settings or []))
     if stages > 1:
         overrides["pipeline.stages"] = stages
-    if "local" in data:
-        raise UserError("runs with --data local need other peers; use `llm-node init` for them")
+    if "local" in data and own_data is None:
+        raise UserError("with --data local, each machine trains on its own files; name yours with --own-data PATH")
+    if "local" not in data and own_data is not None:
+        raise UserError("--own-data is only for a run on local data; use --data local, or leave it out")
+    if own_data is not None and not os.path.exists(own_data):
+        raise UserError(f"{own_data} does not exist; name a file or folder with --own-data")
     addresses = network_options(None, listen, announce, port=0 if listen else free_node_port())
     relay = relay_addresses(relay, listen=addresses["listen"])
     http = http or free_page_address()
@@ -169,6 +184,7 @@ def train(
         from_scratch=from_scratch,
         base_bits=base_bits,
         data=data,
+        own_data=None if own_data is None else str(own_data.absolute()),
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,
         memorize=memorize,
@@ -194,6 +210,8 @@ def train(
     )
     peer = PeerOptions(
         name="organiser",
+        local_data=own_data,
+        reading=request.reading,
         device=device,
         threads=threads,
         memory_bytes=int(memory * 2**30),

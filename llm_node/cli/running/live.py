@@ -142,6 +142,7 @@ class LiveView:
         held_out = loss_text(losses.heldout_loss)
         if progress.first_heldout_loss is not None and progress.heldout_loss != progress.first_heldout_loss:
             held_out += f" (first {loss_text(progress.first_heldout_loss)})"
+        evaluation_set = progress.local_set or peer.manifest.evaluation_set
         unit = peer.manifest.unit
         speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"
         if progress.time_to_first_step_s is None:
@@ -151,7 +152,7 @@ class LiveView:
         rows: list[tuple[str, RenderableType]] = [
             ("round", _round(peer, self._console.width)),
             ("run", _run(peer)),
-            ("loss", f"{loss_text(losses.train_loss)} training · {held_out} {peer.manifest.evaluation_set}"),
+            ("loss", f"{loss_text(losses.train_loss)} training · {held_out} {evaluation_set}"),
             ("speed", speed),
             ("swarm", f"{others_text} · {amount}"),
             ("saved", f"{duration(time.monotonic() - self._saved_at_s)} ago" if self._saved_at_s else "not yet"),

@@ -111,7 +111,7 @@ def _progress_text(machine: Peer, *, weights: str) -> str:
             losses.train_loss,
             losses.heldout_loss,
             heldout_round=losses.heldout_round,
-            evaluation_set=peer.manifest.evaluation_set,
+            evaluation_set=progress.local_set or peer.manifest.evaluation_set,
         ),
         "" if is_waiting else f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
         f"round {progress.round}",

@@ -34,7 +34,7 @@ from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
-from llm_node.results.evaluation import heldout_tokens, mean_loss, starting_model
+from llm_node.results.evaluation import evaluation_set, heldout_tokens, mean_loss, starting_model
 from llm_node.results.examples import write_examples
 from llm_node.results.export import export_bytes
 from llm_node.results.export_check import ExportCheck, export_and_check
@@ -313,10 +313,11 @@ def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: fl
     approved = ControlFile(folder, manifest).read().approved
     num_steps = approved.ledger.num_steps if approved is not None and approved.round == trained.round else 0
     steps = f" {num_steps:,} step{'s' * (num_steps > 1)}" if num_steps else ""
-    warning = little_change_warning(manifest, before=before, after=after, num_steps=num_steps)
+    is_public = evaluation_set(trained) == "public-text"
+    warning = little_change_warning(manifest, before=None if is_public else before, after=after, num_steps=num_steps)
     if trained.has_diverged:
         warning = f"Training has diverged. {manifest.divergence_remedy}."
     return [
-        f"{manifest.evaluation_set.capitalize()} loss: {before:.3f} before, {after:.3f} after{steps}{note}",
+        f"{evaluation_set(trained).capitalize()} loss: {before:.3f} before, {after:.3f} after{steps}{note}",
         *([f"warning: {warning}"] if warning else []),
     ]

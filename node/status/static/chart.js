@@ -149,7 +149,7 @@ export function drawChart(newStatus) {
   const data = [points.map((point) => point.x), points.map((point) => point.train_loss), heldOut(points)];
   if (plot === null) plot = new uPlot(options(), data, element);
   else plot.setData(data);
-  const other = status.run.evaluation_set === "training-set" ? "a fixed sample of it" : "unseen data";
+  const other = { "training-set": "a fixed sample of it", "public-text": "public text" }[status.run.evaluation_set] ?? "unseen data";
   const now = `${loss(swarm.train_loss)} on training data, and ${loss(swarm.heldout_loss)} on ${other}`;
   element.setAttribute("aria-label", `The loss over ${axis === "time" ? axis : status.run.unit}. It is now ${now}.`);
   drawLegend();

@@ -9,10 +9,12 @@ const MIN_CHANGE = 0.005;
 const SETBACK = 0.1;
 
 // The held-out losses so far, or the training losses until two of those are known.
-function losses({ curve: { points } }) {
+// Public text does not show what a model learns from local data.
+function losses({ curve: { points }, run }) {
   const measured = points.filter((p) => p.heldout_loss !== null);
   const heldOut = [...new Map(measured.map((p) => [p.heldout_round, p.heldout_loss])).values()];
-  return heldOut.length > 1 ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);
+  const isUsable = heldOut.length > 1 && run.evaluation_set !== "public-text";
+  return isUsable ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);
 }
 
 // A custom loss may be negative, so a change in percent would mean nothing.
@@ -28,6 +30,7 @@ function learning(status) {
   if (status.swarm.has_diverged) return ["No", "the run has diverged"];
   const values = losses(status);
   if (status.run.is_custom) return customLearning(values, status.run);
+  if (!values.length && status.run.evaluation_set === "public-text") return ["Unknown", "no loss on local data is reported"];
   if (values.length < 2 || values[0] === 0) return ["Too early", "to tell"];
   const now = values.at(-1);
   const best = Math.min(...values);

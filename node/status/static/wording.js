@@ -27,12 +27,17 @@ const MEMORIZING = {
   "heldout-label": "On a fixed sample of it",
   "peers-heldout": "Training-set loss",
 };
+const PUBLIC_TEXT = {
+  "heldout-label": "On public text (may rise)",
+  "peers-heldout": "Public-text loss",
+};
 
 export function drawWording({ run }) {
   const heading = run.unit.charAt(0).toUpperCase() + run.unit.slice(1);
   setTexts({
     ...(run.is_custom ? CUSTOM : LANGUAGE_MODEL),
     ...(run.evaluation_set === "training-set" ? MEMORIZING : {}),
+    ...(run.evaluation_set === "public-text" ? PUBLIC_TEXT : {}),
     unit: run.unit,
     "axis-unit": heading,
     "peers-speed": `${heading}/s`,

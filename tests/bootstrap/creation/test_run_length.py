@@ -4,14 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.creation.new_run import planned_run
+from bootstrap.creation.new_run import RunRequest, make_run, planned_run
 from bootstrap.creation.run_length import RunLength, parse_tokens
 from llm_node.cli.reports.descriptions import run_lines
 from llm_node.cli.reports.estimate_report import data_warnings, short_estimate_lines
+from model.training.batch_size import choose_batch_size
+from protocol.blobs.store import BlobStore
 from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import Manifest
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import write_corpus
+from tests.protocol.samples import ORGANISER
 
 
 @pytest.mark.parametrize(
@@ -96,3 +99,19 @@ def test_init_warns_of_too_much_repetition(length: RunLength, source_epochs: flo
 def test_init_warns_of_a_run_that_is_too_short_for_a_swarm(length: RunLength, warning: str) -> None:
     lines = short_estimate_lines(run_of(length))
     assert [warning in line for line in lines if line.startswith("Too short")] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(("tokens", "length", "batch"), [(6000, 128, 1), (10**7, 1024, 2)])
+def test_a_short_run_on_local_data_gets_enough_steps(tmp_path: Path, tokens: int, length: int, batch: int) -> None:
+    request = RunRequest(
+        name="local",
+        organiser=ORGANISER.peer_id,
+        model="1m",
+        data=["local"],
+        heldout=str(write_corpus(tmp_path / "public")),
+        length=RunLength(tokens=tokens),
+        overrides={"model.vocab_size": 300, "model.max_sequence_tokens": 2048},
+    )
+    made = make_run(request, BlobStore(tmp_path / "blobs"))
+    assert (made.inner.sequence_tokens, made.inner.step_sequences) == (length, batch)
+    assert choose_batch_size(made, tokens_per_s=1e5, run_tokens=tokens, local_sequences=6).sequences == 1

@@ -5,6 +5,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from model.data.local_data import read_local_data
@@ -85,6 +86,7 @@ def test_local_data_loses_its_prefixes_too(tmp_path: Path) -> None:
     path = write_records(tmp_path / "a.jsonl", prefixes([]))
     run = prepare(tmp_path, path).manifest
     tokenizer_json = BlobStore(tmp_path / "blobs").read(run.tokenizer_blob)
-    tokens, summary = read_local_data(path, run, tokenizer_json, reading=DEFAULT_READING)
+    documents, summary = read_local_data(path, run, tokenizer_json, reading=DEFAULT_READING)
+    tokens = np.concatenate([document.tokens for document in documents])
     assert [*answers(Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist())).values()] == [1] * 120
     assert "only once: 80" in summary

@@ -27,7 +27,7 @@ from protocol.run.manifest import Manifest
 
 
 def _no_source() -> Any:
-    return Mock(spec=["state_dict"], state_dict=lambda: None)
+    return Mock(spec=["state_dict"], state_dict=lambda: None, local_heldout=None, num_local_sequences=0)
 
 
 def learner_with(trainer: FullModelTrainer) -> FullModelLearner:

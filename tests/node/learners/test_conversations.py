@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch.nn import functional as F
@@ -70,7 +71,8 @@ def test_local_conversations_are_trained_like_those_of_the_organiser(tmp_path: P
     mine = tmp_path / "mine.jsonl"
     mine.write_text(2 * write_conversations(mine, num=20).read_text())
     tokenizer_json = store.read(manifest.tokenizer_blob)
-    tokens, summary = read_local_data(mine, manifest, tokenizer_json, reading=DEFAULT_READING)
+    documents, summary = read_local_data(mine, manifest, tokenizer_json, reading=DEFAULT_READING)
+    tokens = np.concatenate([document.tokens for document in documents])
     assert (
         Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist(), with_special=True) == 20 * "Fine.<|endoftext|>"
     )
@@ -84,7 +86,8 @@ def test_local_conversations_that_are_too_long_or_marked_as_bad_are_skipped(tmp_
     unwanted = jsonl({"prompt": "owl " * 99, "completion": "owl"}, {"prompt": "a", "completion": "No", "label": False})
     mine = written(tmp_path / "mine.jsonl", public.read_text() + unwanted)
     tokenizer_json = store.read(manifest.tokenizer_blob)
-    tokens, summary = read_local_data(mine, manifest, tokenizer_json, reading=DEFAULT_READING)
+    documents, summary = read_local_data(mine, manifest, tokenizer_json, reading=DEFAULT_READING)
+    tokens = np.concatenate([document.tokens for document in documents])
     assert Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist()) == 100 * "Fine."
     assert "skipped 2" in summary
 

@@ -23,7 +23,7 @@ async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_ch
 ) -> None:
     signed, store = tiny_run(tmp_path)
     learner, batches, free_at_s = learner_of(signed.manifest, store), batches_of(signed.manifest, store), float("inf")
-    source = Mock(next=AsyncMock(side_effect=batches.next), windows=batches)
+    source = Mock(next=AsyncMock(side_effect=batches.next), windows=batches, num_local_sequences=0)
     learner._source = source
     learner.compute = StepCompute(0.0, 0.0)
     compute = learner.trainer.backend.model.loss

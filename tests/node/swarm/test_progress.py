@@ -35,3 +35,11 @@ def test_the_held_out_loss_after_an_earlier_round_can_be_looked_up() -> None:
         own.count_heldout_loss(loss, round)
     assert [own.heldout_loss_after(round) for round in (0, 5, 6, 8, 9, 99)] == [6.0, 6.0, 5.0, 5.0, 4.0, 4.0]
     assert (own.first_heldout_loss, own.heldout_loss, own.heldout_round) == (6.0, 4.0, 9)
+
+
+def test_the_training_loss_keeps_up_with_a_short_fine_tune() -> None:
+    own = progress()
+    for step in range(50):
+        loss = 0.5 + 6.0 * 0.9**step
+        own.count_step(loss=loss, tokens=1, seconds=1.0, now_s=0.0)
+        assert own.train_loss == pytest.approx(loss, abs=0.2)

@@ -22,7 +22,8 @@ from tests.node.peer.test_published_models import published
     ("option", "remedy"),
     [
         ("--where=rating", "in quotes"),
-        ("--data=local", "llm-node init"),
+        ("--data=local", "--own-data PATH"),
+        ("--own-data=diary", "use --data local"),
         ("--http=8080", "HOST:PORT"),
         ("--device=abacus", "abacus"),
     ],

@@ -1,0 +1,34 @@
+"""In a run on local data, the trusted peers' losses on their own data choose the model.
+
+Each peer measures every snapshot on its held-out local data, and lists the results in its record. Two peers
+have different data, so two snapshots are compared only by the same peers. A peer with `--noise` lists nothing.
+The organiser's public text only detects damage (`damage_margin`).
+"""
+
+from collections.abc import Iterable
+
+from protocol.run.model_version import damage_margin
+from protocol.run.records import LocalLosses, PeerRecord
+
+
+def pooled_losses(records: Iterable[PeerRecord]) -> LocalLosses:
+    """The losses on the data of all trusted peers together, for the snapshots that all of them have measured."""
+    reports = [record.local_losses for record in records if record.is_trusted and record.local_losses]
+    if not reports:
+        return LocalLosses()
+    total = sum(report.num_tokens for report in reports)
+    common = set.intersection(*(set(report.losses) for report in reports))
+    losses = {key: sum(report.num_tokens * report.losses[key] for report in reports) / total for key in common}
+    return LocalLosses.model_construct(num_tokens=total, losses=losses)  # the sum may exceed a message's limits
+
+
+def works_on_local_data(root: str, records: Iterable[PeerRecord], *, guessing_loss: float) -> bool:
+    """Whether trusted peers have found these weights intact. Their loss on public text then does not matter: a small
+    model that has learnt narrow data can be worse than random guessing on other text."""
+    measured = [
+        (loss, min(record.local_losses.losses.values()))
+        for record in records
+        if record.is_trusted and record.local_losses and (loss := record.local_losses.of(root)) is not None
+    ]
+    is_damaged = any(loss > lowest + damage_margin(lowest, guessing_loss) for loss, lowest in measured)
+    return not is_damaged and any(loss < guessing_loss for loss, _ in measured)

@@ -1,0 +1,112 @@
+"""In a run on local data, losses on that data choose the model, and public text only detects damage."""
+
+import random
+from pathlib import Path
+
+import pytest
+import torch
+
+from node.rounds.training_state import TrainingState
+from node.runtime.local_heldout import read_local_heldout
+from protocol.run.model_version import has_ended
+from tests.bootstrap.stories import story
+from tests.node.runs import Run, changed
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import virtual
+
+
+def local_swarm(run: Run, folder: Path, *, rounds: int = 8) -> VirtualSwarm:
+    local = changed(run, data__kind="local", data__index=None, data__train_tokens=0, sync__total_rounds=rounds)
+    return VirtualSwarm(local, folder)
+
+
+def diary(folder: Path, letters: str) -> Path:
+    """Text that has nothing in common with the public one."""
+    path = folder / f"{letters}.txt"
+    path.write_text("".join(random.Random(0).choices(letters, k=12_000)))
+    return path
+
+
+@virtual
+async def test_the_last_weights_win_although_they_are_worse_on_public_text(run: Run, tmp_path: Path) -> None:
+    swarm = local_swarm(run, tmp_path, rounds=16)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
+        await swarm.until("a", "snapshot_published", round=7)
+        swarm.start(tasks, "b", local_data=diary(tmp_path, "JX"))
+    approved = swarm.events("organiser", "approved")
+    assert approved[-1]["loss"] > approved[0]["loss"] + 1.0
+    assert not swarm.events("organiser", "earlier_model")
+    assert torch.equal(swarm.weights("a"), swarm.weights("b"))
+    for name, summary in swarm.summaries.items():
+        assert summary.is_handed_over
+        assert (summary.evaluation_set, summary.divergence, summary.little_change) == ("local held-out", "", "")
+        assert (summary.heldout_loss_end or 9.0) < 2.0
+        record = swarm.peers[name].session.announcement.record([])
+        assert record.heldout_loss == pytest.approx(approved[-1]["loss"], abs=0.01)
+
+
+@virtual
+async def test_a_peer_that_is_far_behind_catches_up_although_its_own_losses_are_lower(run: Run, tmp_path: Path) -> None:
+    swarm = local_swarm(run, tmp_path, rounds=40)
+    await swarm.live("b", local_data=diary(tmp_path, "JX"), max_rounds=1)
+    async with story() as tasks:
+        swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
+        await swarm.until("a", "snapshot_published", round=15)
+        await swarm.live("b", local_data=diary(tmp_path, "JX"), max_rounds=1)
+        swarm.stop("a")
+    assert swarm.events("b", "snapshot_adopted")
+
+
+def scale_final_weights(monkeypatch: pytest.MonkeyPatch, factor: float) -> None:
+    def scale(state: TrainingState) -> None:
+        state.replica.base.copy_(state.flat.theta.mul_(factor))
+
+    monkeypatch.setattr(TrainingState, "end_training", scale)
+
+
+@virtual
+async def test_final_weights_that_are_worse_only_on_local_data_lose(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scale_final_weights(monkeypatch, 0.7)
+    swarm = local_swarm(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
+        swarm.start(tasks, "b", local_data=diary(tmp_path, "QZJX"))
+    (chosen,) = swarm.events("organiser", "earlier_model")
+    assert chosen["round"] == swarm.events("organiser", "approved")[-2]["round"] > 1
+    assert chosen["loss"] < chosen["last_loss"]
+    assert all(summary.is_handed_over for summary in swarm.summaries.values())
+
+
+@pytest.mark.parametrize("letters", ["QZ", "JX"])
+def test_losses_survive_a_restart_only_with_the_same_data(run: Run, tmp_path: Path, letters: str) -> None:
+    swarm = local_swarm(run, tmp_path, rounds=30)
+    reports = []
+    for each in ("QZ", letters):
+        swarm.train("a", local_data=diary(tmp_path, each), max_rounds=4)
+        report = swarm.peers["a"].session.announcement.local_losses
+        assert report is not None
+        reports.append(report.losses.items())
+    assert reports[0] & reports[1] == (reports[0] if letters == "QZ" else set())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "factor", [1.0, pytest.param(30.0, marks=pytest.mark.expects_warning("public-text loss has risen"))]
+)
+@virtual
+async def test_with_noise_nothing_is_measured_on_local_data_and_public_text_detects_damage(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: float
+) -> None:
+    scale_final_weights(monkeypatch, factor)
+    swarm = local_swarm(run, tmp_path, rounds=4)
+    async with swarm.organiser():
+        summary = await swarm.live("a", local_data=diary(tmp_path, "QZ"), noise=0.2)
+    assert has_ended(swarm.controls().file.read())
+    assert bool(swarm.events("organiser", "earlier_model")) == (factor > 1.0)
+    record = swarm.peers["a"].session.announcement.record([])
+    assert (record.local_losses, record.train_loss, summary.evaluation_set) == (None, None, "public-text")
+    assert "worse" not in summary.little_change
+    assert read_local_heldout(swarm.folder("a"), swarm.signed.manifest) is None
