@@ -50,8 +50,12 @@ def loss_with_code_of_card(folder: Path, check: ExportCheck) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen2", "qwen3_5", "gemma3", "mistral3", "qwen3_moe", "gpt2"])
-def test_the_code_of_each_card_gives_the_printed_loss(tmp_path: Path, family: str) -> None:
-    trained = tuned(tmp_path, family)
+@pytest.mark.parametrize("bits", [16, 4])
+def test_the_code_of_each_card_gives_the_printed_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, bits: int
+) -> None:
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: False)  # that kernel rounds to bf16
+    trained = tuned(tmp_path, family, base_bits=bits)
     for name in ("merged", "adapters"):
         check = checked(trained, tmp_path / name, adapter=name == "adapters")
         assert check.loss == pytest.approx(check.trained_loss, abs=1e-5)
