@@ -110,8 +110,8 @@ async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_wit
 async def test_after_a_sudden_finish_the_peers_and_the_organiser_have_the_same_and_best_model(
     run: Run, tmp_path: Path
 ) -> None:
-    """With this learning rate, the weights of a single round are noisy."""
-    swarm = swarm_of(run, tmp_path, inner__lr=0.1)
+    """The learning rate has no time to fall. With a higher one, the last losses would differ only by chance."""
+    swarm = swarm_of(run, tmp_path, inner__lr=0.03)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b")
         await eventually(lambda: approved_round(swarm) >= 12)
