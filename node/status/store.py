@@ -20,7 +20,7 @@ from typing import Self
 from pydantic import TypeAdapter
 
 from node.status.document import MAX_EXCHANGES
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.discovery.directory import GONE_AFTER_S, is_newer_record
 from protocol.errors import UserError, one_line
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
@@ -124,7 +124,7 @@ class StatusStore:
 
     def _is_new(self, record: PeerRecord) -> bool:
         known = self.latest.get(PeerId(record.peer))
-        return known is None or record.sequence > known.record.sequence
+        return known is None or is_newer_record(record, than=known.record)
 
     def _add(self, record: PeerRecord, now_s: float, *, with_loss: bool) -> None:
         peer = PeerId(record.peer)

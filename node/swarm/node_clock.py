@@ -113,7 +113,8 @@ class NodeClock:
 
     @property
     def slept_s(self) -> float:
-        """How much of this node's time has passed while the process did not run. A large move ahead counts too."""
+        """How much of this node's time has passed while the process did not run. A large move of the time counts too,
+        and is negative if it goes back. So such a move does not change the round."""
         gap_s = self._clock.now_s() - self._awake_at_s
         return self._slept_s + (gap_s if gap_s > MAX_SILENCE_S else 0.0)
 
@@ -141,7 +142,7 @@ class NodeClock:
             return
         offset_s = self._clock.offset_s
         base_s = self._base_s
-        others = [peer for peer in self._references if peer != self._transport.peer_id]
+        others = self._nodes_to_ask()
         readings = await asyncio.gather(*(self._measure(peer, base_s=base_s) for peer in others))
         self._clock.now_s()
         if self._clock.offset_s != offset_s:  # a jump has spoilt the readings
@@ -212,6 +213,17 @@ class NodeClock:
         self._suspects = suspects
         return has_news
 
+    def _nodes_to_ask(self) -> list[PeerId]:
+        """A node that has started with a wrong clock sees no records, so the bootstrap node is asked even without one.
+        The first measurement does not wait for such a node, because it is usually offline."""
+        own = self._transport.peer_id
+        has_started = own in self._directory.all_records
+        nodes = dict.fromkeys([*self._references, self._bootstrap_node if has_started else None])
+        return [peer for peer in nodes if peer is not None and peer != own]
+
+    def _invitation(self, peer: PeerId) -> str:
+        return peer if peer == self._bootstrap_node else self._references[peer].invitation
+
     # ---- the measurement
 
     async def _serve(self, stream: Stream) -> None:
@@ -233,7 +245,8 @@ class NodeClock:
         known_s = self._readings[peer].ahead_s if peer in self._readings else base_s
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
-                await self._transport.learn(peer, self._references[peer].addresses)
+                if peer in self._references:
+                    await self._transport.learn(peer, self._references[peer].addresses)
                 async with await self._transport.open(peer, TIME_PROTOCOL) as stream:
                     for _ in range(MAX_REQUESTS):
                         sent_s = self._system_s()
@@ -250,7 +263,7 @@ class NodeClock:
 
     def _correct(self, answers: Mapping[PeerId, _Reading]) -> None:
         ahead_s = {peer: each.ahead_s for peer, each in answers.items()}
-        votes_s = invitation_medians([(self._references[peer].invitation, each) for peer, each in ahead_s.items()])
+        votes_s = invitation_medians([(self._invitation(peer), each) for peer, each in ahead_s.items()])
         base_s = self._choose_base_s(ahead_s, votes_s)
         nearest_s = min(votes_s, key=lambda each: abs(each - base_s))
         if abs(nearest_s - base_s) > MAX_CLOCK_DIFFERENCE_S:
@@ -263,6 +276,9 @@ class NodeClock:
         readings = {**listed, **answers, self._transport.peer_id: own}
         self._readings = {peer: readings[peer] for peer in self._references if peer in readings}
         self._refined_s = _refinement_s(base_s, list(self._readings.values()))
+        if (move_s := base_s + self._refined_s - self._clock.offset_s) < -MAX_CLOCK_DIFFERENCE_S:
+            self._slept_s += move_s
+            self._awake_at_s += move_s
         self._clock.set_offset(base_s + self._refined_s)
         self._is_unsure = False
         self._warn(_ClockDifference(behind_s=round(base_s), is_corrected=True) if base_s else None)
@@ -299,7 +315,7 @@ class NodeClock:
 
     def _may_move_us(self, voters: list[PeerId]) -> bool:
         """One other invitation alone cannot move a trusted peer."""
-        invitations = {self._references[peer].invitation for peer in voters}
+        invitations = {self._invitation(peer) for peer in voters}
         own = self._own
         return own is None or not own.is_trusted or own.invitation in invitations or len(invitations) > 1
 

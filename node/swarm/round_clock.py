@@ -122,7 +122,7 @@ class RoundClock:
         """Our start time without that part of our sleep in which the peers with these start times have trained."""
         earliest_s = max(min(starts_s, default=own_s), self._signed_s)
         skipped_s = max(0.0, min(own_s - earliest_s, self._slept_s() - self._settled_s))
-        self._settled_s += skipped_s
+        self._settled_s = min(self._settled_s + skipped_s, self._slept_s())  # the time may have moved back
         return own_s - skipped_s
 
     def _agreed_s(self, own_s: float, trusted: Claims) -> float:

@@ -118,6 +118,11 @@ def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> 
     return is_member and record.peer == subkey and expires_at_s <= record.sent_at_s + MAX_LIFE_S
 
 
+def is_newer_record(record: PeerRecord, *, than: PeerRecord) -> bool:
+    """Sequences follow the clock. So a peer whose time has moved back has lower ones after its next start."""
+    return record.sequence > than.sequence or record.sent_at_s > than.sent_at_s + GONE_AFTER_S
+
+
 def _digest(peer: str) -> bytes:
     return hashlib.sha256(peer.encode(errors="surrogatepass")).digest()
 
@@ -378,11 +383,13 @@ class Directory(DirectoryView):
             if record.peer != peer:
                 continue
             if peer == self._identity.peer_id:
-                self.is_shared_identity |= any(record.sequence > own.sequence for own in self._own.values())
+                self.is_shared_identity |= any(
+                    record.sequence > own.sequence and record.sent_at_s >= own.sent_at_s for own in self._own.values()
+                )
             elif known or self._make_room(record, now_s):
                 if known is None:
                     self._sightings[peer] = _Sighting(record, now_s)
-                elif record.sequence > known.record.sequence:
+                elif is_newer_record(record, than=known.record):
                     known.record = record
                     known.grown_at_s = now_s
                 found[peer] = record.sequence

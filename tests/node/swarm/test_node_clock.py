@@ -173,6 +173,47 @@ async def test_two_peers_that_stood_still_together_follow_the_bootstrap_node(run
         assert_all_work_together(swarm)
 
 
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+@virtual
+async def test_a_peer_that_started_an_hour_ahead_joins_once_its_clock_is_set_and_can_restart(
+    run: Run, tmp_path: Path, has_checkpoint: bool
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__round_s=ROUND_S, sync__total_rounds=90), tmp_path)
+    async with swarm.organiser(), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", step_s=10.0)
+        if has_checkpoint:
+            await swarm.live("b", step_s=10.0, max_rounds=1)
+        await asyncio.sleep(2 * ROUND_S)
+        swarm.clock_errors_s["b"] = HOUR_S
+        first_session = tasks.create_task(swarm.live("b", step_s=10.0))
+        await asyncio.sleep(ROUND_S)
+        assert swarm.events("b", "clock_wrong") == [{"behind_s": -HOUR_S, "is_corrected": False}]
+        swarm.clock_errors_s = {}
+        await asyncio.sleep(4 * ROUND_S)
+        assert_all_work_together(swarm)
+        swarm.stop("b")
+        await first_session
+        swarm.start(tasks, "b", step_s=10.0)
+        await asyncio.sleep(5 * ROUND_S)
+        assert_all_work_together(swarm)
+        swarm.stop()
+
+
+@virtual
+async def test_a_lone_peer_keeps_its_round_when_its_time_moves_back(run: Run, tmp_path: Path) -> None:
+    swarm = VirtualSwarm(changed(run, sync__round_s=ROUND_S, sync__total_rounds=90), tmp_path)
+    swarm.clock_errors_s["a"] = HOUR_S
+    async with swarm.organiser(), asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a", step_s=10.0)
+        await asyncio.sleep(1.5 * ROUND_S)
+        swarm.clock_errors_s = {}
+        await asyncio.sleep(2 * ROUND_S)
+        session = swarm.peers["a"].session
+        assert session.node.resources.clock.offset_s == 0.0
+        assert int(session.run.clock.position) == present_round()
+        swarm.stop()
+
+
 @virtual
 async def test_a_corrected_clock_may_be_set_right_gradually(run: Run, tmp_path: Path) -> None:
     async with training(run, tmp_path) as swarm:

@@ -221,6 +221,17 @@ async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, 
 
 
 @virtual
+async def test_a_peer_whose_clock_was_set_back_is_seen_again_after_a_restart(dht: TableDht) -> None:
+    a, b = DirectoryPeer(1, dht), DirectoryPeer(2, dht)
+    await b.publish(sequence=3_600_000)
+    await a.poll()
+    sent_at_s = a.directory.peers[b.id].sent_at_s
+    await asyncio.sleep(GONE_AFTER_S + 1.0)
+    await b.publish(sequence=1, sent_at_s=sent_at_s + GONE_AFTER_S + 1.0)
+    assert await a.poll() == {b.id}
+
+
+@virtual
 async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_are_ignored(dht: TableDht) -> None:
     a, b = DirectoryPeer(1, dht), DirectoryPeer(2, dht)
     for sequence, seen in ((7, 7), (5, 7), (8, 8)):
