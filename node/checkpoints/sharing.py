@@ -17,7 +17,7 @@ from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import is_organisers_peer
-from protocol.run.records import PeerRecord
+from protocol.run.records import PeerRecord, SnapshotRef
 
 NUM_KEEPERS = 4
 """Number of peers that store each snapshot, including its publisher."""
@@ -46,15 +46,16 @@ class Sharing:
         self._offers = snapshots.offers
         self._peer = self._run.peer
 
-    async def after_rounds(self, rounds: range) -> None:
-        """Publish a snapshot if one is due after one of these rounds, and this peer is chosen."""
+    async def after_rounds(self, rounds: range) -> SnapshotRef | None:
+        """Publish and return a snapshot if one is due after one of these rounds, and this peer is chosen."""
         # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
         self._snapshots.withdraw(lambda ref: ref.round > rounds.stop)
         if self._run.is_over(rounds.stop):  # the final model follows, so skipped rounds need no snapshot
             rounds = rounds[-1:]
         round = next(filter(self._is_due, reversed(rounds)), None)
         if round is not None and self._order(round)[0] == self._peer:
-            await self._snapshots.publish(round, may_quantize=self._run.manifest.may_quantize_snapshots)
+            return await self._snapshots.publish(round, may_quantize=self._run.manifest.may_quantize_snapshots)
+        return None
 
     async def keep_copies(self) -> None:
         """Download and check the newest snapshot of another peer, if this peer is chosen to store a copy."""

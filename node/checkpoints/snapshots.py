@@ -6,6 +6,7 @@ records of the peers that hold it. These files use this class:
     sharing.py                 publishes one every few rounds, and stores copies of other peers' snapshots
     joining.py                 gives a new peer the current weights
     catching_up.py             repairs a peer that has diverged or slept
+    best_snapshot.py           keeps the best one while the bootstrap node is unreachable
     node/peer/ending.py        gives all peers the same weights at the end of a run
 
 A new peer's weights need not be more exact than its distance to its partners. So most snapshots also have a *quantized* copy
@@ -83,7 +84,7 @@ class Snapshots:
         self._pins = node.pins
         self._is_writing = False
 
-    async def publish(self, round: int, *, may_quantize: bool = False) -> None:
+    async def publish(self, round: int, *, may_quantize: bool = False) -> SnapshotRef | None:
         """Offer this peer's weights as the snapshot of `round`. Too little memory or disk space only causes a warning.
 
         Args:
@@ -96,13 +97,14 @@ class Snapshots:
         except UserError as error:
             text = f"Could not store the weights of round {round} for new peers: {error}. Training goes on"
             self._node.events.warn("snapshot_failed", text, round=round, reason=str(error))
-            return
+            return None
         finally:
             self._is_writing = False
         self._announce_loss(ref, local_loss)
         self.hold(ref.model_copy(update={"ledger": ledger}))
         text = f"Published the weights of round {round} for new peers"
         self._node.events.detail("snapshot_published", text, round=round, root=ref.root[:12])
+        return self.held[-1]
 
     @spending("checkpoints")
     def _write(self, round: int, *, may_quantize: bool) -> tuple[SnapshotRef, float | None]:

@@ -35,7 +35,7 @@ _OPTIMIZER_BYTES = {name: 4 * len(entry.rule.moments) for name, entry in INNER_O
 """The state of each inner optimizer, per trained parameter."""
 _NUM_CHECKPOINTS = 2
 _MAX_SNAPSHOTS = 3
-"""Two that the peer offers, and one that it downloads or publishes. With stages, there may also be a backup."""
+"""Two that the peer offers, and one that it downloads or publishes. There may also be a stage's backup, or the best snapshot."""
 _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
 """The event log and the previous one, and the history of the status page."""
 
@@ -85,7 +85,8 @@ def _max_weights_bytes(manifest: Manifest) -> float:
     if manifest.kind == "custom":  # it may have only tensors that are not quantized
         return checkpoints + _MAX_SNAPSHOTS * 2 * manifest.max_snapshot_bytes
     snapshot = manifest.max_snapshot_bytes * (1 + quantized_weights.BYTES_PER_WEIGHT / 4)
-    return checkpoints + _MAX_SNAPSHOTS * snapshot + manifest.sync.state_bytes * manifest.num_trained
+    snapshots = _MAX_SNAPSHOTS * snapshot + manifest.max_snapshot_bytes
+    return checkpoints + snapshots + manifest.sync.state_bytes * manifest.num_trained
 
 
 def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> int:

@@ -9,6 +9,7 @@ from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
 from node.checkpoints.available_snapshots import MIN_FINAL_S
+from node.checkpoints.best_snapshot import restore_best
 from node.checkpoints.snapshots import Snapshots
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
@@ -224,6 +225,8 @@ class Ending:
         if self._run.facts.trained.is_final:
             self._training.align_round(at_least=self._round, at_most=self._round)
             self._session.progress.round = self._round
+            if (loss := await restore_best(self._snapshots, node=self._session.node, last_loss=self.loss)) is not None:
+                await self._count_loss(loss)
 
     async def _publish(self) -> None:
         snapshots = self._snapshots

@@ -59,7 +59,7 @@ class EndingAction(Enum):
     END_TRAINING = auto()  # add the newest training to the weights that are averaged and published
     BEGIN_AVERAGING = auto()
     EXCHANGE = auto()  # average one slice
-    FINALIZE = auto()  # keep the weights or their EMA, and mark them if they are final (protocol/run/model_version.py)
+    FINALIZE = auto()  # keep the weights, their EMA or the best snapshot, and mark them if they are final
     HEARTBEAT = auto()
     POLL = auto()  # a heartbeat, and then a pause
     PUBLISH = auto()

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from node.checkpoints.available_snapshots import AvailableSnapshots
+from node.checkpoints.best_snapshot import keep_if_best
 from node.checkpoints.catching_up import CatchUp
 from node.checkpoints.joining import Joining, Start
 from node.checkpoints.own_checkpoints import Checkpoints
@@ -114,7 +115,8 @@ class TrainingPhase:
 
         async def after_round(ended: range) -> None:
             await catch_up.after_round(ended[-1])
-            await sharing.after_rounds(ended)
+            if published := await sharing.after_rounds(ended):
+                keep_if_best(snapshots, node=session.node, published=published, loss=session.progress.heldout_loss)
             times = session.run.facts.times
             if any(times.is_due(round, every_s=times.planned_s) for round in ended):
                 await self._checkpoints.save(learner.state)

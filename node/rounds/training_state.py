@@ -17,6 +17,7 @@ from dataclasses import asdict, replace
 from typing import Any, Protocol
 
 import torch
+from pydantic import BaseModel
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
@@ -29,6 +30,7 @@ from model.training.learning_rate import RateFactors
 from node.rounds.divergence import LossHistory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import SyncSpec
+from protocol.run.records import SnapshotRef
 
 ALL_WEIGHTS = slice(None)
 MAX_VARIANCE_FACTOR = 2.0
@@ -47,6 +49,13 @@ class LearnerCalls(Protocol):
     def saved_values(self) -> dict[str, Any]: ...
     def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None: ...
     def continue_from(self, meta: Mapping[str, Any]) -> None: ...
+
+
+class MeasuredSnapshot(BaseModel):
+    """A snapshot, and its publisher's held-out loss at that time."""
+
+    ref: SnapshotRef
+    loss: float
 
 
 class TrainingState:
@@ -93,6 +102,8 @@ class TrainingState:
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
         self.losses = LossHistory()
+        self.best_snapshot: MeasuredSnapshot | None = None
+        """See node/checkpoints/best_snapshot.py."""
         self._busy_s = deque([0.0], maxlen=9)
         """For each of the last rounds, the time in which averaging has kept the learner from training."""
         self.is_shared = False
@@ -303,6 +314,7 @@ class TrainingState:
             "is_shared": self.is_shared,
             "losses": asdict(self.losses),
             "num_rollbacks": self.num_rollbacks,
+            "best_snapshot": self.best_snapshot and self.best_snapshot.model_dump_json(),
         }
 
     def count_earlier(self, meta: Mapping[str, Any]) -> None:
@@ -328,6 +340,8 @@ class TrainingState:
         self.is_shared = bool(meta["is_shared"])
         if meta.get("local_digest") == self._learner.saved_values().get("local_digest"):  # losses on the same data
             self.losses = LossHistory.of_checkpoint(meta)
+        if best := meta.get("best_snapshot"):
+            self.best_snapshot = MeasuredSnapshot.model_validate_json(best)
 
     def _restore_tensors(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
         averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}

@@ -28,7 +28,7 @@ from protocol.wire.messages import Hash
 from protocol.wire.transport import Transport
 
 PINS_FILE = "pins.json"
-PinName = Literal["snapshots", "stage_backup", "approved", "proofs"]
+PinName = Literal["snapshots", "best_snapshot", "stage_backup", "approved", "proofs"]
 
 
 class _PinsFile(BaseModel):

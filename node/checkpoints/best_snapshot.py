@@ -1,0 +1,54 @@
+"""Lets a run end with its best model even if the bootstrap node was unreachable when the loss was lowest.
+
+That node usually keeps the best checkpoint. Without it, each trusted peer keeps the best snapshot that it has published.
+After the last round, the peer goes back to that snapshot if its last weights are clearly worse, as after overfitting.
+
+This needs a loss that all peers share and that measures the training. So it excludes scripts, stages and local data.
+"""
+
+import math
+
+from model.data.shards import decode_tokens
+from node.checkpoints.snapshots import Snapshots
+from node.rounds.training_state import MeasuredSnapshot
+from node.swarm.swarm_node import SwarmNode
+from protocol.identity import BlobId
+from protocol.run.model_version import loss_noise, wins
+from protocol.run.records import SnapshotRef
+from protocol.run.run_time import MAX_SILENCE_S
+
+
+def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRef, loss: float | None) -> None:
+    """Call this for each new snapshot. `loss` is the last held-out loss, so this costs no evaluation."""
+    run = snapshots.offers.run
+    if loss is None or not run.member.is_trusted or run.manifest.stages or run.manifest.shard_index is None:
+        return
+    best = snapshots.state.best_snapshot
+    # After a crash, the checkpoint may name a snapshot that a better one has replaced.
+    if best is None or loss < best.loss or not node.store.has(BlobId(best.ref.root)):
+        is_needed = run.directory.silence_s(run.facts.bootstrap_node) > MAX_SILENCE_S
+        snapshots.state.best_snapshot = MeasuredSnapshot(ref=published, loss=loss) if is_needed else None
+        node.pins.replace("best_snapshot", [published.root] if is_needed else [])
+
+
+async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: float | None) -> float | None:
+    """Replace this peer's final weights by the kept snapshot if that wins. Returns its loss in that case, otherwise None."""
+    run = snapshots.offers.run
+    state = snapshots.state
+    best = state.best_snapshot
+    found = None
+    if best is not None and last_loss is not None and not last_loss <= best.loss:  # true for NaN
+        found = await snapshots.download(best.ref, [], max_loss=lambda: math.inf)  # from this disk
+    state.best_snapshot = None
+    node.pins.replace("best_snapshot", [])
+    if found is None:
+        return None
+    tokens = decode_tokens(node.store.read(BlobId(run.manifest.data.heldout)), run.manifest.model.vocab_size)
+    last = run.own_version(state.round).with_loss(last_loss, noise=loss_noise(int((tokens >= 0).sum())))
+    if not wins(run.version_of(found.ref).with_loss(found.loss), last):
+        return None
+    await snapshots.learner.compute.run(state.adopt, found.weights, state.round)
+    run.facts.trained.num_steps = found.ref.ledger.num_steps  # the data stays used, because it has not helped
+    text = f"The last weights are clearly worse than those of round {found.ref.round}, so this peer goes back to those"
+    node.events.info("earlier_model", text, round=found.ref.round, loss=found.loss)
+    return found.loss

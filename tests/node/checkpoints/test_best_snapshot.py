@@ -1,0 +1,43 @@
+"""A run ends with its best model, also without the bootstrap node."""
+
+from pathlib import Path
+
+import pytest
+
+from node.rounds.training_state import TrainingState
+from tests.bootstrap.stories import exported, has_weights, swarm_of
+from tests.node.runs import Run
+from tests.protocol.samples import virtual
+
+
+@pytest.mark.parametrize("is_spoilt", [False, True])
+@virtual
+async def test_the_best_snapshot_survives_a_restart_and_replaces_only_worse_weights(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_spoilt: bool
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=10)
+    await swarm.live("a", max_rounds=4)
+    learner = swarm.peers["a"].learner
+    assert learner is not None
+    best = learner.state.best_snapshot
+    assert best is not None
+    if is_spoilt:
+        monkeypatch.setattr(TrainingState, "count_step", lambda state, _: state.flat.theta.mul_(0.5))
+    summary = await swarm.live("a")
+    assert summary.heldout_loss_end is not None
+    assert summary.heldout_loss_end == pytest.approx(best.loss) if is_spoilt else summary.heldout_loss_end < best.loss
+    assert [each["round"] for each in swarm.events("a", "earlier_model")] == [best.ref.round] * is_spoilt
+    assert not swarm.peers["a"].session.node.pins.pinned_by("best_snapshot")
+    async with swarm.organiser():
+        handed_over = await swarm.live("a")
+    assert handed_over.heldout_loss_end == summary.heldout_loss_end
+    assert has_weights(swarm, "a", exported(swarm))
+
+
+@virtual
+async def test_a_peer_keeps_no_further_snapshot_while_the_bootstrap_node_answers(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=10)
+    async with swarm.organiser():
+        await swarm.live("a", max_rounds=3)
+    assert swarm.events("a", "snapshot_published")
+    assert not swarm.peers["a"].session.node.pins.pinned_by("best_snapshot")
