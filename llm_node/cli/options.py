@@ -213,7 +213,7 @@ KeepSecretsOption = Annotated[
     typer.Option(
         "--keep-secrets",
         rich_help_panel=DATA_SECTION,
-        help="Do not redact what looks like a private key, a password or an access token in the given data. "
+        help="Do not redact private keys and access tokens in the given data, and do not report possible secrets. "
         "All members of a run can read its data, and a model can repeat it.",
     ),
 ]

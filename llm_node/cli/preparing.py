@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from bootstrap.creation.new_run import Drafts, RunRequest, make_run, run_data
-from llm_node.cli.reports.data_report import data_lines, loss_warnings, progress_bar
+from llm_node.cli.reports.data_report import data_lines, progress_bar, source_warnings
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
 from node.runtime.home import Home
 from protocol.blobs.store import BlobStore
@@ -24,4 +24,4 @@ def prepare_run(
         *steps_lines(manifest),
         *data_warnings(manifest, source_epochs=max(1.0, *(result.epochs for result in data.results))),
     ]
-    return manifest, report, loss_warnings(data.results)
+    return manifest, report, source_warnings(data.results)

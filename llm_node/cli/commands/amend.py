@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -146,4 +147,8 @@ def _prepare(
         )
     if results:
         say(*new_data_lines(controls, results))
+    if any(result.read.has_possible_secrets for result in results):  # the members would get them at once
+        say("Publish this data with its possible secrets? [y/N]")
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise UserError("the data was not added; remove its secrets, or repeat the command and answer y")
     return new

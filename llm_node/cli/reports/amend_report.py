@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from bootstrap.amendments.data_change import token_fractions
 from bootstrap.controls import Controls
 from bootstrap.creation.source_reader import SourceResult
-from llm_node.cli.reports.data_report import loss_warnings, sample_lines
+from llm_node.cli.reports.data_report import sample_lines, source_warnings
 from model.data.mixing import MAX_EPOCHS
 from model.data.tokenizer import Tokenizer
 from node.data.data_blobs import current_plan
@@ -25,7 +25,7 @@ def new_data_lines(controls: Controls, results: Sequence[SourceResult]) -> list[
             details.append(f"Documents from which held-out text was removed: {result.num_heldout_copies:,}")
         details += sample_lines(result, tokenizer)
         lines += [f"Data {result.name}", *(f"  {line}".rstrip() for line in details), ""]
-    return [*lines, *loss_warnings(results)]
+    return [*lines, *source_warnings(results)]
 
 
 def mixture_lines(controls: Controls) -> list[str]:

@@ -98,11 +98,16 @@ def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobS
     return lines
 
 
-def loss_warnings(results: Sequence[SourceResult]) -> list[str]:
-    """The end of the report: a line for each large part of a source that is not used."""
+def source_warnings(results: Sequence[SourceResult]) -> list[str]:
+    """The end of the report: a line for each large part of a source that is not used, and for possible secrets."""
     lines = []
     for result in results:
         lines += result.read.losses.warnings(result.name)
+        if result.read.has_possible_secrets:
+            lines.append(
+                f"warning: {result.name} has possible secrets, which were not changed. Every member of the run can read "
+                "them, so check the lines named above before you share the data or an invitation link."
+            )
         counts = result.counts
         fractions = {
             "its examples as duplicates; if that is unexpected, check the files and the chosen columns": (

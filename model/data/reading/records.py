@@ -182,7 +182,7 @@ def _cleaned(document: Document, place: SourcePlace, report: ReadReport, *, keep
     if cleaner.num_invalid:
         report.repair(REPLACED, place)
     for kind in cleaner.secrets:
-        report.redact(kind, place)
+        report.count_secret(kind, place)
     return documents
 
 

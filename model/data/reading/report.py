@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from model.data.documents import Conversation, SourcePlace
 from model.data.reading.losses import DataLosses
+from model.data.reading.secrets import DOUBTFUL
 from protocol.errors import DataError
 from protocol.helpers.safe_text import escaped
 
@@ -110,6 +111,7 @@ class ReadReport:
     _ignored_fields: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _notes: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _secrets: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
+    _possible_secrets: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _largest_files: list[tuple[int, str]] = field(default_factory=list, repr=False)
 
     @property
@@ -119,6 +121,10 @@ class ReadReport:
     @property
     def num_repaired(self) -> int:
         return self._repaired.total
+
+    @property
+    def has_possible_secrets(self) -> bool:
+        return self._possible_secrets.total > 0
 
     def skip(self, reason: str, place: SourcePlace, *, is_listed: bool = False) -> None:
         """Counts a record or a file that is not used.
@@ -165,9 +171,12 @@ class ReadReport:
         """Records a choice that the user should check, such as the trained columns."""
         self._notes.add(choice, SourcePlace(file))
 
-    def redact(self, kind: str, place: SourcePlace) -> None:
-        """Counts a secret that was replaced (secrets.py)."""
-        self._secrets.add(f"looks like {kind}; to train on it, add --keep-secrets", place, is_listed=True)
+    def count_secret(self, kind: str, place: SourcePlace) -> None:
+        """Counts a finding of `redact` (secrets.py)."""
+        if kind == DOUBTFUL:
+            self._possible_secrets.add("if one is real, remove it from the file", place, is_listed=True)
+        else:
+            self._secrets.add(f"looks like {kind}; to train on it, add --keep-secrets", place, is_listed=True)
 
     def rank_file(self, name: str, num_bytes: int) -> None:
         """Records how much text a file of a folder has given."""
@@ -187,7 +196,7 @@ class ReadReport:
             summary += f"; answers left out {self._omitted_answers.total:,}, changed {self._changed_answers.total:,}"
         changes = [*self._repaired.lines("repaired"), *self._changed_answers.lines("changed", "answer")]
         notes = [*self._notes.lines("in"), *self._ignored_fields.lines("in", "message")]
-        secrets = self._secrets.lines("redacted", "secret")
+        secrets = [*self._secrets.lines("redacted", "secret"), *self._possible_secrets.lines("kept", "possible secret")]
         return [summary, *notes, *changes, *secrets, *self.skipped_lines(), *self._largest_lines()]
 
     def _largest_lines(self) -> list[str]:

@@ -1,7 +1,10 @@
-"""Finds private keys and obvious credentials in a text, and replaces them.
+"""Replaces unmistakable keys and tokens in a text, and finds the places that may hold other secrets.
+
+A secret is unmistakable if it has a service's prefix, or if it is long and random and its context calls it a secret. A password
+that a person chose looks like any other word, and replacing words would damage the data. So such places are only reported.
 
 Every text and message is redacted while it is read. So shards, held-out sets, a trained tokenizer and the default system
-prompt all get the same text. Only the secret is replaced, so a false positive costs a word, and not a file.
+prompt all get the same text.
 
 Scanners such as detect-secrets run many patterns on each line, but a dataset of gigabytes is read several times. Here a
 pattern is tried only where a plain search has found its beginning. Patterns have a limited length, so the time is linear.
@@ -9,23 +12,23 @@ pattern is tried only where a plain search has found its beginning. Patterns hav
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from typing import NamedTuple
 
 REDACTED = "REDACTED"
+DOUBTFUL = "doubtful"
+"""The kind of a place that is reported, but not changed."""
 _MAX_MATCH_CHARS = 17_000
 _PLACEHOLDER = re.compile(
-    r"^[\W_]*$|^\$\w+$|^[<\[{%].*[>\]}%]$|^(\.{0,2}|~)/[\w./-]{0,30}$|[$#]\{|^\$\(|\{\w*\}|%\(\w+\)s|^%s|://|\.\.\.|…|\*{4}|x{6}"
-    r"|^your[-_]|^example|placeholder|redacted",
+    r"^[\W_]*$|^\$\w+$|^[<\[{%].*[>\]}%]$|^\$[({]|^your[-_]|^(password|none|null|true|false|str(ing)?|bytes|bool)\W*$",
     re.IGNORECASE,
 )
-_DESCRIPTION = re.compile(
-    r"#?(new|old|current|confirm|user|api|access|client|secret|private)?[-_]?(pass(word|wd|phrase)?|pwd|secret|token|key)\d?"
-    r"|string\??|str|none|null|true|false|yes|required|optional|(?-i:[A-Z]+(_[A-Z]+)+)",
+_CODE = re.compile(r"[a-z_.]+[(\[].*|(\w+(\.[a-z_]+)+|[a-z_]*(pass|pwd|secret|token|key)[a-z_]*)[):]*", re.IGNORECASE)
+_SECRET_NAME = re.compile(
+    r"(password|passwd|passphrase|pwd|secret|(\b|_|db)pass"
+    r"|(api|secret|access|private|account|auth|refresh|signing|crypt\w*)[-_ ]?(key|token))$",
     re.IGNORECASE,
 )
-"""Values such as "new_password" name a secret, but are none."""
-_EXPRESSION = re.compile(r"[*!&-]*[A-Za-z_$][\w$]*((\.|->|::)\w+)*(\W{0,2}|[(\[<].*)")
+"""Dictionaries also have keys, and parsers have tokens."""
 
 
 class _Secret(NamedTuple):
@@ -38,72 +41,47 @@ class _Secret(NamedTuple):
 
 
 def _looks_random(value: str) -> bool:
-    return len(re.findall("[0-9][A-Za-z]", value)) >= 2 or len(re.findall("[A-Z]{2}[a-z]", value)) >= 3
+    """Random text changes between digits, upper case and lower case more often than names such as Secp256k1PrivateKey."""
+    runs = re.findall("[A-Za-z0-9+/-]{20,}", value)
+    return any(3 * len(re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)) > len(run) for run in runs)
 
 
-def _is_real(match: re.Match[str]) -> bool:
-    return not (_PLACEHOLDER.search(match["secret"]) or _DESCRIPTION.fullmatch(match["secret"]))
-
-
-def _is_token(match: re.Match[str]) -> bool:
-    return _looks_random(match["secret"]) and _is_real(match)
-
-
-def _is_key(match: re.Match[str]) -> bool:
+def _classify_key(match: re.Match[str]) -> str:
     """Code that parses keys has their first and last lines too, but no key between them."""
-    body = match["secret"]
-    return bool(re.search("[A-Za-z0-9+/]{40}", body) or re.fullmatch(r"\s*[\w+/=\\-]{8}[\w\s+/=\\-]*", body))
+    return "a private key" if re.search("[A-Za-z0-9+/]{40}", match["secret"]) or _looks_random(match["secret"]) else ""
 
 
-def _is_assigned_secret(match: re.Match[str]) -> bool:
-    """The less clearly the name means a secret, the more the value must look like one."""
-    if not _is_real(match):
-        return False
+def _classify_token(match: re.Match[str]) -> str:
+    is_example = re.search("^[a-z_-]+$|(?i:x{6}|your[-_]|example)", match["secret"])
+    return DOUBTFUL if is_example else "an access token"
+
+
+def _classify_password(match: re.Match[str]) -> str:
     value = match["secret"]
-    name = match["name"].lower()
-    before = match.string[max(match.start() - 12, 0) : match.start()].lower()
-    is_generated = _looks_random(value) and bool(re.fullmatch(r"[\w+/=.:~-]{16,}", value))
-    if name == "pass" and not re.search(r"(_|db|\W)$" if match["quote"] else "(_|db)$", before):  # "compass"
-        return False
-    if name == "key" and not re.search(r"(api|secret|access|private|account|auth|signing|crypt\w*)[-_ ]?$", before):
-        return is_generated and match["name"].isupper() and before.endswith("_")  # MAILER_KEY
-    if name == "token" and not re.search("(api|secret|access|auth|refresh)[-_]?$", before):  # parsers have tokens too
-        return is_generated
-    if match["suffix"]:  # PASSWORD_PROD is a secret, but PASSWORD_FIELD is not
-        return is_generated or (_looks_random(value) and _is_literal(match))
-    is_in_sentence = name == "secret" and match["operator"] == ": " and re.search("[a-z] $", before)
-    if is_in_sentence and not re.search(r"\d", value):
-        return is_generated
-    return is_generated or _is_literal(match)
+    if _looks_random(value) and re.fullmatch(r"[\w+/=.~-]+", value):
+        return "a generated password or key"
+    return "" if _PLACEHOLDER.search(value) else DOUBTFUL
 
 
-def _is_literal(match: re.Match[str]) -> bool:
-    """Whether an assigned value is neither code nor a label for people."""
-    value = match["secret"]
-    is_constant = match["name"].isupper() and "=" in match["operator"]
-    if match["quote"]:
-        if "=" in match["operator"]:
-            return is_constant or " " not in value or (value.islower() and match["name"].lower().startswith("pass"))
-        is_word = value.isalpha() and (value.istitle() or not value.isascii())
-        return not (is_word or " " in value)  # translations have "password": "Kennwort"
-    if not _EXPRESSION.fullmatch(value):
-        return value.isascii() and value[0].isalnum() and len(value) >= 6
-    if is_constant and match["operator"] == "=" and "(" not in value:  # a shell script
-        return True
-    is_setting = match["operator"] in (": ", "=") and match.string.startswith(("\n", "\r"), match.end())
-    if is_setting and re.fullmatch(r"[a-z]{8,}|(?=.*\d)\w{7,}", value):  # YAML or .properties
-        return True
-    return bool(re.fullmatch(r"(?=.*\d)[A-Za-z0-9]{7,}[!?.]?", value))
+def _classify_assignment(match: re.Match[str]) -> str:
+    is_random = _looks_random(match["secret"])
+    if not _SECRET_NAME.search(match.string, max(match.start() - 12, 0), match.end("name")):
+        return DOUBTFUL if is_random else ""
+    ends_line = match.string[match.end() : match.end() + 1] in "\r\n"
+    is_setting = ends_line and match["operator"] != " = " and not re.search(r"[()\[]", match["secret"])
+    is_code = not (is_random or is_setting or match["quote"]) and _CODE.fullmatch(match["secret"])
+    return "" if is_code else _classify_password(match)
 
 
-@dataclass(frozen=True, slots=True)
-class _Rule:
-    """`pattern` is tried wherever the text has one of the lower-case `beginnings`. It has a group `secret`."""
+class _Rule(NamedTuple):
+    """`pattern` is tried wherever the text has one of the lower-case `beginnings`. It has a group `secret`.
 
-    kind: str
+    `classify` returns the kind of secret, `DOUBTFUL`, or "" for ordinary text.
+    """
+
     beginnings: tuple[str, ...]
     pattern: re.Pattern[str]
-    accepts: Callable[[re.Match[str]], bool] = _is_real
+    classify: Callable[[re.Match[str]], str]
 
 
 _KEY_BLOCK = r"""
@@ -124,7 +102,7 @@ _SERVICE_PREFIXES = (
     "glpat-", "xox", "pypi-", "age-secret", "sk-", "hooks.slack", "eyj", "llmnode",
 )  # fmt: skip
 _ASSIGNMENT = r"""
-    (?P<name>(?i:pass(word|wd|phrase)?|pwd|secret|token|key)) (?P<suffix>(_[A-Z0-9]{1,20}+){0,2})
+    (?P<name>(?i:pass(word|wd|phrase)?|pwd|secret|token|key)) (_[A-Z0-9]{1,20}+){0,2}
     (?P<operator>
         (\\?["']\]?)? [ \t]{0,40}+ (:\ ?(?i:str|string)\ ?=|=>|:=|=(?!=)|:(?!:)) [ \t]{0,40}+
         | (?<=[A-Z])["'],\ ?(?=["'][^A-Z]|["'][A-Z][^A-Z])  # getenv("PASSWORD", "default")
@@ -137,27 +115,15 @@ _ASSIGNMENT = r"""
         | ((?!&\w+=)[^\s"'`,;<\\]){4,100}+ [\w+/.~%-]{0,4000}+ ={0,2}+
     ))
     (?(quote) (?P=quote) | (?(tag)</))"""
+_AUTHORIZATION = r"\w+\ (?=\S{0,40}([0-9=]|[a-z][A-Z])) (?P<secret>[\w+/=.~-]{16,8000})"  # not "basic responsibilities"
+_URL_PASSWORD = r"""://[^\s:/"']{0,100}+:(?!\d+[?,])(?P<secret>[^\s/"']{3,200})@[\w\[]"""
 _FLAGS = re.VERBOSE | re.DOTALL | re.ASCII
 _RULES = (
-    _Rule("a private key", ("private key",), re.compile(_KEY_BLOCK, _FLAGS), _is_key),
-    _Rule("an access token", _SERVICE_PREFIXES, re.compile(_SERVICE_TOKEN, _FLAGS)),
-    _Rule(
-        "an access token",
-        ("bearer ", "basic "),
-        re.compile(r"\w+ (?P<secret>[\w+/=.~-]{16,8000})", re.ASCII),
-        _is_token,
-    ),
-    _Rule(
-        "a password in a URL",
-        ("://",),
-        re.compile(r"""://[^\s:/"']{0,100}+:(?!\d+[?,])(?P<secret>[^\s/"']{3,200})@[\w\[]"""),
-    ),
-    _Rule(
-        "a password or key",
-        ("pass", "pwd", "secret", "token", "key"),
-        re.compile(_ASSIGNMENT, _FLAGS),
-        _is_assigned_secret,
-    ),
+    _Rule(("private key",), re.compile(_KEY_BLOCK, _FLAGS), _classify_key),
+    _Rule(_SERVICE_PREFIXES, re.compile(_SERVICE_TOKEN, _FLAGS), _classify_token),
+    _Rule(("bearer ", "basic "), re.compile(_AUTHORIZATION, _FLAGS), _classify_password),
+    _Rule(("://",), re.compile(_URL_PASSWORD, _FLAGS), _classify_password),
+    _Rule(("pass", "pwd", "secret", "token", "key"), re.compile(_ASSIGNMENT, _FLAGS), _classify_assignment),
 )
 
 
@@ -168,30 +134,32 @@ def _find(text: str) -> Iterator[_Secret]:
             position = lowered.find(beginning)
             while position >= 0:
                 match = rule.pattern.match(text, position)
-                if match and rule.accepts(match):
-                    yield _Secret(*match.span("secret"), rule.kind, match.span())
+                if match and (kind := rule.classify(match)):
+                    yield _Secret(*match.span("secret"), kind, match.span())
                 position = lowered.find(beginning, position + 1)
 
 
 def redact(text: str, *, field: str = "") -> tuple[str, list[tuple[str, int]]]:
-    """The text without secrets, and the kind and line of each. Lines count from 0.
+    """The text without unmistakable secrets, and the kind and line of each finding. Lines count from 0.
 
     Args:
         field: the name under which a record has this text, such as "password" in the arguments of a tool.
     """
     if field.lower().endswith(("password", "passwd", "secret", "token", "key")):
-        for secret in _find(f'{field}="{text}"'):
-            return REDACTED, [(secret.kind, 0)]
+        assignment, found = redact(f'{field[-20:]}="{text}"')
+        return assignment.removeprefix(f'{field[-20:]}="').removesuffix('"'), found
     parts = []
     found = []
     start = end = line = 0
-    for secret in sorted(_find(text)):
+    for secret in sorted(_find(text), key=lambda secret: (secret.start, secret.kind == DOUBTFUL)):
         if secret.start >= end:
             line += text.count("\n", start, secret.start)
             start = secret.start
-            parts += [text[end:start], REDACTED]
-            found.append((secret.kind, line))
-        end = max(end, secret.end)
+            if found[-1:] != [(DOUBTFUL, line)] or secret.kind != DOUBTFUL:  # a doubtful line counts once
+                found.append((secret.kind, line))
+        if secret.kind != DOUBTFUL:
+            parts += [text[end:start], REDACTED] if secret.start >= end else []
+            end = max(end, secret.end)
     return "".join([*parts, text[end:]]), found
 
 

@@ -92,7 +92,7 @@ def read_text(file: TextIO, name: str, report: ReadReport, *, keep_secrets: bool
         if not keep_secrets:
             document, found = redact(document)
             for kind, line in found:
-                report.redact(kind, SourcePlace(name, first_line + line))
+                report.count_secret(kind, SourcePlace(name, first_line + line))
         first_line += piece.count("\n")
         if num_invalid and not is_repaired:
             report.repair(REPLACED, SourcePlace(name))

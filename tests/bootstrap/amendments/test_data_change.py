@@ -260,7 +260,7 @@ async def test_later_parts_and_added_data_have_no_secrets(tmp_path: Path, monkey
         (tmp_path / name).mkdir()
         (tmp_path / name / ".gitignore").write_text("private.jsonl")
         write_texts(tmp_path / name / "private.jsonl")
-        texts = [{"text": f"{name} {number**9} password='a#{number}bcd'", "rating": 5} for number in range(300)]
+        texts = [{"text": f"{name} {number**9} password='{'Z7' * 10}{number}'", "rating": 5} for number in range(300)]
         (tmp_path / name / "a.jsonl").write_text("\n".join(map(json.dumps, texts)))
     swarm = large_swarm(tmp_path, str(tmp_path / "first"), RunLength(epochs=1))
     async with swarm.organiser(), story():
@@ -273,4 +273,18 @@ async def test_later_parts_and_added_data_have_no_secrets(tmp_path: Path, monkey
         tokens = decode_tokens(b"".join(map(store.read, shards_of(swarm, dataset))), manifest.model.vocab_size)
         text = tokenizer.decode(tokens.tolist())
         assert "REDACTED" in text
-        assert "#" not in text
+        assert "Z" not in text
+
+
+def test_possible_secrets_are_added_only_with_the_organisers_consent(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = swarm_of(run, tmp_path)
+    swarm.store("organiser")
+    monkeypatch.setattr("llm_node.cli.commands.amend.controls_of", lambda *_: swarm.controls())
+    data = write_texts(tmp_path / "new.jsonl")
+    data.write_text('{"text": "DB_PASS=swordfish"}\n' + data.read_text())
+    for answer, num_datasets in (("", 1), ("n\n", 1), ("y\n", 2)):
+        result = CliRunner().invoke(app, ["amend", f"--data={data}:0.3", f"--home={swarm.folder('organiser')}"], answer)
+        assert "1 possible secret (new.jsonl line 1)" in result.output
+        assert len(plan_of(swarm).datasets) == num_datasets

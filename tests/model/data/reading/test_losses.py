@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from llm_node.cli.reports.data_report import loss_warnings
+from llm_node.cli.reports.data_report import source_warnings
 from tests.bootstrap.creation.prepared import SHAPE, pairs, prepare, write_records
 from tests.llm_node.cli.runner import done
 from tests.model.data.reading.files import jsonl, written
@@ -34,7 +34,7 @@ def test_only_a_large_loss_gives_a_warning(tmp_path: Path, name: str, content: s
     written(folder / ".gitignore", "ignored.txt")
     written(folder / name, content)
     run = prepare(tmp_path, folder, overrides=SHAPE | {"inner.sequence_tokens": 128})
-    assert [loss in line for line in loss_warnings(run.data.results)] == [True] * bool(loss)
+    assert [loss in line for line in source_warnings(run.data.results)] == [True] * bool(loss)
 
 
 def test_the_warning_ends_the_report(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from model.data.reading.secrets import redact
+from model.data.reading.secrets import DOUBTFUL, redact
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.llm_node.cli.runner import done
 from tests.model.data.reading.files import jsonl, read, written
@@ -25,31 +25,52 @@ KEY = f"{BEGIN}\n{RANDOM}\n{RANDOM}\n{END}\n"
         ("id,%s,", "AKIA" + "Q7" * 8),
         ("join --peer %s", f"llmnode1{RANDOM * 3}"),
         ("Authorization: Bearer %s", RANDOM),
+        (r"{\"apiKey\": \"%s\"}", RANDOM),
+        ("aws_secret_access_key = %s", f"a/{RANDOM}"),
+        ("SECRET_KEY_BASE=%s", RANDOM),
+        ("AccountKey=%s;", f"{RANDOM * 9}=="),
+        ("postgres://app:%s@db/shop", RANDOM),
+        ('password = "use %s here"', f"ghp_{RANDOM}"),
+    ],
+)
+def test_only_the_secret_is_replaced(form: str, secret: str) -> None:
+    assert redact(form % secret)[0] == form % "REDACTED"
+
+
+@pytest.mark.parametrize(
+    ("form", "value"),
+    [
         ("postgres://app:%s@db/shop", "p@ss-word"),
         ('DATABASE_PASSWORD = "%s"', "two words"),
         ("SECRET_KEY: str = '%s'", "a$(b=9#c*"),
         ('connect(password="%s")', "Monkey"),
         ('{"pass": "%s"}', "supersecret"),
-        (r"{\"apiKey\": \"%s\"}", RANDOM),
         ("export DB_PASS=%s\n", "swordfish"),
         ("  password: %s\n", "swordfish"),
-        ("aws_secret_access_key = %s", f"a/{RANDOM}"),
         ("https://a.org/?token=%s&page=2", RANDOM),
         ("  password: %s\r\n", "swordfish"),
         ("  password: %s\n", "my_dog_123"),
         ("db.password=%s\n", "swordfish"),
         ('passphrase = "%s"', "blue kettle on fire"),
         ('DB_PASSWORD_PROD="%s"', RANDOM[:8]),
-        ("SECRET_KEY_BASE=%s", RANDOM),
         ('MAILER_KEY = "%s"', RANDOM),
-        ("AccountKey=%s;", f"{RANDOM * 9}=="),
         ("Server=db;Pwd=%s;", "hunter22"),
         ("<password>%s</password>", "blue-kettle"),
         ("define('DB_PASSWORD', '%s');", "hunter22"),
+        ("DB_PASSWORD=%s\n", "supersecret"),
+        ("Authorization: Basic %s", "YW5uOmtldHRsZQ=="),
+        ("Password: %s", "case-sensitive"),
+        ("The secret: %s soaking.", "12-hour"),
+        ("def load(private_key: %s): ...", "Ed25519PrivateKey"),
+        ("private_key: %s", "X25519Kyber768Draft00PrivateKey"),
+        ("if not api_key: %s\n", "continue"),
+        ('{"password": "%s"}', "Kennwort"),
+        ("Use %s.", "sk-proj-put-the-real-one-in-here"),
     ],
 )
-def test_only_the_secret_is_replaced(form: str, secret: str) -> None:
-    assert redact(form % secret)[0] == form % "REDACTED"
+def test_a_doubtful_place_is_reported_but_not_changed(form: str, value: str) -> None:
+    text = "First line\n" + form % value
+    assert redact(text) == (text, [(DOUBTFUL, 1)])
 
 
 @pytest.mark.parametrize(
@@ -59,10 +80,9 @@ def test_only_the_secret_is_replaced(form: str, secret: str) -> None:
         'password = input("Password: ") + other("x")',
         "login(password=self.password, api_key=keys[0], secret: SecretStr)",
         'API_KEY = os.environ["API_KEY"]\nPASSWORD=${PASSWORD}\napi_key = "your-key-here"',
-        '{"password": "Kennwort", "eos_token": "</s>", "key": "layer1", "compass": "north"}',
-        "He told her the secret: everything was lost in Asia.",
-        'The secret: patience\nis all. Her secret: self-control. He told me a secret: "never".',
-        'PASSWORD_FIELD = "login-box"\nSORT_KEY = "name"\nhttp://localhost:3000?to=ann@a.org',
+        '{"eos_token": "</s>", "key": "layer1", "compass": "north"}',
+        "The bearer of the secret had basic responsibilities in Asia.",
+        'SORT_KEY = "name"\nhttp://localhost:3000?to=ann@a.org',
         "postgres://user:password@host and https://a.org:80/@name",
     ],
 )
@@ -86,7 +106,7 @@ def test_the_arguments_of_tools_are_redacted(tmp_path: Path) -> None:
 
 
 def test_no_part_of_a_run_has_the_secret(tmp_path: Path) -> None:
-    system = {"system": f"password='{'zq' * 20}'"}
+    system = {"system": f"password='{'zq7' * 20}'"}
     data, heldout = (
         write_records(tmp_path / f"{word}.jsonl", [each | system for each in pairs(40, word)]) for word in "AB"
     )
@@ -101,3 +121,13 @@ def test_the_organiser_can_keep_secrets(tmp_path: Path, options: list[str]) -> N
     data = written(tmp_path / "a.txt", KEY + " ".join(map(str, range(2000))))
     report = done("init", tmp_path / "run.toml", "--model=1m", "--data", data, "--home", tmp_path / "home", *options)
     assert (RANDOM in report) == bool(options)
+
+
+def test_init_warns_of_doubtful_places_and_names_their_lines(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    written(tmp_path / "data/a.txt", "Hello\nPassword: case-sensitive\n" + " ".join(map(str, range(2000))))
+    written(tmp_path / "data/b.jsonl", jsonl({"text": "One"}, {"text": "Two"}, {"text": "DB_PASS=swordfish"}))
+    report = done("init", tmp_path / "run.toml", "--model=1m", "--data", tmp_path / "data", "--home", tmp_path / "home")
+    assert "kept 2 possible secrets (first: a.txt line 2; also b.jsonl line 3)" in report
+    assert "warning: data has possible secrets" in report
+    assert "Password: case-sensitive" in report
