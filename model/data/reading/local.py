@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +23,7 @@ from model.data.reading.splits import find_splits, split_of
 from model.data.reading.streams import CHUNK_BYTES
 from model.data.reading.text import BINARY
 from model.data.symbolic_links import leads_outside
+from protocol.errors import DataError
 
 _DESCRIPTION = re.compile(
     r"(readme|licen[sc]e|copying|notice|citation|changelog|datasheet|(md5|sha\d+|check)sums?)(\.(md|txt|rst|cff|bib))?"
@@ -36,6 +38,7 @@ _READ_ALTHOUGH_IGNORED = (
 )
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 _FEW_DOCUMENTS_FRACTION = 0.2
+_MAX_MEASURED_FILES = 50_000
 
 
 class _Survey(NamedTuple):
@@ -76,7 +79,7 @@ def _read_folder(
     split = split or ("train" if folder_splits(path) else "")
     survey = _survey(path, split)
     report.total_bytes = report.done_bytes + survey.total_bytes
-    for file in _paths(path, report, split):
+    for file in _paths(path, report, split, measures_ignored=True):
         name = str(file.relative_to(path))
         size_bytes = _size_bytes(file)
         end_bytes = report.done_bytes + size_bytes
@@ -102,8 +105,12 @@ def _read_folder(
         report.rank_file(name, report.num_bytes - start_bytes)
 
 
-def data_paths(folder: Path, report: ReadReport) -> Iterator[Path]:
-    """The files of a folder that are meant as data (exclusions.py), in all splits. The report names the others."""
+def data_paths(folder: Path, report: ReadReport, *, measures_ignored: bool = False) -> Iterator[Path]:
+    """The files of a folder that are meant as data (exclusions.py), in all splits. The report names the others.
+
+    Args:
+        measures_ignored: count ignored data in the report's losses. That is slow for a large ignored folder.
+    """
     exclusions = Exclusions(folder)
 
     def is_wanted(path: Path) -> bool:
@@ -118,11 +125,23 @@ def data_paths(folder: Path, report: ReadReport) -> Iterator[Path]:
             place = SourcePlace(str(path.relative_to(folder)) + "/" * path.is_dir())
             advice = f"{reason}; to train on it, name it with --data"
             report.skip(advice, place, is_listed=True)
-            if reason == IGNORED and is_data_file:
-                report.losses.file_bytes.add(_size_bytes(path), lost_because=advice)
+            if reason == IGNORED and measures_ignored and (lost_bytes := _data_bytes(path)):
+                cause = f"{place} is {advice}" if path.is_dir() else advice
+                report.losses.file_bytes.add(lost_bytes, lost_because=cause)
         return not reason
 
     return iter_paths(folder, report, is_wanted)
+
+
+def _data_bytes(path: Path) -> int:
+    """The size of what would be read if the user named this file or folder. Pictures and programs are not data."""
+    with suppress(OSError, DataError):
+        if path.is_dir():
+            return sum(map(_data_bytes, islice(data_paths(path, ReadReport()), _MAX_MEASURED_FILES)))
+        with path.open("rb") as file:
+            if format_suffix(path.name) in _DATA_SUFFIXES or b"\0" not in file.read(1024):
+                return _size_bytes(path)
+    return 0
 
 
 def folder_splits(folder: Path) -> set[str]:
@@ -131,8 +150,8 @@ def folder_splits(folder: Path) -> set[str]:
     return find_splits((path.relative_to(folder), _size_bytes(path)) for path in paths)
 
 
-def _paths(folder: Path, report: ReadReport, split: str) -> Iterator[Path]:
-    for path in data_paths(folder, report):
+def _paths(folder: Path, report: ReadReport, split: str, *, measures_ignored: bool = False) -> Iterator[Path]:
+    for path in data_paths(folder, report, measures_ignored=measures_ignored):
         name = path.relative_to(folder)
         found = split_of(name)
         if not split and found in ("validation", "test") and format_suffix(path.name) in RECORD_SUFFIXES:

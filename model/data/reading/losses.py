@@ -14,9 +14,14 @@ _MAX_REASONS = 40
 _MAX_REASON_CHARS = 400
 
 
+def size_text(num_bytes: int) -> str:
+    """A size for the report."""
+    return f"{num_bytes / 1e6:,.1f} MB" if num_bytes >= 1e5 else f"{num_bytes / 1e3:.1f} kB"
+
+
 @dataclass
 class LossCount:
-    """What one step has received, and what it has lost. `unit` completes "30 % of …"."""
+    """What one step has received, and what it has lost. `unit` completes "30 % of …", and may name the lost `{size}`."""
 
     unit: str
     total: int = 0
@@ -39,14 +44,15 @@ class LossCount:
 
     def warning(self, source: str) -> str:
         reason = escaped(self._lost.most_common(1)[0][0], _MAX_REASON_CHARS)
-        return f"warning: {source} loses {100 * self.fraction:.0f} % of {self.unit}. The main reason: {reason}"
+        unit = self.unit.format(size=size_text(self._lost.total()))
+        return f"warning: {source} loses {100 * self.fraction:.0f} % of {unit}. The main reason: {reason}"
 
 
 class DataLosses:
     """The counts of one source. The last three include only what was tokenised, which may be a sample."""
 
     def __init__(self) -> None:
-        self.file_bytes = LossCount("its files (by size), wholly or in part")
+        self.file_bytes = LossCount("its files by size ({size}), wholly or in part")
         self.pages = LossCount("its PDF pages")
         self.lines = LossCount("its lines")
         self.records = LossCount("its records")

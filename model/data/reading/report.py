@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, field
 
 from model.data.documents import Conversation, SourcePlace
-from model.data.reading.losses import DataLosses
+from model.data.reading.losses import DataLosses, size_text
 from model.data.reading.secrets import DOUBTFUL
 from protocol.errors import DataError
 from protocol.helpers.safe_text import escaped
@@ -188,9 +188,8 @@ class ReadReport:
 
     def lines(self) -> list[str]:
         """A summary, and then one line for each choice and reason. They are safe to print."""
-        size = f"{self.num_bytes / 1e6:,.1f} MB" if self.num_bytes >= 1e5 else f"{self.num_bytes / 1e3:.1f} kB"
         files = f" from {_counted(self.num_files, 'file')}" if self.num_files else ""
-        summary = f"Read {_counted(self.num_records, 'record')} ({size}){files}"
+        summary = f"Read {_counted(self.num_records, 'record')} ({size_text(self.num_bytes)}){files}"
         summary += f"; repaired {self.num_repaired:,}, skipped {self.num_skipped:,}"
         if self._omitted_answers.total or self._changed_answers.total:
             summary += f"; answers left out {self._omitted_answers.total:,}, changed {self._changed_answers.total:,}"

@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 
 from llm_node.cli.reports.data_report import source_warnings
+from model.data.reading.report import ReadReport
+from model.data.reading.sources import Source, read_source
 from tests.bootstrap.creation.prepared import SHAPE, pairs, prepare, write_records
 from tests.llm_node.cli.runner import done
 from tests.model.data.reading.files import jsonl, written
@@ -43,3 +45,19 @@ def test_the_warning_ends_the_report(tmp_path: Path) -> None:
     assert report.splitlines()[-3].startswith(
         "warning: a.jsonl loses 50 % of its records. The main reason: not valid JSON"
     )
+
+
+@pytest.mark.parametrize("rule", ["data/", "/data/*", "data/**", "*.tex\n*.txt"])
+def test_ignored_data_gives_a_warning_with_its_size(tmp_path: Path, rule: str) -> None:
+    (tmp_path / "data/more/node_modules").mkdir(parents=True)
+    written(tmp_path / ".gitignore", rule)
+    written(tmp_path / "README.md", "a" * 1000)
+    written(tmp_path / "data/a.txt", "a" * 40_000)
+    written(tmp_path / "data/more/b.tex", "a" * 9000)
+    written(tmp_path / "data/more/c.png", "\0" * 9000)
+    written(tmp_path / "data/more/node_modules/d.txt", "a" * 9000)
+    report = ReadReport()
+    assert len([*read_source(Source(str(tmp_path)), report)]) == 1
+    [warning] = report.losses.warnings("notes")
+    assert warning.startswith("warning: notes loses 98 % of its files by size (49.0 kB)")
+    assert warning.endswith("listed in an ignore file; to train on it, name it with --data")
