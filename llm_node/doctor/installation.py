@@ -22,7 +22,7 @@ _PACKAGES = {
 _EXTRAS = {
     "status": ("libp2p",),
     "data": ("datasets", "pyarrow"),
-    "documents": ("pypdfium2", "mammoth", "inscriptis", "openpyxl"),
+    "documents": ("pypdfium2", "mammoth", "inscriptis", "openpyxl", "xlfmt"),
     "tasks": ("lm_eval", "transformers", "accelerate"),
     "privacy": ("opacus",),
     "tensorboard": ("tensorboardX",),

@@ -14,6 +14,7 @@ import psutil
 
 from model.data.documents import SourcePlace
 from model.data.reading.columns import Row
+from model.data.reading.options import FormattedCell
 from model.data.reading.report import MissingLibraryError, ReadReport, UnusableFileError
 from protocol.errors import DataError
 from protocol.helpers.child_process import Child, ChildEndedError
@@ -31,6 +32,7 @@ _LIBRARIES = {
     "mammoth": ("Word", (".docx",)),
     "inscriptis": ("HTML and Word", (".docx", ".html", ".htm", ".xhtml")),
     "openpyxl": ("Excel", (".xlsx",)),
+    "xlfmt": ("Excel", (".xlsx",)),
 }
 _MIB = 2**20
 _MAX_FILE_BYTES = 2**30
@@ -44,6 +46,9 @@ _REPLY_BYTES = 16 * _MIB, 100 * _MIB, 512 * _MIB
 _OVER_LIMIT = "reading it takes too much memory or time for its size; divide it, or save it as .txt or .csv"
 _over_limit: set[bytes] = set()
 """Hashes of files. A source is read several times, and each attempt would use up the limits again."""
+
+SheetCell = str | tuple[str, str]
+"""A cell with a number format has the text that Excel shows, and its value."""
 
 
 class WholeFile(NamedTuple):
@@ -60,7 +65,7 @@ class Sheet(TypedDict):
     is_hidden: bool
     title_lines: list[int]
     columns: list[str]
-    rows: list[tuple[int, list[str]]]
+    rows: list[tuple[int, list[SheetCell]]]
 
 
 class Parsed(TypedDict, total=False):
@@ -168,7 +173,9 @@ def _start_worker() -> Child:
 
 def sheet_rows(sheet: Sheet) -> Iterator[Row]:
     """The records of a sheet."""
-    return ((line, dict(zip(sheet["columns"], cells, strict=True))) for line, cells in sheet["rows"])
+    for line, cells in sheet["rows"]:
+        texts = (cell if isinstance(cell, str) else FormattedCell.of(*cell) for cell in cells)
+        yield line, dict(zip(sheet["columns"], texts, strict=True))
 
 
 def whole_file(chunks: Iterator[bytes], report: ReadReport, *, start_bytes: int) -> WholeFile:

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import Any
 
 from model.data.reading.equations import with_equations_as_text
-from model.data.reading.office import Parsed, Sheet, check_compression
+from model.data.reading.office import Parsed, Sheet, SheetCell, check_compression
 from model.data.reading.report import UnusableFileError
 from model.data.reading.streams import as_file
 from model.data.reading.text import decode
@@ -41,6 +41,10 @@ _MAX_TITLE_ROWS = 10
 _MAX_SHEET_ROWS = 2**20
 """Excel's own limit. A file can claim any row number, and the library then makes up the empty rows before it."""
 _MAX_NAME_CHARS = 1000
+_PLAIN_FORMATS = "general", "@", "mm-dd-yy", "m/d/yy h:mm"
+"""What Excel shows for these depends on the column's width or the reader's country. We keep all digits, and use ISO dates."""
+_DATE_DOT = re.compile(r'("[^"]*"|\\.|\[[^]]*]|\.0)|\.')
+"""xlfmt drops the dots of dd.mm.yyyy unless they are escaped. The group matches what must stay as it is."""
 _KEPT_STYLE = re.compile(r"(?:display|white-space)\s*:\s*[\w-]+", re.IGNORECASE)
 
 
@@ -181,16 +185,34 @@ def _excel_sheets(content: bytes) -> list[Sheet]:
         for sheet in book.worksheets:
             title = sheet.title if len(book.worksheets) > 1 else ""
             sheet.reset_dimensions()  # some programs write a wrong size
-            values = enumerate(islice(sheet.values, _MAX_SHEET_ROWS), 1)
+            values = enumerate(islice(sheet.rows, _MAX_SHEET_ROWS), 1)
             rows = [(line, cells) for line, row in values if (cells := _filled_cells(row))]
             if rows:
                 sheets.append(_table(rows, title=title, is_hidden=sheet.sheet_state != "visible"))
     return sheets
 
 
-def _filled_cells(row: tuple[Any, ...]) -> dict[int, str]:
-    """The texts by the numbers of their columns. A row may have thousands of empty cells."""
-    return {number: text for number, value in enumerate(row) if value is not None and (text := _cell_text(value))}
+def _filled_cells(row: tuple[Any, ...]) -> dict[int, SheetCell]:
+    """The cells by the numbers of their columns. A row may have thousands of empty cells."""
+    return {number: _shown(cell) for number, cell in enumerate(row) if cell.value not in (None, "")}
+
+
+def _shown(cell: Any) -> SheetCell:
+    """If the cell's format cannot be applied, it has only its value."""
+    from xlfmt import format_value
+
+    value = cell.value
+    text = _cell_text(value)
+    with suppress(ArithmeticError, LookupError, TypeError, ValueError):
+        code = cell.number_format
+        if not isinstance(value, str) and (isinstance(value, bool) or code.lower() not in _PLAIN_FORMATS):
+            if cell.is_date:
+                code = _DATE_DOT.sub(lambda match: match[1] or r"\.", code)
+            if isinstance(value, datetime.timedelta):
+                value /= datetime.timedelta(days=1)
+            shown = format_value(value, code).strip()
+            return text if shown.startswith("###") else (shown, text)
+    return text
 
 
 def _cell_text(value: Any) -> str:
@@ -201,13 +223,13 @@ def _cell_text(value: Any) -> str:
     return str(value).replace("_x000D_", "")  # Excel's escape for a carriage return
 
 
-def _table(rows: list[tuple[int, dict[int, str]]], *, title: str, is_hidden: bool) -> Sheet:
+def _table(rows: list[tuple[int, dict[int, SheetCell]]], *, title: str, is_hidden: bool) -> Sheet:
     """The first row with several cells has the names of the columns. A column without a name gets its letter."""
     from openpyxl.utils import get_column_letter
 
     is_wide = [len(cells) > 1 for _, cells in rows[:_MAX_TITLE_ROWS]]
     start = is_wide.index(True) if is_wide.count(True) > is_wide.count(False) else 0
-    heading = rows[start][1]
+    heading = {number: cell if isinstance(cell, str) else cell[0] for number, cell in rows[start][1].items()}
     columns: dict[int, str] = {}
     for number in sorted({number for _, cells in rows[start:] for number in cells}):
         column = heading.get(number, "").strip()[:_MAX_NAME_CHARS]

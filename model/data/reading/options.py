@@ -14,8 +14,21 @@ _CONDITION = re.compile(r"([^<>=!?]+)(\??)\s*([<>=]=?|!=)([^<>=]+)")
 _ORDERINGS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 
 
+class FormattedCell(str):
+    """A cell's text as Excel shows it, such as "5 %". Conditions and labels use its `value`, such as "0.05"."""
+
+    value: str
+
+    @classmethod
+    def of(cls, shown: str, value: str) -> Self:
+        cell = cls(shown)
+        cell.value = value
+        return cell
+
+
 def comparable(value: Any) -> float | str:
     """A number or lower-case text, because CSV files have only strings. Booleans are 1 and 0, and a missing value is ""."""
+    value = value.value if isinstance(value, FormattedCell) else value
     text = str(value).strip().lower() if isinstance(value, str | int | float) else ""
     if re.fullmatch(r"-?[0-9]{1,40}", text):  # long ids have more digits than a float
         return int(text)

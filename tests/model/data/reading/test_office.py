@@ -12,6 +12,8 @@ import openpyxl
 import pytest
 
 from model.data.reading import office, office_worker
+from model.data.reading.options import ReadOptions
+from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError
 from tests.model.data.reading.files import read, turns, written
 
@@ -196,6 +198,47 @@ def test_a_sheet_is_a_table(tmp_path: Path) -> None:
         ["user: How many?", "*assistant: 3"],
     ]
     assert "(a.xlsx sheet log line 1): above the row with the names" in summary
+
+
+def formatted_answers(path: Path, cells: list[tuple[Any, str, str]], *where: str) -> list[str]:
+    book = openpyxl.Workbook()
+    book.active.append(["question", "answer"])
+    for line, (value, code, _) in enumerate(cells, 2):
+        book.active.append(["What?", value])
+        book.active.cell(line, 2).number_format = code
+    book.save(path)
+    conversations: Any = read_source(Source(str(path)), reading=ReadOptions.parse(where=where))
+    return [turns(each)[1].removeprefix("*assistant: ") for each in conversations]
+
+
+def test_cells_are_read_as_excel_shows_them(tmp_path: Path) -> None:
+    day = datetime.date(2024, 3, 5)
+    cells = [
+        (0.05, "0 %", "5 %"),
+        (0.0525, "0.0%", "5.3%"),
+        (420, "00000", "00420"),
+        (2.675, "0.00", "2.68"),
+        (1234567, "#,##0", "1,234,567"),
+        (1234.5, r"#,##0.00\ [$€-407]", "1,234.50 €"),
+        (-3, r'_("$"* #,##0.00_);_("$"* \(#,##0.00\);_("$"* "-"??_);_(@_)', "$(3.00)"),
+        (5, '0 "days"', "5 days"),
+        (True, "General", "TRUE"),
+        (day, "dd.mm.yyyy", "05.03.2024"),
+        (day, r'd\. mmmm yyyy "A.D."', "5. March 2024 A.D."),
+        (datetime.time(14, 7), "h:mm AM/PM", "2:07 PM"),
+        (datetime.time(0, 1, 2, 500_000), "mm:ss.0", "01:02.5"),
+        (datetime.timedelta(hours=30, minutes=20), "[h]:mm", "30:20"),
+        (day, "mm-dd-yy", "2024-03-05"),  # the reader's default format
+        (4006381333931, "General", "4006381333931"),
+        (1e300, "0.00", "1e+300"),
+        ("007", "0.00", "007"),
+    ]
+    assert formatted_answers(tmp_path / "a.xlsx", cells) == [shown for _, _, shown in cells]
+
+
+def test_a_condition_compares_the_value_of_a_formatted_cell(tmp_path: Path) -> None:
+    cells = [(price, '"$"#,##0', "") for price in (999.9, 1200)]
+    assert formatted_answers(tmp_path / "a.xlsx", cells, "answer>=1000") == ["$1,200"]
 
 
 def test_sheets_and_columns_that_are_not_read_are_named(tmp_path: Path) -> None:
