@@ -7,6 +7,7 @@ do, because one peer may load the same model in bf16 and another in fp32. Quanti
 import functools
 import hashlib
 import json
+import re
 from collections.abc import Collection
 
 import torch
@@ -21,18 +22,31 @@ _MAX_VALUES = 1 << 14
 _NUM_SUMS = 4
 _TOLERANCE = 0.01
 """A fraction of the norm. Rounding to bf16 changes a sum by about 0.002 of it."""
+_ADAPTER_FACTOR = re.compile(r"\b(?:lora_(?:embedding_)?[ABE]|(?:hada|lokr)_[wt]\w+)(\.[^.]+)(?:\.weight)?$")
+"""peft's names for the factors whose product an adapter adds to a layer. The group is the adapter's name."""
 
 
 def fingerprints(model: nn.Module, *, shared: Collection[str]) -> str:
-    """Of all tensors except the `shared` ones, as JSON."""
+    """Of all tensors that can affect the output, except the `shared` ones, as JSON."""
     tensors = named_tensors(model)
-    seen = {id(tensors[name]) for name in shared}
+    seen = {id(tensors[name]) for name in (*shared, *_unused_factors(tensors, shared))}
     found = {}
     for name, tensor in tensors.items():
         if id(tensor) not in seen and _is_comparable(tensor):
             seen.add(id(tensor))
             found[name] = [float(f"{value:.4g}") for value in _fingerprint(tensor)]
     return json.dumps(found, separators=(",", ":"))
+
+
+def _unused_factors(tensors: dict[str, Tensor], shared: Collection[str]) -> list[str]:
+    """The factors of adapters that are multiplied by a frozen zero. That zero is still compared.
+
+    trl's reference model is a frozen copy of a new adapter. Its random factor differs between peers, but its output does not.
+    """
+    adapters = {name: _ADAPTER_FACTOR.sub(r"\1", name) for name in tensors if _ADAPTER_FACTOR.search(name)}
+    zeros = {name for name in adapters.keys() - shared if _is_comparable(tensors[name]) and not tensors[name].any()}
+    unused = {adapters[name] for name in zeros}
+    return [name for name, adapter in adapters.items() if adapter in unused and name not in zeros]
 
 
 def check_frozen(model: nn.Module, expected: str) -> None:

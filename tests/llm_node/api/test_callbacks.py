@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import llm_node
+from llm_node.api.frozen import check_frozen, fingerprints
 from node.learners.script.channel import ScriptChannel
 from node.learners.script.script_learner import ScriptLearner
 from node.rounds.training_state import ALL_WEIGHTS
@@ -181,6 +182,53 @@ def test_an_example_with_trl_saves_the_final_model_and_has_other_batches_on_each
             runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
         assert saved_values(tmp_path / first) == {FINAL}
     assert hashes[0] != hashes[1]
+
+
+@pytest.mark.slow
+def test_dpo_with_an_unseeded_adapter_joins_and_has_the_same_reference_model(tmp_path: Path) -> None:
+    from datasets import Dataset
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+    from trl import DPOConfig, DPOTrainer
+    from trl.trainer.utils import use_adapter
+
+    def trainer(seed: int) -> Any:
+        torch.manual_seed(seed)
+        lora = LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM")
+        model = get_peft_model(AutoModelForCausalLM.from_pretrained(tmp_path), lora)
+        config = DPOConfig(str(tmp_path / "out"), max_steps=4, bf16=False, use_cpu=True)
+        pairs = Dataset.from_list([{"prompt": "1 + 1 =", "chosen": " 2", "rejected": " +"}])
+        return DPOTrainer(model, args=config, train_dataset=pairs, callbacks=[llm_node.SwarmCallback("link")])
+
+    def reference_logits(model: Any) -> Any:
+        with use_adapter(model.eval(), "ref" if "ref" in model.peft_config else None):
+            return model(torch.tensor([[1, 2, 3]])).logits
+
+    save_tiny_model(tmp_path, SUM_WORDS)
+    host, friend = map(trainer, (0, 1))
+    with fake_peer(host.model, ending("script", [])):
+        friend.train()
+    assert torch.equal(reference_logits(friend.model), reference_logits(host.model))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["LoraConfig", "LoHaConfig", "LoKrConfig"])
+def test_frozen_adapters_may_differ_only_if_both_add_zero(kind: str) -> None:
+    import peft
+
+    def adapted(seed: int, *, offset: float = 0.0) -> Any:
+        torch.manual_seed(0)
+        base = nn.Sequential(nn.Linear(8, 8))
+        torch.manual_seed(seed)
+        model = peft.inject_adapter_in_model(getattr(peft, kind)(r=2, target_modules=["0"]), base)
+        for parameter in model.parameters():
+            parameter.data += offset * (not parameter.any())
+        return model
+
+    check_frozen(adapted(1), fingerprints(adapted(2), shared=()))
+    for own, other in ((0.0, 0.1), (0.1, 0.0), (0.1, 0.1)):
+        with pytest.raises(llm_node.SwarmError, match="differs"):
+            check_frozen(adapted(1, offset=own), fingerprints(adapted(2, offset=other), shared=()))
 
 
 @pytest.mark.slow
